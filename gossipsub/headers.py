@@ -76,6 +76,8 @@ class OwnHeader(IntEnum):
     """The site in whose place a will is published."""
     MQTT_AFTER = 21
     """Bytes: for each site, the seqno of a message in gossip that this one must not overtake."""
+    MQTT_JOB = 22
+    """8 bytes: the id of a job that a site has passed to another."""
 
 
 _ONLY_STAMP: Final = bytes([0xA1, OwnHeader.RETAIN, 0x1B])

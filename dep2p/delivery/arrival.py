@@ -13,6 +13,7 @@ from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.parcels import LaneReport
+from dep2p.protocols.delivery.readers.rows import is_share_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import CopyPurpose, TopicRecord
 from dep2p.pubsub.logged import GroupChoice, mark_of
@@ -108,6 +109,11 @@ class Arrival(Struct, eq=False):
     def job_of(self) -> bytes:
         """The key of the group whose job it is, or nothing."""
         return b"" if self.record is None else self.record.group or b""
+
+    @property
+    def is_shared_job(self) -> bool:
+        """Whether that group is a shared subscription of MQTT clients."""
+        return is_share_key(self.job_of)
 
     @property
     def groups(self) -> GroupChoice:

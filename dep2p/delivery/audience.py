@@ -14,9 +14,9 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.topic_types import WaitFor
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, TOPIC_LANES
+from dep2p.protocols.delivery.lanes import ALL_JOB_LANES, CLIENT_LANE, HELD_JOB_LANES, JOB_LANES, TOPIC_LANES
 from dep2p.protocols.delivery.late_readers import RowSelection
-from dep2p.protocols.delivery.readers.rows import ReaderRow
+from dep2p.protocols.delivery.readers.rows import ReaderRow, is_share_key
 from dep2p.pubsub.logged import MARKS_MAX
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
@@ -115,12 +115,19 @@ class ReaderLanes:
 
     def restore(self) -> None:
         """Note the lanes that may hold jobs of the last run."""
-        self._job_lanes |= {each: None for each in self._log.lanes.values() if each.lane in JOB_LANES}
+        self._job_lanes |= {each: None for each in self._log.lanes.values() if each.lane in ALL_JOB_LANES}
 
     def job_lane(self, peer: PeerId, group_key: bytes) -> PeerSender:
         """Return the lane of a worker. Jobs have no order, so it may change, and groups share one if they must."""
         keys = self._directory.get(peer).group_keys
-        lane = self._log.lane(peer, JOB_LANES[keys.index(group_key) % len(JOB_LANES) if group_key in keys else 0])
+        return self._watched(peer, JOB_LANES[keys.index(group_key) % len(JOB_LANES) if group_key in keys else 0])
+
+    def held_lane(self, job_lane: PeerSender) -> PeerSender:
+        """Return the lane for copies of the jobs that a site has stored."""
+        return self._watched(job_lane.peer, HELD_JOB_LANES[JOB_LANES.index(job_lane.lane)])
+
+    def _watched(self, peer: PeerId, number: int) -> PeerSender:
+        lane = self._log.lane(peer, number)
         self._job_lanes[lane] = None
         self._has_jobs.set()
         return lane
@@ -128,9 +135,13 @@ class ReaderLanes:
     def choose_worker(self, group_key: bytes, workers: Sequence[PeerId]) -> PeerSender:
         """Return the lane of the worker with the fewest unconfirmed jobs. Equals are chosen at random."""
         lanes = [self.job_lane(peer, group_key) for peer in workers]
-        fewest = min(each.backlog for each in lanes)
-        equals = [each for each in lanes if each.backlog == fewest]
+        loads = [self._unfinished(each, group_key) for each in lanes]
+        fewest = min(loads)
+        equals = [each for each, load in zip(lanes, loads, strict=True) if load == fewest]
         return equals[int(self._log.context.rng.random() * len(equals))]
+
+    def _unfinished(self, lane: PeerSender, group_key: bytes) -> int:
+        return lane.backlog + (self.held_lane(lane).backlog if is_share_key(group_key) else 0)
 
     async def busy_job_lanes(self) -> list[PeerSender]:
         """Wait until some lanes have jobs, and return them."""

@@ -1,6 +1,7 @@
 """Answers "who wants this message" from the directory of readers, without asking anybody."""
 
 from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
 from msgspec import Struct
 
@@ -10,7 +11,7 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.succession import CaptureSuccession
 from dep2p.delivery.touch import RealmTouch
 from dep2p.gossipsub.topic_types import WaitFor
-from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address
+from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address, with_kinds
 from dep2p.protocols.delivery.readers.rows import (
     ORDERED_KINDS,
     ReaderKind,
@@ -23,6 +24,9 @@ from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.types import PeerId
+
+_READERS_OF_CLIENTS: Final = frozenset(ReaderKind) - {ReaderKind.SHARE}
+"""A client's broker owns its jobs for shared subscriptions, and stores them in the commit of its sessions."""
 
 
 class ProgramPublish(Struct, frozen=True):
@@ -70,7 +74,8 @@ class AudienceFinder:
         early = [
             peer for peer in (*self._subscribers.present(topic), *self.viewing(topic)) if peer not in publish.viewers
         ]
-        found = self._address(topic, publish.ttl_s, early if is_in_touch else None, publish.is_read_here)
+        members = self._members(topic, early if is_in_touch else None, publish.is_read_here)
+        found = self._address(members, publish.ttl_s)
         if publish.named is not None:
             return Audience(
                 readers=list(dict.fromkeys([*publish.named, *found.capturing])),
@@ -110,7 +115,8 @@ class AudienceFinder:
         is_in_touch = self._touch.knows(topic)
         viewers = self.viewing(topic)
         early = [peer for peer in self._subscribers.present(topic) if peer not in viewers] if is_in_touch else None
-        found, vacancies = self._address(topic, ttl_s, early, is_read_here), self._succession.vacancies(topic)
+        members = with_kinds(self._members(topic, early, is_read_here), _READERS_OF_CLIENTS)
+        found, vacancies = self._address(members, ttl_s), self._succession.vacancies(topic)
         wanting = dict.fromkeys([*sites, *found.readers] if is_in_touch else found.readers)
         readers = [peer for peer in wanting if peer in found.capturing or peer == self._own or not is_left_out(peer)]
         vacant = [peer for peer in vacancies if peer not in readers]
@@ -154,7 +160,10 @@ class AudienceFinder:
         others = (peer for peer in dict.fromkeys([*readers, *viewers]) if peer != self._own)
         return [peer for peer in others if peer in reached or self._known.is_up(peer)]
 
-    def _address(self, topic: str, ttl_s: float, early: Collection[PeerId] | None, is_read_here: bool) -> Addressees:
+    def _address(self, members: list[TopicMember], ttl_s: float) -> Addressees:
+        return address(members, max(self._absent_subscriber_s, ttl_s))
+
+    def _members(self, topic: str, early: Collection[PeerId] | None, is_read_here: bool) -> list[TopicMember]:
         """``early``: the subscribers that pub/sub shows; None while out of touch."""
         members = {each.peer: each for each in self._known.members_of(topic)}
         if early is not None and not self._succession.is_pending(topic):
@@ -162,7 +171,7 @@ class AudienceFinder:
                 if peer not in members or not any(map(_explains_subscription, members[peer].rows)):
                     members[peer] = TopicMember(peer, [ReaderRow(">", ReaderKind.UNDECLARED)], is_up=True, away_s=0)
         own = TopicMember(self._own, self._own_rows(topic, is_read_here), is_up=True, away_s=0)
-        return address([*members.values(), own], max(self._absent_subscriber_s, ttl_s))
+        return [*members.values(), own]
 
     def _own_rows(self, topic: str, is_read_here: bool) -> list[ReaderRow]:
         """This node sees its own readers sooner than its table does."""
@@ -172,14 +181,16 @@ class AudienceFinder:
                 rows.append(ReaderRow(each.pattern, ReaderKind.CAPTURE))
         for state in self._pubsub.joined.matching(topic):
             rows += [ReaderRow(each.topic, ReaderKind.WORKER, group=each.group) for each in state.groups]
+        rows += rows_of_topic(self._known.own_shares.rows, topic)
         declared = self._known.directory.get(self._own).rows
         return rows + rows_of_topic((each for each in declared if each.state is RowState.RETURNING), topic)
 
 
 def _is_reading(row: ReaderRow) -> bool:
-    return row.state is RowState.OPEN and (row.kind in ORDERED_KINDS or row.kind is ReaderKind.WORKER)
+    has_session = row.kind is ReaderKind.SHARE and row.state is RowState.RETURNING
+    return (row.state is RowState.OPEN or has_session) and (row.kind in ORDERED_KINDS or row.is_worker)
 
 
 def _explains_subscription(row: ReaderRow) -> bool:
     """A worker that has closed is not taken for a new subscriber: its jobs would go to every member of its group."""
-    return _is_reading(row) or row.kind in (ReaderKind.WORKER, ReaderKind.NOBODY)
+    return _is_reading(row) or row.is_worker or row.kind is ReaderKind.NOBODY

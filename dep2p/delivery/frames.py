@@ -4,11 +4,13 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
+from msgspec import structs
+
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.signatures import sign_records
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import PARCEL_LANES
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES
 from dep2p.protocols.delivery.records import RECORDS_MAX, RecordBatch, decode_topic_record, encode_records
 from dep2p.protocols.delivery.wire import encode_batch, fits_batch
 from dep2p.protocols.wire.compression import Compression
@@ -77,6 +79,9 @@ class FrameWriter:
 
     def _records(self, messages: list[Receipt], now: float) -> list[bytes]:
         records, numbers = [decode_topic_record(each.body) for each in messages], [each.number for each in messages]
+        if messages[0].lane in HELD_JOB_LANES:  # the site has these jobs, and is only asked about them
+            questions = [structs.replace(each, data=b"") for each in records]
+            return encode_records(numbers, RecordBatch(bytes(64), questions), self._compression)
         is_parcel = messages[0].lane in PARCEL_LANES  # it has its author's signature
         signature = bytes(64) if is_parcel else sign_records(self._author, records, self._sign).signature
         ages_s = [int(now - each.created_s) for each in messages]

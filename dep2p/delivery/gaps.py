@@ -28,6 +28,7 @@ _TOPICS_MAX: Final = 256
 _CAUSES: Final = {
     "messages_dropped_slow_program": "a slow subscription ended, or the outbox had no room for its backlog",
     "messages_dropped_program_gone": "their program did not subscribe again after this node's start",
+    "messages_dropped_site_gone": "they were jobs of an MQTT site that has left, or did not return",
     "messages_lost_forgotten": "they failed, and `dep2p outbox ls --failed` had no room to keep them",
 }
 """By counter, which also names the note."""

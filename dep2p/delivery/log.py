@@ -37,6 +37,8 @@ from dep2p.errors import (
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Connection, Host
 from dep2p.protocols.delivery.lanes import (
+    ALL_JOB_LANES,
+    HELD_JOB_LANES,
     JOB_LANES,
     LANE_SPAN,
     MAIN_LANE,
@@ -68,7 +70,9 @@ _PASSED_ON: Final = "another member has taken it over"
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 _LOST_LINES_PER_S: Final = 0.1
 """The rate limit for logging lost messages; a summary line counts the suppressed ones."""
-_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *SLOW_LANES, PRECAUTION_LANE))
+_UNLISTED: Final = frozenset((PRECAUTION_LANE, *HELD_JOB_LANES))
+"""The lanes of spare copies. They are not counted, and their end is no loss."""
+_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *SLOW_LANES, *_UNLISTED))
 """The lanes of messages for which no sender here waits."""
 _NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE, UNCAPTURED_LANE, *JOB_LANES}
 _PREFIX_NOTE: Final = "prefix "
@@ -111,6 +115,7 @@ class MessageLog:
         """See `MemberReaders.shares_lane`."""
         self.unaddressed: UnaddressedCopies
         self.succession: CaptureKeeper
+        self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
         self.stand_ins: StandIns = StandIns()
         self.short_of_space: WaitQueue = WaitQueue()
         """Woken when space is short for a reader that must not lose its message."""
@@ -215,7 +220,7 @@ class MessageLog:
 
     def listed_lanes(self) -> list[PeerSender]:
         """Return the lanes that users see as the outbox."""
-        return [each for each in self.lanes.values() if each.lane != PRECAUTION_LANE]
+        return [each for each in self.lanes.values() if each.lane not in _UNLISTED]
 
     def is_caught_up(self, peer: PeerId) -> bool:
         """Whether no published message waits for a member."""
@@ -455,7 +460,7 @@ class MessageLog:
                 each.state, each.reason = DeliveryState.FAILED, _PASSED_ON
             each.ended()
             self.notify_watchers(each, each.state)
-        if taken and lane.lane != PRECAUTION_LANE:
+        if taken and lane.lane not in _UNLISTED:
             self._counts["messages_acknowledged" if lane.lane == UNASKED_LANE else "messages_passed_on"] += len(taken)
         if taken and self._is_durable:
             self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
@@ -466,7 +471,7 @@ class MessageLog:
         rights = self.context.gate.rights
         if lane.lane == MAIN_LANE or rights.removal(rights.own) is not None:
             return False
-        return lane.lane in JOB_LANES or self.succession.keeps(lane)
+        return lane.lane in ALL_JOB_LANES or self.succession.keeps(lane)
 
     def fail_all(self, lane: PeerSender, reason: str) -> None:
         """Fail the messages of a member that has gone. Those that are only on disk are counted, and not listed."""
@@ -480,13 +485,15 @@ class MessageLog:
 
     def created(self, receipt: Receipt) -> None:
         """Report a message that was accepted."""
-        self._counts["messages_accepted"] += receipt.lane != PRECAUTION_LANE
+        self._counts["messages_accepted"] += receipt.lane not in _UNLISTED
         if self.watchers:
             self.notify_watchers(receipt, DeliveryState.CREATED)
 
     def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
         """Remove the messages of one acknowledgement."""
-        self._counts["messages_acknowledged"] += len(receipts)
+        self._counts["messages_acknowledged"] += 0 if lane.lane in _UNLISTED else len(receipts)
+        if lane.lane in JOB_LANES:
+            self.on_jobs_confirmed(lane, receipts)
         self.context.gaps.review(lane.peer)
         if self._is_durable:
             self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number for receipt in receipts])
@@ -497,8 +504,8 @@ class MessageLog:
     def changed(self, lane: PeerSender, receipt: Receipt) -> None:
         """Act on a message's new state, other than acknowledged."""
         state = receipt.state
-        if lane.lane == PRECAUTION_LANE:
-            if self._is_durable:
+        if lane.lane in _UNLISTED:
+            if self._is_durable and state in ENDS:
                 self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number])
         elif state in ENDS:
             if lane.lane in PARCEL_LANES and state is DeliveryState.FAILED:

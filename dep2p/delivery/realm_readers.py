@@ -1,6 +1,7 @@
 """Puts together the parts that know a realm's readers, and that move waiting messages when those change."""
 
-from typing import Final
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -9,7 +10,6 @@ from dep2p.delivery.audience_finder import AudienceFinder
 from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.eviction import evict_when_short
 from dep2p.delivery.inheritance import Inheritance
-from dep2p.delivery.job_moves import JobMoves
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.previous_release.misplaced import move_misplaced
@@ -30,6 +30,9 @@ from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.realm.interface import MemberEvent
 from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.delivery.held_jobs import HeldJobs
 
 _FIRST_CONTACT_S: Final = 4.0
 _POLL_S: Final = 0.05
@@ -84,6 +87,14 @@ class RealmReaders:
             captures,
             context.limits.pubsub_absent_subscriber_s,
         )
+        log.on_jobs_confirmed = lambda lane, jobs: self.held_jobs.keep_confirmed(lane, jobs)
+
+    @cached_property
+    def held_jobs(self) -> "HeldJobs":
+        """The part for the jobs of MQTT sites."""
+        from dep2p.delivery.held_jobs import HeldJobs
+
+        return HeldJobs(self._log, self.known, self.lanes)
 
     def restore(self) -> None:
         """Load who reads what, and go on with the backfills of the last run."""
@@ -112,11 +123,17 @@ class RealmReaders:
                     self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
                 nursery.start_soon(self._unaddressed.run)
                 nursery.start_soon(self._succession.run)
-                nursery.start_soon(JobMoves(self._log, self.known, self.lanes).run)
+                nursery.start_soon(self._move_jobs)
                 nursery.start_soon(evict_when_short, self._log, self.known)
                 task_status.started()
         finally:
             end()
+
+    async def _move_jobs(self) -> None:
+        await self.lanes.busy_job_lanes()
+        from dep2p.delivery.job_moves import JobMoves
+
+        await JobMoves(self._log, self.known, self.lanes).run()
 
     def _on_loaded(self) -> None:
         self.inferred.on_loaded()

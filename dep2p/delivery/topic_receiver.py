@@ -33,7 +33,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.gossipsub.absent_subscribers import RETURN_S
-from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, split_key
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
 from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
@@ -54,6 +54,12 @@ class BrokerReader(Protocol):
 
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
+
+    def take_jobs(self, jobs: Sequence[Arrival]) -> None:
+        """Give jobs to their shared subscriptions, once each, and set the ``refusal`` of those that are not taken."""
+
+    def answer_for_jobs(self, questions: Sequence[Arrival]) -> None:
+        """Settle each copy of a job once the broker no longer has that job."""
 
     async def stored(self) -> bool:
         """Wait until the sessions have them on disk; return False if the broker has stopped before."""
@@ -113,7 +119,9 @@ class TopicReceiver:
         source = arrivals[0].source
         if not self.started.is_set():
             await self.started.wait()
-        if source.lane in PARCEL_LANES or (
+        if source.lane in HELD_JOB_LANES:
+            await self._ask_broker(arrivals)
+        elif source.lane in PARCEL_LANES or (
             source.peer != self._rights.own and any([each.record.run for each in arrivals if each.record is not None])
         ):
             await self.forwarded.receive(arrivals)
@@ -130,6 +138,9 @@ class TopicReceiver:
     async def _deliver(self, arrivals: list[Arrival]) -> None:
         source = arrivals[0].source
         arrivals = [each for each in arrivals if await self._admit(each)]
+        if jobs := [each for each in arrivals if each.job_of and each.is_shared_job]:
+            arrivals = [each for each in arrivals if not each.is_shared_job]
+            await self._give_to_broker(jobs)
         new = [each for each in arrivals if not (each.is_for_programs or each.job_of)]
         while not (source.is_over or await self._keep(new)):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
@@ -189,7 +200,7 @@ class TopicReceiver:
             if reason := await self._open(arrival, is_judged=is_judged) or self._objection(arrival):
                 arrival.source.settle(arrival, "rejected", reason)
                 return False
-        if is_new:
+        if is_new and not (arrival.is_from_client and arrival.is_shared_job):  # such a job has no seqno
             self._pubsub.logged.arrived(message, arrival.author)
             if self._router_trace.log is not None:
                 self._trace(arrival)
@@ -224,6 +235,7 @@ class TopicReceiver:
                 arrival.payload = None  # a capture keeps it sealed
                 if (
                     is_judged
+                    or arrival.is_shared_job
                     or self._pubsub.joined.has_subscription(message.topic)
                     or self.is_broker_expected(message.topic)
                 ):
@@ -235,6 +247,31 @@ class TopicReceiver:
         except SealedContentError as error:
             arrival.refusal = str(error)
         return arrival.refusal if is_judged else ""
+
+    # Shared subscriptions
+
+    async def _give_to_broker(self, jobs: list[Arrival]) -> None:
+        """Confirm jobs when the broker has them on disk."""
+        source = jobs[0].source
+        while not source.is_over:
+            if (broker := self.broker) is not None:
+                broker.take_jobs([each for each in jobs if not each.refusal])
+                if await broker.stored():
+                    for each in jobs:
+                        source.settle(each, "rejected" if each.refusal else "kept", each.refusal)
+                    return
+            elif trio.current_time() >= self._broker_due_s:
+                for each in jobs:
+                    source.settle(each, "rejected", "the member no longer has an MQTT listener")
+                return
+            await trio.sleep(STORE_RETRY_S)
+
+    async def _ask_broker(self, questions: list[Arrival]) -> None:
+        """Without a broker there is no answer, so the asker moves the jobs in the end."""
+        while self.broker is None and not questions[0].source.is_over:  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+        if self.broker is not None:
+            self.broker.answer_for_jobs(questions)
 
     # The broker and the captures
 

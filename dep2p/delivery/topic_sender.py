@@ -34,7 +34,7 @@ from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.delivery.lanes import UNASKED_LANE
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, UNASKED_LANE
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.service import Captures
@@ -188,7 +188,7 @@ class DeliveryTopics:
         hubs, log = self._pubsub.hubs, self._log
         is_hub_of_leaves = self._membership.topology.is_leaf and not hubs.is_leaf
         waiting = (each for each in log.lanes.values() if each.backlog and each.peer != self._rights.own)
-        lanes = [] if is_hub_of_leaves else list(waiting)
+        lanes = [] if is_hub_of_leaves else [each for each in waiting if each.lane not in HELD_JOB_LANES]
         with trio.move_on_after(log.context.limits.drain_timeout_s):
             if lanes:
                 await hubs.wait_while_starting()
@@ -329,9 +329,9 @@ class DeliveryTopics:
 
     def _is_read_here(self, topic: str, origin: object | None) -> bool:
         """Whether a subscription without a group reads the topic, or is expected back."""
-        readers = self._pubsub.joined.local_readers(topic, origin)
+        readers, for_shares = self._pubsub.joined.local_readers(topic, origin), self._known.own_shares.subscriptions
         is_expected = self._is_program_returning(topic) or self.receiver.is_broker_expected(topic)
-        return is_expected or any(each.group is None for each in readers)
+        return is_expected or any(each.group is None and each not in for_shares for each in readers)
 
     def _is_program_returning(self, topic: str) -> bool:
         if not self._programs.filters.is_returning(topic):

@@ -135,7 +135,7 @@ class UnaddressedMessages:
         if self._period is None:
             lane = self._lane(UNASKED_LANE if self.is_awaited else PRECAUTION_LANE)
             rows = (row for each in self._known.directory.members.values() for row in each.rows)
-            groups = [row.group_key for row in rows if row.kind is ReaderKind.WORKER]
+            groups = [row.group_key for row in rows if row.is_worker]
             # Stamps are rounded, and to hand a capture a message twice is harmless.
             self._period = _Period(lane.lane, lane.core.next_number, self._context.ages.now_s() + 0.001, groups)
         if not is_in_scope(self._period.scope, topic):
@@ -186,7 +186,7 @@ class UnaddressedMessages:
             self._give(period, member, fresh, served)
         period.served[member] = _Served(tuple(dict.fromkeys([*served.rows, *_addressed(new.rows)])), new.away_since_s)
         for row in new.rows:
-            if row.kind is ReaderKind.WORKER and row.group_key not in period.groups:
+            if row.is_worker and row.group_key not in period.groups:
                 period.groups.append(row.group_key)
                 target = self._lanes.job_lane(member, row.group_key)
                 self._backfill.plan(self._lane(period.lane), target, LateGroup(row), first=period.first)

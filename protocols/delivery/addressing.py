@@ -1,8 +1,8 @@
 """Chooses the members that get a new message, from the rows that read its topic. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow, RowState
 from dep2p.types import PeerId
@@ -23,6 +23,13 @@ class TopicGroupWorkers(Struct):
     running: list[PeerId] = []
     expected: list[PeerId] = []
     """They get jobs only while no other runs."""
+    standing_by: list[PeerId] = []
+    """Those of the expected that are sites and are up. They store jobs for clients that are away."""
+
+    @property
+    def preferred(self) -> list[PeerId]:
+        """The members among which a new job's worker is chosen."""
+        return self.running or self.standing_by or self.expected
 
 
 class Addressees(Struct):
@@ -50,7 +57,12 @@ class Addressees(Struct):
     @property
     def workers(self) -> dict[bytes, list[PeerId]]:
         """The members among which each group's worker is chosen."""
-        return {key: each.running or each.expected for key, each in self.groups.items()}
+        return {key: each.preferred for key, each in self.groups.items()}
+
+
+def with_kinds(members: Iterable[TopicMember], kinds: Container[ReaderKind]) -> list[TopicMember]:
+    """Return the members with only some of their rows."""
+    return [structs.replace(each, rows=[row for row in each.rows if row.kind in kinds]) for each in members]
 
 
 def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
@@ -80,7 +92,7 @@ def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
             _add_workers(found.groups, member, rows)
             found.has_undeclared |= ReaderKind.UNDECLARED in kinds
         else:
-            lapsed_workers |= {each.group_key: member.peer for each in rows if each.kind is ReaderKind.WORKER}
+            lapsed_workers |= {each.group_key: member.peer for each in rows if each.is_worker}
     found.unserved = [peer for key, peer in lapsed_workers.items() if key not in found.groups]
     found.lapsed = list(dict.fromkeys([*found.lapsed, *found.unserved]))
     if found.has_undeclared:
@@ -97,6 +109,7 @@ def _counts(row: ReaderRow, *, is_up: bool) -> bool:
 def _leave_choice_to_workers(found: Addressees) -> None:
     """An undeclared reader may be a worker of release 0.5.0. Those all get the message, and agree who takes it."""
     workers = {peer: None for each in found.workers.values() for peer in each}
+    workers |= {peer: None for each in found.groups.values() for peer in each.standing_by}
     found.readers = list(dict.fromkeys(found.readers) | workers)
     found.plain = [each for each in found.plain if each not in workers]
     found.groups = {}
@@ -104,9 +117,11 @@ def _leave_choice_to_workers(found: Addressees) -> None:
 
 def _add_workers(groups: dict[bytes, TopicGroupWorkers], member: TopicMember, rows: list[ReaderRow]) -> None:
     for row in rows:
-        if row.kind is ReaderKind.WORKER:
+        if row.is_worker:
             workers = groups.setdefault(row.group_key, TopicGroupWorkers())
             if member.is_up and row.state is RowState.OPEN:
                 workers.running.append(member.peer)
             else:
                 workers.expected.append(member.peer)
+                if member.is_up and row.kind is ReaderKind.SHARE:
+                    workers.standing_by.append(member.peer)

@@ -35,7 +35,10 @@ PASSING_LANES: Final = range(112, 120)
 CLIENT_LANES: Final = (CLIENT_LANE, *PASSING_LANES)
 JOB_LANES: Final = range(128, 144)
 """The jobs of groups for which this node has chosen the member."""
-LINKS_MAX: Final = PARCEL_LANES.stop + len(PASSING_LANES) + len(JOB_LANES)
+HELD_JOB_LANES: Final = range(144, 160)
+"""For each of those: copies of the jobs that a site has stored, until a client has acknowledged them."""
+ALL_JOB_LANES: Final = range(JOB_LANES.start, HELD_JOB_LANES.stop)
+LINKS_MAX: Final = PARCEL_LANES.stop + len(PASSING_LANES) + len(ALL_JOB_LANES)
 LANE_SPAN: Final = 10**10
 """The number in a message's id is its lane times this, plus its number in the lane."""
 
@@ -63,7 +66,7 @@ def prefixes_of(filters: Iterable[str]) -> frozenset[str]:
 
 def has_link(lane: int) -> bool:
     """Whether a lane's messages are sent."""
-    return (lane < PARCEL_LANES.stop and lane != UNASKED_LANE) or lane in PASSING_LANES or lane in JOB_LANES
+    return (lane < PARCEL_LANES.stop and lane != UNASKED_LANE) or lane in PASSING_LANES or lane in ALL_JOB_LANES
 
 
 def is_of_author(lane: int) -> bool:

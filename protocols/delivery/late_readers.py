@@ -77,6 +77,8 @@ class LateGroup(Struct, frozen=True, tag="group"):
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
+        if record.is_from_client and self.row.kind is ReaderKind.SHARE:  # its broker has chosen the worker
+            return None
         if record.served is None and matches(self.row.filter, record.topic):
             return structs.replace(record, group=self.row.group_key)
         return None

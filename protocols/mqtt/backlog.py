@@ -85,7 +85,8 @@ class BrokerSpace:
         """By counter, the acknowledged messages that were dropped and are not among the node's losses yet."""
         self.held_jobs: Counter[int] = Counter()
         """The ids of the jobs in all backlogs."""
-        self.on_job_left: Callable[[str, int], None] = lambda _share, _job_id: None
+        self.on_job_left: list[Callable[[str, int], None]] = []
+        """Called with the shared subscription and the id of a job that is in no backlog any more."""
         self._tokens = MemberShares[str](bytes_max)
 
     def lose(self, counter: str, count: int = 1, *, qos: int = 1) -> None:
@@ -310,7 +311,8 @@ class MqttBacklog:
         if (job_id := entry.message.job_id) and (left := held.pop(job_id) - 1):
             held[job_id] = left
         elif job_id:
-            self._space.on_job_left(entry.share, job_id)
+            for notify in self._space.on_job_left:
+                notify(entry.share, job_id)
         size = entry.size_bytes
         if self.shared and (shared := self.shared.get(seq)) is not None:
             size -= shared.size_bytes

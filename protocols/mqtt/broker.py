@@ -412,7 +412,7 @@ class MqttBroker:
                 f"a daemon can have {SHARES_MAX} shared subscriptions, and a token must leave some for others",
             )
         if not session.record.is_site_only:
-            self.dispatch.realm.follow(parsed.names)
+            self.dispatch.realm.follow(parsed.names, is_shared=parsed.is_shared)
         self._add_filter(session, text, parsed, options)
         if parsed.is_shared and options.qos:
             session.store_backlog()

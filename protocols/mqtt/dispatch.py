@@ -6,7 +6,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from dep2p.protocols.mqtt.backlog import SHARED_BYTES_MIN, BacklogEntry, BrokerSpace, SharedPayload
-from dep2p.protocols.mqtt.job_copies import JobCopies, JobCopy, JobOrigin, JobRefusal, JobState, job_id_of
+from dep2p.protocols.mqtt.job_ids import TakenJobs
 from dep2p.protocols.mqtt.local_values import LocalValues
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup, TopicRoute
@@ -14,7 +14,6 @@ from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.waiting_jobs import WaitingJobs
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.protocols.services.group_choice import chosen_reader
 from dep2p.types import PeerId
 
 WILL_KEY: Final = "will:"
@@ -34,7 +33,7 @@ class BrokerRealm(Protocol):
         """Whether this node has a rule that seals a topic."""
         ...
 
-    def follow(self, names: Sequence[str]) -> None:
+    def follow(self, names: Sequence[str], *, is_shared: bool) -> None:
         """Receive the messages of these names and patterns. Raises MqttError."""
         ...
 
@@ -51,6 +50,14 @@ class BrokerRealm(Protocol):
 
     def is_leaf(self, peer: PeerId) -> bool:
         """Whether a member, which may be this node, keeps a connection only to its hub."""
+        ...
+
+    def has_table(self, peer: PeerId, name: str) -> bool:
+        """Whether this node has a member's own word on its readers of a topic."""
+        ...
+
+    def keep_copy(self, site: PeerId, text: str, job: MqttMessage) -> None:
+        """Have the log keep a job that another site has stored, and move it if that site is lost."""
         ...
 
     def wake(self, site: MqttSite) -> None:
@@ -78,9 +85,9 @@ class MqttDispatch:
         """Called when `SharedGroup.is_full` changes."""
         self.local_values: LocalValues = LocalValues(space)
         self.jobs: WaitingJobs = WaitingJobs(space)
-        self.copies: JobCopies = JobCopies(space, realm.own)
+        self.taken: TakenJobs = TakenJobs()
+        self.is_stopping: bool = False
         space.on_room = self.hand_out
-        space.on_job_left = self.copies.store_done
 
     def may_publish(self, route: TopicRoute) -> bool:
         """Whether this node has the right to publish to a topic."""
@@ -141,10 +148,12 @@ class MqttDispatch:
         route = self.table.route(message.topic)
         return [each for each in group.sites if each in route.sites] if self.may_pass_on(route, message) else []
 
-    def to_group(self, group: SharedGroup, sites: list[MqttSite], message: MqttMessage, now: float) -> None:
+    def to_group(
+        self, group: SharedGroup, sites: list[MqttSite], message: MqttMessage, now: float, *, is_owed: bool = False
+    ) -> None:
         """Deliver to one client of a shared subscription, here or at one of the sites, or wait until one has room."""
         if message.qos and (self.jobs.first(group.text) is not None or group.is_busy(sites)):
-            self.jobs.add(group.text, message)
+            self.jobs.add(group.text, message, is_owed=is_owed)
         else:
             self._assign(group, sites, message, now)
         self.hand_out(group.text, now)
@@ -153,13 +162,26 @@ class MqttDispatch:
         """Keep the jobs of the sessions that this daemon's stop or crash ends."""
         self.jobs.expect_workers([*self.table.groups, *self.jobs.backlogs], now)
 
+    def prepare_stop(self, now: float) -> None:
+        """Pass all jobs on from now on. Those that stayed would be moved, and be repeated at this site's return."""
+        self.is_stopping = True
+        self.expect_workers(now)
+        for text in list(self.jobs.backlogs):
+            self.hand_out(text, now)
+
+    def _may_hand_out(self, group: SharedGroup, sites: list[MqttSite], job: MqttMessage) -> bool:
+        active = group.active(sites)
+        if self.is_stopping and not (group.connected() or self.has_old_site(group, self.table.route(job.topic).name)):
+            return bool(active) and all(each.backlog.has_room(2 * message_bytes(job)) for each in active)
+        return bool(active or group.connected()) and not group.is_busy(sites)
+
     def hand_out(self, text: str, now: float) -> None:
         """Give the waiting jobs of a shared subscription to the connected workers that have room."""
         if (group := self.table.groups.get(text)) is None:
             return
         while (message := self.jobs.first(text)) is not None:
             sites = self.sites_of(group, message)
-            if group.is_busy(sites) or not (group.connected() or group.active(sites)):
+            if not self._may_hand_out(group, sites, message):
                 break
             self.jobs.remove_first(text)
             if group in self.table.route(message.topic).groups:
@@ -186,112 +208,30 @@ class MqttDispatch:
         elif chosen is not None and (message.qos or chosen.is_up):
             if message.qos and not message.job_id:
                 message = replace(message, job_id=chosen.own_run + chosen.backlog.last)
-            self.copies.note_passed_on(message.job_id)
+            self.taken.forget(message.job_id)
             chosen.deliver(BacklogEntry(message, message.qos, share=group.text))
             self.realm.wake(chosen)
         elif chosen is None:
             self.space.lose("messages_dropped_denied", qos=message.qos)
 
-    def to_own_groups(
-        self,
-        route: TopicRoute,
-        message: MqttMessage,
-        message_id: bytes,
-        now: float,
-        is_late: bool = False,
-        gets_it: Callable[[str], bool] = lambda _peer: True,
-        origin: JobOrigin | None = None,
-    ) -> None:
-        """For a message that other sites get too: deliver it where its id selects this site, or else keep a copy."""
-        for group in route.groups:
-            job = replace(message, job_id=job_id_of(message_id, group.text))
-            if self.copies.take_refused(group.text, job.job_id, origin):  # a replay, which no other site gets
-                self._take_or_refuse(JobCopy(self.realm.own, group.text, job, message_id), origin, now)
-                continue
-            sites = [each for each in group.sites if each in route.sites]
-            informed = [each for each in sites if gets_it(each.peer)]
-            key = group.text, job.job_id  # a will has the same one in each outage of its site
-            is_new = self.copies.renew(*key) if job.will_id else not self.copies.is_known(*key)
-            if not is_new or (not group.sessions and (informed or not sites)):
-                continue
-            peer = self._site_in_turn(group, sites if is_late or not group.sessions else informed, message_id, is_late)
-            copy = JobCopy(peer, group.text, job, message_id)
-            if peer != self.realm.own and job.qos and self.copies.has_room(message_bytes(job)):
-                self.copies.keep(copy, now)
-            elif peer == self.realm.own or not gets_it(peer) or job.qos:
-                self._take_or_refuse(copy, origin, now)
+    def take_job(self, text: str, job: MqttMessage, now: float, *, is_late: bool) -> bool:
+        """Take a job for which its author has chosen this site. Returns False if it has met a full backlog."""
+        if self.taken.is_repeat(job):
+            return True
+        group, dropped = self.table.groups.get(text), self.space.counts["messages_dropped_backlog_full"]
+        self.taken.add(job.job_id, is_late=is_late)
+        if group is not None and (group.sessions or self.sites_of(group, job)):
+            self.to_group(group, [] if group.connected() else self.sites_of(group, job), job, now)
+        else:  # its workers have just left, or have yet to return after a restart
+            self.jobs.expect_workers([text], now)
+            self.jobs.add(text, job)
+        if is_refused := self.space.counts["messages_dropped_backlog_full"] > dropped:
+            self.taken.forget(job.job_id)
+        return not is_refused
 
-    def _take_or_refuse(self, copy: JobCopy, origin: JobOrigin | None, now: float) -> None:
-        dropped = self.space.counts["messages_dropped_backlog_full"]
-        if copy.message.qos:  # another site may take it too, and then pass it to this one
-            self.copies.kept_here[copy.message.job_id] = True
-        self._take(copy, now)
-        if self.space.counts["messages_dropped_backlog_full"] > dropped:
-            self.copies.note_refused(copy.message.job_id, JobRefusal(now, copy.share, origin))
-
-    def keep_for_workers(
-        self,
-        text: str,
-        message: MqttMessage,
-        message_id: bytes,
-        now: float,
-        gets_it: Callable[[str], bool],
-        origin: JobOrigin | None = None,
-    ) -> None:
-        """Keep a job for workers that have yet to return after a restart, unless another site with workers gets it."""
-        group, job = self.table.groups.get(text), replace(message, job_id=job_id_of(message_id, text))
-        if group is not None and group.sessions:
-            return
-        is_served = group is not None and any(gets_it(each.peer) for each in group.sites)
-        is_replay = self.copies.take_refused(text, job.job_id, origin)
-        if is_replay or not (is_served or self.copies.is_known(text, job.job_id)):
-            self.copies.remember(text, job.job_id, JobState.DONE)
-            self.copies.kept_here[job.job_id] = True
-            self.jobs.add(text, job, is_owed=True)
-            self.hand_out(text, now)
-
-    def _site_in_turn(self, group: SharedGroup, sites: list[MqttSite], message_id: bytes, is_late: bool) -> PeerId:
-        """Another site may long have done a late job, so one of them is asked first."""
-        own, active = self.realm.own, [each.peer for each in group.active(sites)]
-        if is_late and sites:
-            peers = active or [each.peer for each in sites]
-        else:
-            peers = active + [own] * bool(group.connected()) or [own, *(each.peer for each in sites if each.is_up)]
-        return chosen_reader(peers, message_id) or own
-
-    def take_over(self, copy: JobCopy, now: float) -> None:
-        """Act on a job that its site will not do: ask the next site that may have it, or else take it."""
-        group, waived = self.table.groups.get(copy.share), (*copy.waived, copy.peer)
-        for site in group.sites if group is not None and copy.message_id else ():
-            if site.is_up and site.peer not in waived:
-                self.copies.keep(JobCopy(site.peer, copy.share, copy.message, copy.message_id, waived=waived), now)
-                return
-        self.copies.taken_over[copy.message.job_id] = True
-        self._take(copy, now, is_owed=True)  # its publisher has a receipt already
-
-    def _take(self, copy: JobCopy, now: float, *, is_owed: bool = False) -> None:
-        self.copies.drop(copy.message.job_id)
-        self.copies.remember(copy.share, copy.message.job_id, JobState.DONE)
-        if (group := self.table.groups.get(copy.share)) is None or (
-            is_owed and self.jobs.first(copy.share) is not None
-        ):
-            self.jobs.add(copy.share, copy.message, is_owed=is_owed)
-            self.hand_out(copy.share, now)
-        else:
-            self.to_group(group, [] if group.connected() else self.sites_of(group, copy.message), copy.message, now)
-
-    def take_over_from(self, lost: MqttSite, now: float, *, is_final: bool = False) -> None:
-        """Give a lost site's jobs to connected workers. It may have done some, so those of QoS 2 must wait for it."""
-        for share, copies in self.copies.of_site(lost.peer).items():
-            group = self.table.groups.get(share)
-            has_workers = group is not None and (group.connected() or group.active(group.sites))
-            for job_id, copy in list(copies.items()) if has_workers or is_final else ():
-                if copy.message.qos == 1 or not copy.is_taken:
-                    lost.questions.pop(job_id, None)
-                    self.take_over(copy, now)
-                elif is_final:
-                    self.copies.drop(job_id)
-                    self.space.lose("messages_dropped_site_gone")
+    def has_old_site(self, group: SharedGroup, name: str) -> bool:
+        """Whether one of a group's sites may run release 0.5.0, so that the log cannot give it a topic's jobs."""
+        return not all(self.realm.has_table(each.peer, name) for each in group.sites)
 
     def reassign(self, session: MqttSession, now: float) -> None:
         """Give the shared messages of a disconnected session to others: to connected ones, or any if it has ended."""
@@ -323,5 +263,5 @@ class MqttDispatch:
                 sites = self.sites_of(group, entry.message)
                 if group.connected() or group.active(sites):
                     lost.backlog.finish(seq)
-                    self.copies.taken_over[entry.message.job_id] = True
+                    self.taken.add(entry.message.job_id, is_late=True)
                     self.to_group(group, sites, entry.message, now)

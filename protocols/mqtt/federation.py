@@ -14,6 +14,7 @@ from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
 from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.fields import read_properties
 from dep2p.protocols.mqtt.job_copies import JobCopy, JobState
+from dep2p.protocols.mqtt.job_election import JobElection
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import malformed
@@ -54,6 +55,9 @@ class Federation:
         self._wills: dict[int, Will] = {}
         self.sites: dict[PeerId, MqttSite] = {}
         self.directory: SiteDirectory = SiteDirectory(self._realm, self.sites)
+        self.election: JobElection = JobElection(dispatch)
+        self.on_interest: Callable[[], None] = lambda: None
+        """Called when the local subscriptions change, or a worker comes or goes."""
         self.restored_cursors: dict[str, tuple[bytes, int]] = {}
         self.cursors: dict[str, tuple[bytes, int]] = {}
         """The epoch and the number of the last message of a client that each lane has brought."""
@@ -84,7 +88,7 @@ class Federation:
     def forget(self, site: MqttSite, now: float) -> None:
         """Remove a site that is gone for good."""
         self._set_interest(site, SiteInterest())
-        self._dispatch.take_over_from(site, now, is_final=True)
+        self.election.take_over_from(site, now, is_final=True)
         self.sites.pop(site.peer).discard()
         self.directory.review(site.peer)
         for lane in [lane for lane in self.cursors if lane.startswith(site.peer)]:
@@ -106,6 +110,7 @@ class Federation:
 
     def interest_changed(self) -> None:
         """Tell all sites the local subscriptions again."""
+        self.on_interest()
         self._hub_lacks_interest = True
         for site in self.sites.values():
             site.lacks_interest = True
@@ -140,26 +145,33 @@ class Federation:
 
     def ask_about_jobs(self, now: float) -> None:
         """Ask the sites about the jobs whose copies are due."""
-        for copy in self._dispatch.copies.take_due(now):
+        for copy in self.election.copies.take_due(now):
             (site := self.site(copy.peer)).questions[copy.message.job_id] = copy.share
             self._realm.wake(site)
 
     def confirmed(self, site: MqttSite, update: SiteUpdate, states: Sequence[JobState], now: float) -> None:
         """Act on the response to an update."""
-        copies, answers = self._dispatch.copies, iter(states)
+        copies, answers = self.election.copies, iter(states)
         for job_id in chain.from_iterable(update.jobs.values()):
             site.questions.pop(job_id, None)
             if (copy := copies.answered(site.peer, job_id, next(answers, JobState.WAIVED), now)) is not None:
-                self._dispatch.take_over(copy, now)
+                self.election.take_over(copy, now)
         for seq, entry in update.entries:
-            if entry.message.job_id and seq in site.backlog.entries and copies.has_room(entry.size_bytes):
-                copies.keep(JobCopy(site.peer, entry.share, entry.message, is_taken=True), now)
+            if entry.message.job_id and seq in site.backlog.entries:
+                self._keep_copy(site, entry, now)
         site.confirmed(update)
         if site.peer == self.directory.hub and self._hub_lacks_interest and not site.lacks_interest:
             self._hub_lacks_interest = False
             for each in self.sites.values():
                 each.is_hub_bypassed = False
         self._hand_out(site, now)
+
+    def _keep_copy(self, site: MqttSite, entry: BacklogEntry, now: float) -> None:
+        group, name = self._table.groups.get(entry.share), self._table.route(entry.message.topic).name
+        if self._realm.has_table(site.peer, name) and not (group and self._dispatch.has_old_site(group, name)):
+            self._realm.keep_copy(site.peer, entry.share, entry.message)
+        elif self.election.copies.has_room(entry.size_bytes):
+            self.election.copies.keep(JobCopy(site.peer, entry.share, entry.message, is_taken=True), now)
 
     def _hand_out(self, site: MqttSite, now: float) -> None:
         for text in site.record.interest.shares:
@@ -329,7 +341,7 @@ class Federation:
         states: list[JobState] = []
         for share, ids in update.jobs.items():
             may_take = self._realm.allows(peer, RightKind.SUBSCRIBE, parse_filter(share).names[0])
-            states += [self._dispatch.copies.answer(peer, share, each, may_take=may_take) for each in ids]
+            states += [self.election.copies.answer(peer, share, each, may_take=may_take) for each in ids]
         return states
 
     def _check(self, update: SiteUpdate) -> None:
@@ -352,17 +364,17 @@ class Federation:
             self._space.counts["messages_expired"] += 1
         elif not entry.share:
             self._to_sessions(site, route, message, now)
-        elif message.job_id and not message.will_id and self._dispatch.copies.is_kept_here(message.job_id):
-            return  # a will is exempt, because its id recurs
+        elif self._dispatch.taken.is_repeat(message):
+            return
         elif (group := self._table.groups.get(entry.share)) is not None and group in route.groups:
             if group.is_full and not site.follows_room:
                 site.lacks_room = True
                 self._realm.wake(site)
             site.follows_room = True
-            self._dispatch.copies.drop(message.job_id)
-            self._dispatch.copies.kept_here[message.job_id] = True
+            self.election.copies.drop(message.job_id)
+            self._dispatch.taken.add(message.job_id)
             others = [] if group.connected() else self._dispatch.sites_of(group, message)
-            self._dispatch.to_group(group, others, message, now)
+            self._dispatch.to_group(group, others, message, now, is_owed=True)
         elif group is None and message.qos and self._dispatch.jobs.is_expected(entry.share, now):
             self._dispatch.jobs.add(entry.share, message)
         else:
@@ -406,7 +418,7 @@ class Federation:
             self._space.counts["wills_published_for_sites"] += 1
             self._to_sessions(site, route, message, now)
             holders = self.holders_of(message)
-            self._dispatch.to_own_groups(route, message, b"%d" % message.will_id, now, False, holders.__contains__)
+            self.election.to_own_groups(route, message, b"%d" % message.will_id, now, False, holders.__contains__)
             able = (peer for peer in peers if self._may_publish_will(peer, route.name))
             if next(able, None) != self._realm.own:
                 continue

@@ -1,6 +1,6 @@
 """Copies of the jobs that another site should do. Each is kept until that site says that it has done the job.
 
-A site has such a copy after passing a job on, and when a program's message, which all sites get, selects another one.
+A site has such a copy when a `JobElection` selects another one, or it passes a job on beside a site of release 0.5.0.
 Sites may disagree on whose turn it is. One that is asked about a job that it never took waives it, and the asker takes
 the job once all have done so, as in the mutual exclusion of Ricart and Agrawala (1981).
 """
@@ -8,11 +8,9 @@ the job once all have done so, as in the mutual exclusion of Ricart and Agrawala
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
-from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Final
 
-from cachetools import FIFOCache
 from msgspec import Struct
 
 from dep2p.protocols.mqtt.backlog import BrokerSpace
@@ -28,7 +26,6 @@ REFUSED_RANGE_KEY: Final = "refused range:"
 _FIRST_PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 30.0
 _PAST_MAX: Final = 131_072
-_KEPT_HERE_MAX: Final = 16_384
 _REFUSED_MAX: Final = 32_768
 _DONE_PAGE_ITEMS: Final = 128
 
@@ -68,11 +65,6 @@ class JobRefusal(Struct, array_like=True, gc=False):
     origin: JobOrigin | None
 
 
-def job_id_of(message_id: bytes, share: str) -> int:
-    """Return the id that all sites give to a message in one shared subscription."""
-    return int.from_bytes(blake2b(message_id + share.encode(), digest_size=8).digest())
-
-
 class JobCopies:
     """The copies of one site, which are stored with its sessions."""
 
@@ -87,10 +79,6 @@ class JobCopies:
         """Of older refusals, only the lowest and highest sequence number, by author and shared subscription."""
         self._by_site: dict[tuple[PeerId, str], dict[int, JobCopy]] = {}
         self.by_id: dict[int, JobCopy] = {}
-        self.kept_here: FIFOCache[int, bool] = FIFOCache(_KEPT_HERE_MAX)
-        """Jobs that this site has taken or was sent, and has not passed on. Another site may send them once more."""
-        self.taken_over: FIFOCache[int, bool] = FIFOCache(_PAST_MAX)
-        """The same for the jobs of a lost site. It may return after any number of other jobs."""
         self._done_page = 0
         self._done: dict[str, list[int]] = {}
         """The ids in the last stored page, by shared subscription."""
@@ -147,17 +135,7 @@ class JobCopies:
 
     def is_known(self, share: str, job_id: int) -> bool:
         """Whether this site has had a job, or has left it to another."""
-        has_had = job_id in self.kept_here or job_id in self._space.held_jobs
-        return has_had or (share, job_id) in self._past or job_id in self.by_id
-
-    def is_kept_here(self, job_id: int) -> bool:
-        """Whether a job that another site sends would be a repeat."""
-        return job_id in self.kept_here or job_id in self.taken_over
-
-    def note_passed_on(self, job_id: int) -> None:
-        """Accept a job again, since the next site may send it back."""
-        self.kept_here.pop(job_id, False)
-        self.taken_over.pop(job_id, False)
+        return job_id in self._space.held_jobs or (share, job_id) in self._past or job_id in self.by_id
 
     def renew(self, share: str, job_id: int) -> bool:
         """Forget the answer about a job whose id is used again. Returns False if this site has waived it meanwhile."""
@@ -172,7 +150,6 @@ class JobCopies:
     def note_refused(self, job_id: int, refusal: JobRefusal) -> None:
         """Store that a job has met a full backlog. All sites take it for done, but its publisher may replay it."""
         journal = self._space.journal
-        self.kept_here.pop(job_id, False)
         self._refused[job_id] = refusal
         journal.put(f"{REFUSED_KEY}{job_id}", lambda: refusal)
         if len(self._refused) <= _REFUSED_MAX:

@@ -151,16 +151,16 @@ def _restore_jobs(
             backlog.restore(logs[backlog.partition], {})
             broker.dispatch.jobs.backlogs[key.removeprefix(JOBS_KEY)] = backlog
         elif key.startswith(COPY_KEY):
-            broker.dispatch.copies.keep(decode(value, type=JobCopy), now)
+            broker.federation.election.copies.keep(decode(value, type=JobCopy), now)
         elif key.startswith(DONE_KEY):
             done[int(key.removeprefix(DONE_KEY))] = decode(value, type=dict[str, list[int]])
         elif key.startswith(REFUSED_KEY):
             refused[int(key.removeprefix(REFUSED_KEY))] = decode(value, type=JobRefusal)
         elif key.startswith(REFUSED_RANGE_KEY):
             bounds = decode(value, type=tuple[bytes, bytes])
-            broker.dispatch.copies.refused_ranges[key.removeprefix(REFUSED_RANGE_KEY)] = bounds
-    broker.dispatch.copies.restore_refused(refused)
-    broker.dispatch.copies.restore_done(done)
+            broker.federation.election.copies.refused_ranges[key.removeprefix(REFUSED_RANGE_KEY)] = bounds
+    broker.federation.election.copies.restore_refused(refused)
+    broker.federation.election.copies.restore_done(done)
 
 
 def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:

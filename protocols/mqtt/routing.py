@@ -104,6 +104,8 @@ class TopicRoute(Struct, frozen=True):
     sites: list[MqttSite]
     site_targets: list[RouteTarget] = []
     """Further sessions, for the messages of this daemon's clients only."""
+    reading_sites: list[MqttSite] = []
+    """Those of the sites that want every message, and not only their turn in a shared subscription."""
 
     @property
     def needs_disk(self) -> bool:
@@ -197,6 +199,10 @@ class RoutingTable:
             if any(each.sessions if isinstance(each, SharedGroup) else _reads_realm(each) for each in readers)
         ]
 
+    def unshared_names(self) -> list[str]:
+        """Return those of the `local_names` that have a subscription which is not shared."""
+        return [name for name, readers in self._readers.items() if any(map(_reads_realm, readers))]
+
     def route(self, topic: bytes) -> TopicRoute:
         """Return the receivers of an MQTT topic. Raises MqttError if it is not valid."""
         route = self._routes.get(topic)
@@ -210,17 +216,21 @@ class RoutingTable:
     def _find(self, name: str) -> TopicRoute:
         route = TopicRoute(name, is_local(name) or self.is_confined(name), [], [], [])
         matched: dict[MqttSession, list[FilterOptions]] = {}
+        reading: set[MqttSite] = set()
         for subscribed in (name, *self._patterns.match(name)):
             for reader in self._readers.get(subscribed, ()):
                 if isinstance(reader, MqttSite):
                     if not route.is_local and reader not in route.sites and self._may_read(reader.peer, name):
                         route.sites.append(reader)
+                    if subscribed not in reader.record.interest.only_shared:
+                        reading.add(reader)
                 elif is_hidden(subscribed, name):
                     continue
                 elif isinstance(reader, SharedGroup):
                     route.groups.append(reader)
                 elif reader[0].may_read(name):
                     matched.setdefault(reader[0], []).append(reader[0].record.filters[reader[1]])
+        route.reading_sites.extend(each for each in route.sites if each in reading)
         for session, options in matched.items():
             echoing = [each for each in options if not each.no_local]
             targets = route.site_targets if session.record.is_site_only and not route.is_local else route.targets

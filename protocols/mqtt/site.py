@@ -37,11 +37,14 @@ class SiteInterest(Struct, frozen=True, omit_defaults=True):
     """For a leaf: the site that tells it about the others."""
     scope: Annotated[str, Meta(max_length=128)] | None = None
     """See `Failover.scope`."""
+    only_shared: Annotated[list[_Name], Meta(max_length=1_024)] = []
+    """Those of the names that only shared subscriptions need."""
 
     @property
     def size_bytes(self) -> int:
         """About its size in an update."""
-        return sum(len(each.encode()) + 8 for each in (*self.names, *self.shares, *(self.others or ()), self.hub))
+        texts = *self.names, *self.shares, *(self.others or ()), self.hub, *self.only_shared
+        return sum(len(each.encode()) + 8 for each in texts)
 
 
 class ListedSite(Struct, frozen=True, array_like=True):

@@ -35,11 +35,12 @@ class _OpenRealm:
     def seals(self, _name):
         return False
 
-    def retained(self, *_):
+    def retained(self, *_, **_options):
         return ()
 
     is_leaf = seals
-    follow = publish_soon = wake = retained
+    has_table = allows
+    follow = keep_copy = publish_soon = wake = retained
 
 
 def _converse(pieces, meanwhile=lambda _broker: None):

@@ -9,6 +9,7 @@ from dep2p.daemon.mqtt.cover import covering, is_covered, listed
 from dep2p.delivery.program_filters import ProgramFilters
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.readers.rows import filters_overlap
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.site import SiteInterest
 from dep2p.protocols.mqtt.topics import is_local
@@ -44,6 +45,10 @@ class _Sink(Subscription):
         self._pass_on(messages)
 
 
+def _apart_from(names: Collection[str], others: Collection[str]) -> list[str]:
+    return [name for name in names if name not in others and not any(filters_overlap(name, each) for each in others)]
+
+
 class RealmFeed:
     """Keeps a cover of the clients' filters subscribed, and passes each message on once."""
 
@@ -64,6 +69,10 @@ class RealmFeed:
         self._widened: set[str] = set()
         """The patterns of the cover that are wider than any filter."""
         self._wanted: set[str] = set()
+        self._unshared: set[str] = set()
+        """The filters of the subscriptions that are not shared."""
+        self._only_shared: list[str] = []
+        """The names of the cover that overlap none of those."""
         self._others: set[str] = set()
         self._interest: SiteInterest | None = None
         self._sinks: dict[str, _Sink] = {}
@@ -79,13 +88,19 @@ class RealmFeed:
         """Return the subscribed names and patterns."""
         return list(self._sinks)
 
+    def only_shared(self) -> frozenset[Subscription]:
+        """Return the subscriptions that only shared subscriptions need."""
+        return frozenset(self._sinks[name] for name in self._only_shared)
+
     def interest(self) -> SiteInterest:
         """Return what other sites should send. If the cover is too wide, they get the filters themselves."""
         if not self._widened:
-            return SiteInterest(self.names())
+            return SiteInterest(self.names(), only_shared=self._only_shared)
         if self._interest is None:
             self._others = self._other_names()
-            self._interest = SiteInterest(listed(self._wanted), others=listed(self._others))
+            self._interest = SiteInterest(
+                listed(self._wanted), others=listed(self._others), only_shared=self._only_shared
+            )
         return self._interest
 
     def _other_names(self) -> set[str]:
@@ -108,13 +123,18 @@ class RealmFeed:
     def _own_rights(self) -> RightSet:
         return self._rights.of(self._rights.own) or ALL_RIGHTS
 
-    def follow(self, names: Sequence[str]) -> None:
+    def follow(self, names: Sequence[str], *, is_shared: bool) -> None:
         """Extend the cover to one more filter. Raises MqttError."""
         if is_local(names[0]):
             return
         allowed = [each for name in names for each in self._own_rights().within(RightKind.SUBSCRIBE, name)]
         if not allowed:
             raise MqttError(ReasonCode.NOT_AUTHORIZED, denial_text("this node", RightKind.SUBSCRIBE, names[0]))
+        if not is_shared:
+            self._unshared.update(allowed)
+            if (only_shared := _apart_from(self._only_shared, allowed)) != self._only_shared:
+                self._only_shared = only_shared
+                self._changed()
         if not all(is_covered(name, self._sinks) for name in allowed):
             self._subscribe(covering([*self._sinks, *allowed], self._own_rights()), self._wanted.union(allowed))
         elif not self._wanted.issuperset(allowed):
@@ -122,9 +142,9 @@ class RealmFeed:
             if self._widened:
                 self._changed()
 
-    def cover(self, names: Collection[str]) -> None:
+    def cover(self, names: Collection[str], unshared: Collection[str]) -> None:
         """Subscribe to what these names need, and to nothing else. Raises MqttError, and then leaves nothing."""
-        rights = self._own_rights()
+        rights, self._unshared = self._own_rights(), set(unshared)
         exact = {each for name in names if not is_local(name) for each in rights.within(RightKind.SUBSCRIBE, name)}
         self._subscribe(covering(names, rights), exact)
 
@@ -146,7 +166,9 @@ class RealmFeed:
             widened = self._sinks.keys() - exact
             has_changed = self.names() != before or ((widened or self._widened) and exact != self._wanted)
             self._wanted, self._widened = exact, widened
-            if has_changed:
+            only_shared = _apart_from(self._sinks, self._unshared)
+            if has_changed or only_shared != self._only_shared:
+                self._only_shared = only_shared
                 self._first_match.cache_clear()
                 self._changed()
 

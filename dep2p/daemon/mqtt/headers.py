@@ -6,6 +6,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
+from msgspec.structs import replace
+
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.protocols.mqtt.bridge import ORIGIN_PREFIX
 from dep2p.protocols.mqtt.fields import PROPERTIES_BYTES_MAX, Property, encode_property, prefixed, read_properties
@@ -66,6 +68,13 @@ def _native_headers(
 def in_place_of(headers: MessageHeaders, site: PeerId) -> MessageHeaders:
     """Return the headers of a will that is published for a lost site."""
     return message_headers(headers, {**headers.own, OwnHeader.MQTT_LOST_SITE: tag_of(site)})
+
+
+def job_headers(job: MqttMessage, now: float) -> MessageHeaders:
+    """Return the headers of a job that this site has passed on. Raises ``ValueError`` if they are too large."""
+    headers = native_headers(replace(job, will_id=job.will_id % 2**63), job.origin, now)  # another site has chosen it
+    own = {**headers.own, OwnHeader.MQTT_JOB: (job.job_id % 2**64).to_bytes(8)}
+    return message_headers(headers, {**own, OwnHeader.RETAIN: 0} if job.retain else own)
 
 
 def with_predecessors(headers: MessageHeaders, seqnos: Mapping[PeerId, int]) -> MessageHeaders:

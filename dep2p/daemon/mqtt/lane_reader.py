@@ -17,6 +17,7 @@ from dep2p.daemon.mqtt.headers import (
     predecessor_of,
     will_id_of,
 )
+from dep2p.daemon.mqtt.shared_jobs import BACKLOG_FULL, SharedJobs
 from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
@@ -36,7 +37,6 @@ from dep2p.pubsub.retained.site_tags import is_in_place_of, is_in_update, leaves
 _ROOM_POLL_S: Final = 0.02
 _STUCK_S: Final = 10.0
 """A full session that acknowledges nothing for this long loses messages, instead of holding up the others."""
-_FULL: Final = "an MQTT session or a shared subscription there is full: raise mqtt.backlog_bytes_max"
 _MOVED: Final = "its MQTT client had moved to another site"
 _RECENT_MAX: Final = 32_768
 _SPAN: Final = "/span"
@@ -77,9 +77,11 @@ class LaneReader:
         traced: TracedClients,
         is_followed: Callable[[str], object],
         values: SiteValues,
+        jobs: SharedJobs,
         clock: Callable[[], float],
     ) -> None:
         self._values = values
+        self._jobs = jobs
         self.gossip: GossipWait = GossipWait()
         self._dispatch = broker.dispatch
         self._federation = broker.federation
@@ -125,12 +127,24 @@ class LaneReader:
         await self._take_in_order(arrivals)
         self._values.door.settle(self._clock())
 
+    def take_jobs(self, jobs: Sequence[Arrival]) -> None:
+        """See `BrokerReader`."""
+        for each in jobs:
+            if self._advance(each, is_stored=True):
+                self._traced.passing_on(b"" if each.is_from_client else each.message.id)
+                self._jobs.take(each)
+        self._traced.passing_on(b"")
+
+    def answer_for_jobs(self, questions: Sequence[Arrival]) -> None:
+        """See `BrokerReader`."""
+        self._jobs.answer(questions)
+
     async def _take_in_order(self, arrivals: Sequence[Arrival]) -> None:
         now, came_at_s = self._clock(), trio.current_time()
         expected = self._dispatch.jobs.expected(now)
         for arrival in arrivals:
             native = arrival.message
-            if expected and arrival.record is not None and not arrival.is_from_client:
+            if expected and arrival.record is not None and not arrival.is_from_client and arrival.groups.is_open:
                 self._keep_for_workers(arrival, expected, now)
             if not self._is_followed(native.topic):
                 self._pass(arrival)
@@ -172,7 +186,7 @@ class LaneReader:
             for text in () if self._dispatch.table.route(message.topic).is_local else shares:
                 if any(matches(name, native.topic) for name in parse_filter(text).names):
                     origin = arrival.author, native.seqno
-                    self._dispatch.keep_for_workers(text, message, native.id, now, arrival.may_reach, origin)
+                    self._federation.election.keep_for_workers(text, message, native.id, now, arrival.may_reach, origin)
 
     def _comes_otherwise(self, arrival: Arrival) -> bool:
         """Whether the sessions get a message from its client, in an update, or as a retained value."""
@@ -204,15 +218,18 @@ class LaneReader:
         if window is None or window is not arrival.source.window or number <= window.floor:
             self._federation.advance(*_place_in_link(arrival), is_stored=bool(route.targets))
 
+    def _advance(self, arrival: Arrival, *, is_stored: bool) -> bool:
+        """Return whether a message is new, in a lane of which the broker takes all in order."""
+        is_new = self._federation.advance(*_place_in_link(arrival), is_stored=is_stored)
+        if not is_new or arrival.place is None:
+            return is_new
+        # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
+        return self._federation.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
+
     def _is_new(self, arrival: Arrival, route: TopicRoute, message: MqttMessage) -> bool:
         message_id, (key, epoch, number) = arrival.message.id, _place_in_link(arrival)
         if arrival.is_from_client:
-            is_stored = bool(message.qos and route.targets)
-            is_new = self._federation.advance(key, epoch, number, is_stored=is_stored)
-            if not is_new or arrival.place is None:
-                return is_new
-            # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
-            return self._federation.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
+            return self._advance(arrival, is_stored=bool(message.qos and route.targets))
         if _was_taken(self._federation.restored_cursors, arrival):
             self._remember(message_id, "")  # another link may bring it too
             return False
@@ -247,10 +264,13 @@ class LaneReader:
         else:
             self._dispatch.to_sessions(route, message, None, now)
         if not arrival.is_from_client:  # a client's own site chooses among those that share a subscription
-            is_late, origin = arrival.age_s > 0, (arrival.author, arrival.message.seqno)
-            self._dispatch.to_own_groups(route, message, arrival.message.id, now, is_late, arrival.may_reach, origin)
+            if route.groups and arrival.groups.is_open:
+                is_late, origin = arrival.age_s > 0, (arrival.author, arrival.message.seqno)
+                self._federation.election.to_own_groups(
+                    route, message, arrival.message.id, now, is_late, arrival.may_reach, origin
+                )
             if counts["messages_dropped_backlog_full"] > dropped:
-                arrival.refusal = self._recent[arrival.message.id] = _FULL
+                arrival.refusal = self._recent[arrival.message.id] = BACKLOG_FULL
                 self._full_places[arrival.message.id] = arrival.place or _place_in_link(arrival)
             if arrival.record is not None:
                 self._note_taken(arrival, route)

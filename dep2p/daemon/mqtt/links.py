@@ -181,7 +181,7 @@ class SiteLinks:
                 self._federation.start_over(site)
             elif not is_up and down_s >= site_timeout_s:
                 self._federation.release_wills(site, down_s, now)
-                self._broker.dispatch.take_over_from(site, now)
+                self._federation.election.take_over_from(site, now)
             if entry is not None or site.peer in self._announced or not is_up:
                 self._withdrawn_at_s[site] = now
             elif site.record.interest.others is not None and now - self._withdrawn_at_s.get(site, now) > _SILENT_S:

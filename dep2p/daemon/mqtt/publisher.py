@@ -34,6 +34,7 @@ from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.conversation import Publications
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
+from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.retained.site_tags import site_tags
 from dep2p.types import PeerId
@@ -381,6 +382,11 @@ class RealmPublisher:
         if isinstance(error, _NOT_KEPT) and (batch.messages[indexes[0]].qos or batch.messages[indexes[0]].will_id):
             batch.store_error = batch.failures[indexes[0]]
 
+    def _sites_of(self, message: MqttMessage) -> list[MqttSite]:
+        """Return the sites that need a message, apart from its jobs. All note a will, to skip its repetition."""
+        route = self._dispatch.table.route(message.topic)
+        return route.sites if message.retain or message.will_id else route.reading_sites
+
     def _declining(self, name: str, message: MqttMessage) -> list[PeerId]:
         """Return the sites that have no reader for a message, whatever they subscribe to in pub/sub."""
         return [
@@ -392,11 +398,13 @@ class RealmPublisher:
         ]
 
     async def _unwanted(self, batch: Publications) -> set[str]:
-        """Return the names that gossip would carry only to such sites."""
+        """Return the names that gossip would carry only to such sites, or to shared subscriptions."""
         found: set[str] = set()
-        if any(site.record.interest.others is not None for site in self._sites.values()):
+        interests = (site.record.interest for site in self._sites.values())
+        if any(each.others is not None or each.only_shared for each in interests):
             for name, message in dict(zip(batch.names, batch.messages, strict=True)).items():
-                if not self._dispatch.table.route(message.topic).sites and self._declining(name, message):
+                route = self._dispatch.table.route(message.topic)
+                if not self._sites_of(message) and (route.sites or self._declining(name, message)):
                     audience = await self._audience(name, message)
                     if not (audience.is_provisional or audience.capturing or audience.groups) and {
                         *audience.readers,
@@ -415,7 +423,7 @@ class RealmPublisher:
         def is_left_out(peer: PeerId) -> bool:
             return peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
 
-        sites = [each.peer for each in self._dispatch.table.route(message.topic).sites]
+        sites = [each.peer for each in self._sites_of(message)]
         if sites and message.retain:
             sites += self._keeping_hubs(message)
         audience = self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)

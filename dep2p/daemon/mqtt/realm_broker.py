@@ -20,6 +20,7 @@ from dep2p.daemon.mqtt.links import SiteLinks
 from dep2p.daemon.mqtt.listeners import confined_names, retained_names
 from dep2p.daemon.mqtt.moved_clients import MovedClients
 from dep2p.daemon.mqtt.publisher import RealmPublisher
+from dep2p.daemon.mqtt.shared_jobs import SharedJobs
 from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
@@ -102,7 +103,10 @@ class RealmBroker:
         self._false_wills = FalseWills(joined.services.retained, self.broker, self.publisher)
         joined.services.retained.on_replacing = self._false_wills.note
         self._dropped = DroppedMessages(self.broker.space, store.location, on_loss)
-        self._reader = LaneReader(self.broker, self.store, self._traced, self._feed.follows, self._values, self.clock)
+        self._jobs = SharedJobs(joined, self.broker.dispatch, self._feed, config, self.clock)
+        self._reader = LaneReader(
+            self.broker, self.store, self._traced, self._feed.follows, self._values, self._jobs, self.clock
+        )
         self._topics.receiver.expect_broker()
         self._moved = MovedClients(joined.services.retained, self.broker)
         self.broker.federation.on_retained = self._on_unstamped
@@ -145,6 +149,8 @@ class RealmBroker:
         self._review_scope()
         self._joined.services.retained.on_value = self._on_value
         self._review_cover()
+        self._jobs.declare()
+        self.broker.federation.on_interest = self._jobs.declare
         sessions = self.broker.sessions.values()
         self.publisher.ids.keep_only({each.record.partition for each in sessions if not each.record.is_restored})
         self._topics.receiver.expect_broker(self._feed.names())
@@ -155,6 +161,7 @@ class RealmBroker:
                 for task in (self.store.commit.run, self.publisher.run, self.publisher.plain.run, self._confirm):
                     nursery.start_soon(task)
                 nursery.start_soon(self.store.read_pages, self.broker, self.clock)
+                nursery.start_soon(self._jobs.run)
                 await nursery.start(self._links.run)
                 nursery.start_soon(self._values.ask_awaited_sites, self._links.has_sent_all)
                 task_status.started()
@@ -162,6 +169,8 @@ class RealmBroker:
         finally:
             end()
             self._topics.receiver.broker = None
+            self.broker.federation.on_interest = lambda: None
+            self._jobs.declare_returning()
             self._reader.close()
             self._feed.close()
             self._values.close()
@@ -249,7 +258,7 @@ class RealmBroker:
 
     def _review_cover(self) -> None:
         try:
-            self._feed.cover(self._subscribed_in_realm())
+            self._feed.cover(self._subscribed_in_realm(), self._in_realm(self.broker.dispatch.table.unshared_names()))
             self.broker.needs_new_cover = False
         except MqttError:
             self.broker.space.counts["subscriptions_refused"] += 1
@@ -289,7 +298,7 @@ class RealmBroker:
                 else:
                     dispatch.to_sessions(route, message, None, now)
                 if is_native:
-                    dispatch.to_own_groups(route, message, each.id, now)
+                    self.broker.federation.election.to_own_groups(route, message, each.id, now)
         self._traced.passing_on(b"")
         self._values.door.settle(now)
         if self._unconfirmed:
@@ -308,18 +317,16 @@ class RealmBroker:
 
     def allows(self, peer: PeerId, kind: RightKind, name: str) -> bool:
         """Whether nothing speaks against a member's right. A leaf lacks the certificates of absent members."""
-        if kind is RightKind.SUBSCRIBE and (audience := self._sealer.audience_of("topic", name)) is not None:
-            role = self._joined.membership.role_of(peer)
-            if role is not None and audience not in role.audiences:
-                return False
+        if kind is RightKind.SUBSCRIBE and not self._topics.readers.known.may_open(peer, name):
+            return False
         return not (self._rights.lacks(peer, kind, name) or self._rights.is_shut_out(peer))
 
     def seals(self, name: str) -> bool:
         return self._sealer.audience_of("topic", name) is not None
 
-    def follow(self, names: Sequence[str]) -> None:
+    def follow(self, names: Sequence[str], *, is_shared: bool) -> None:
         if not all(map(self._is_confined, names)):
-            self._feed.follow(names)
+            self._feed.follow(names, is_shared=is_shared)
 
     def retained(self, pattern: str) -> Iterable[tuple[str, MqttMessage]]:
         found = [] if is_local(pattern) else self.publisher.retained(pattern)
@@ -333,6 +340,12 @@ class RealmBroker:
     def is_leaf(self, peer: PeerId) -> bool:
         topology = self._joined.membership.topology
         return topology.is_leaf if peer == self.own else topology.is_leaf_peer(peer)
+
+    def has_table(self, peer: PeerId, name: str) -> bool:
+        return self._jobs.has_table(peer, name)
+
+    def keep_copy(self, site: PeerId, text: str, job: MqttMessage) -> None:
+        self._jobs.keep_copy(site, text, job)
 
     def wake(self, site: MqttSite) -> None:
         self._links.wake(site)

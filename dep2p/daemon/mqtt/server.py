@@ -259,7 +259,7 @@ class MqttServer:
 
     def _close_all(self, why: str) -> None:
         if self.site is not None:
-            self.site.broker.dispatch.expect_workers(self.site.clock())
+            self.site.broker.dispatch.prepare_stop(self.site.clock())
         self.site, self._problem, self._attached = None, why, trio.Event()
         self.outbox = None
         for connection in list(self.connections):

@@ -20,6 +20,7 @@ from dep2p.protocols.delivery.readers.rows import (
     PREDECESSORS_MAX,
     VERSION_MAX,
     Lineage,
+    ReaderKind,
     ReaderRow,
     ReaderTable,
 )
@@ -48,12 +49,23 @@ class _Hearsay(Struct, frozen=True):
     until_s: float
 
 
+class OwnShares(Struct, frozen=True):
+    """What this node's MQTT broker says about its shared subscriptions."""
+
+    rows: tuple[ReaderRow, ...] = ()
+    subscriptions: frozenset[object] = frozenset()
+    """Those of its subscriptions in pub/sub that only bring them plain publishes, and so are no readers."""
+    site_timeout_s: float = 10.0
+    """How long another site may be down before its jobs move."""
+
+
 class KnownReaders:
     """A `TableHolder`."""
 
     def __init__(self, context: DeliveryContext, membership: Membership, hubs: PubSubHubs) -> None:
         self.own: PeerId = membership.rights.own
         self.directory: ReaderDirectory = ReaderDirectory()
+        self.own_shares: OwnShares = OwnShares()
         self.subscribers: list[ListingChanged] = []
         self._context = context
         self._membership = membership
@@ -153,8 +165,15 @@ class KnownReaders:
         for member, rows in self.directory.of_topic(topic).items():
             is_denied = self._rights.lacks(member, RightKind.SUBSCRIBE, topic) or self._rights.is_shut_out(member)
             if member != self.own and not is_denied and not self.is_gone(member):
-                found.append(TopicMember(member, rows, self.is_up(member), self.away_s(member) or 0))
+                able = [each for each in rows if each.kind is not ReaderKind.SHARE or self.may_open(member, topic)]
+                found.append(TopicMember(member, able, self.is_up(member), self.away_s(member) or 0))
         return found
+
+    def may_open(self, member: PeerId, topic: str) -> bool:
+        """Whether a topic is not sealed, or not known to be sealed for a higher role than the member's."""
+        audience = self._membership.sealer.audience_of("topic", topic)
+        role = None if audience is None else self._membership.role_of(member)
+        return role is None or audience in role.audiences
 
     def offered(self) -> list[PeerId]:
         """See `TableHolder`. A leaf passes on only its own."""

@@ -90,8 +90,11 @@ class OwnTable:
 
     def _running(self) -> Iterator[ReaderRow]:
         yield from self._capturing()
-        recorded = self._joined.recorders.values()
+        recorded, shares = self._joined.recorders.values(), self._known.own_shares
+        yield from shares.rows
         for name, topic in self._joined.by_name.items():
-            yield from (_row_of(name, each) for each in topic.subscriptions)
+            yield from (_row_of(name, each) for each in topic.subscriptions if each not in shares.subscriptions)
+            if not shares.subscriptions.isdisjoint(topic.subscriptions):
+                yield ReaderRow(name, ReaderKind.VIEWER if topic.viewers else ReaderKind.NOBODY)
             if not topic.subscriptions and name not in recorded:
                 yield ReaderRow(name, _kind_of_holders(topic))

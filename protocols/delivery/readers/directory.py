@@ -49,7 +49,7 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
     @cached_property
     def group_keys(self) -> list[bytes]:
         """The groups in which it works."""
-        return [each.group_key for each in self.rows if each.kind is ReaderKind.WORKER]
+        return [each.group_key for each in self.rows if each.is_worker]
 
     @cached_property
     def captures(self) -> tuple[ReaderRow, ...]:

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderKind, ReaderRow, RowState
+from dep2p.protocols.delivery.readers.rows import ROWS_MAX, WORKER_KINDS, ReaderKind, ReaderRow, RowState
 
-_STARTED_SEPARATELY: Final = (ReaderKind.PROGRAM, ReaderKind.SESSIONS, ReaderKind.WORKER)
+_STARTED_SEPARATELY: Final = (ReaderKind.PROGRAM, ReaderKind.SESSIONS, *WORKER_KINDS)
 """The other kinds are known as soon as the node runs."""
 
 
@@ -21,14 +21,14 @@ class OwnRows:
 
     def __init__(self, stored: Iterable[ReaderRow], now: float, *, shutdown_s: float, return_s: float) -> None:
         self._shutdown_s = shutdown_s
-        self._open: dict[ReaderRow, None] = {}
+        self._open: dict[ReaderRow, ReaderRow] = {}
         self._returning = {each.in_state(RowState.OPEN): None for each in stored if each.kind in _STARTED_SEPARATELY}
         self._returning_until_s = now + return_s
         self._closed_until_s: dict[ReaderRow, float] = {}
 
     def update(self, running: Iterable[ReaderRow], now: float) -> tuple[ReaderRow, ...]:
         """Take the readers that run now, and return the rows to declare."""
-        before, self._open = self._open, dict.fromkeys(running)
+        before, self._open = self._open, {each.in_state(RowState.OPEN): each for each in running}
         for row in before:
             if row not in self._open and row.kind in _STARTED_SEPARATELY:
                 self._closed_until_s[row] = now + self._shutdown_s
@@ -38,7 +38,7 @@ class OwnRows:
         self._closed_until_s = {row: until_s for row, until_s in self._closed_until_s.items() if now < until_s}
         if now >= self._returning_until_s:
             self._returning = {}
-        rows = [*self._open, *map(_as_returning, self._returning)]
+        rows = [*self._open.values(), *map(_as_returning, self._returning)]
         rows += [each.in_state(RowState.CLOSED) for each in reversed(self._closed_until_s)]
         return tuple(sorted(islice(rows, ROWS_MAX)))
 
@@ -50,4 +50,4 @@ class OwnRows:
 
 def _as_returning(row: ReaderRow) -> ReaderRow:
     """Authors treat all but workers as open, so a restart leaves most tables unchanged."""
-    return row.in_state(RowState.RETURNING) if row.kind is ReaderKind.WORKER else row
+    return row.in_state(RowState.RETURNING) if row.is_worker else row

@@ -37,9 +37,12 @@ class ReaderKind(IntEnum):
     """Pub/sub shows a subscriber of whose kind nothing is known, as that of a member of release 0.5.0."""
     NOBODY = 8
     """The node is still in the topic after its last subscription, so pub/sub shows it as a subscriber."""
+    SHARE = 9
+    """A site as one worker of a shared subscription. The group is its whole ``$share/`` filter."""
 
 
-ORDERED_KINDS: Final = frozenset(ReaderKind) - {ReaderKind.WORKER, ReaderKind.VIEWER, ReaderKind.NOBODY}
+WORKER_KINDS: Final = frozenset({ReaderKind.WORKER, ReaderKind.SHARE})
+ORDERED_KINDS: Final = frozenset(ReaderKind) - {*WORKER_KINDS, ReaderKind.VIEWER, ReaderKind.NOBODY}
 """The readers that get every message, in order."""
 
 
@@ -48,7 +51,7 @@ class RowState(IntEnum):
 
     OPEN = 0
     RETURNING = 1
-    """A worker whose node has restarted. It gets new jobs only if its group has no other."""
+    """A worker whose node has restarted, or whose clients are away. It gets new jobs only if its group has no other."""
     CLOSED = 2
     """It has just ended. If its node goes down before the row is removed, it ended with the node, and is expected."""
 
@@ -81,9 +84,15 @@ class ReaderRow(Struct, array_like=True, frozen=True, order=True, omit_defaults=
         return self.kind in (ReaderKind.CAPTURE, ReaderKind.LAST_VALUES)
 
     @property
+    def is_worker(self) -> bool:
+        """Whether it competes with the other rows that have its `group_key`."""
+        return self.kind in WORKER_KINDS
+
+    @property
     def group_key(self) -> bytes:
         """The bytes that stand for a worker's group in a message."""
-        return group_key_of(self.filter, self.group)
+        key = group_key_of(self.filter, self.group)
+        return key + b"$" if self.kind is ReaderKind.SHARE else key
 
     def in_state(self, state: RowState) -> "ReaderRow":
         """Return the same reader in another state."""
@@ -96,6 +105,11 @@ ReaderRows = Annotated[tuple[ReaderRow, ...], Meta(max_length=ROWS_MAX)]
 def group_key_of(name: str, group: str) -> bytes:
     """See `ReaderRow.group_key`."""
     return sha256(msgpack.encode((name, group))).digest()[:GROUP_KEY_BYTES]
+
+
+def is_share_key(key: bytes) -> bool:
+    """Whether a group is a shared subscription. Programs never compete with one, whatever they name their group."""
+    return len(key) > GROUP_KEY_BYTES
 
 
 def rows_of_topic(rows: Iterable[ReaderRow], topic: str) -> list[ReaderRow]:

@@ -82,7 +82,7 @@ async def test_a_programs_jobs_come_once_while_the_sites_disagree_about_their_wo
         await publish_natively(sites[0].node, JOBS[:60])
         assert sorted([job for each in staying for job in await each.payloads(wait_s=10)], key=int) == JOBS[:60]
         await trio.sleep(40)
-        assert not any(each.server.site.broker.dispatch.copies.by_id for each in sites)
+        assert not any(each.server.site.broker.federation.election.copies.by_id for each in sites)
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
@@ -92,8 +92,9 @@ async def test_a_job_that_two_sites_take_comes_once_if_one_passes_it_to_the_othe
         await publish_all(await sites[0].connect(), "jobs", 1, JOBS[:32])
         worker, got = await sites[1].subscriber(SHARE), []
         for at in order:
-            dispatch, job = sites[at].server.site.broker.dispatch, MqttMessage(b"jobs", b"job", 1)
-            dispatch.to_own_groups(dispatch.table.route(job.topic), job, b"id", 0.0, gets_it=lambda _peer: False)
+            broker, job = sites[at].server.site.broker, MqttMessage(b"jobs", b"job", 1)
+            route = broker.dispatch.table.route(job.topic)
+            broker.federation.election.to_own_groups(route, job, b"id", 0.0, gets_it=lambda _peer: False)
             got += await worker.payloads(wait_s=0.2)
         assert got == [b"job"]
 
@@ -208,7 +209,7 @@ async def test_finished_jobs_outlive_a_restart_while_no_other_site_has_workers(a
 
 
 async def test_a_site_that_returns_after_many_other_jobs_repeats_none(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.protocols.mqtt.job_copies._KEPT_HERE_MAX", 10)
+    monkeypatch.setattr("dep2p.protocols.mqtt.job_ids._TAKEN_MAX", 10)
     network = MemoryNetwork()
     async with open_sites(3, network=network) as (lost, here, other):
         stuck = await lost.subscriber(SHARE, "stuck", **PERSISTENT)

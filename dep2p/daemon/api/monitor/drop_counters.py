@@ -516,7 +516,8 @@ SHOWN: Final = (
         "Restore the connection to it, or raise mqtt.backlog_bytes_max and mqtt.memory_bytes_max.",
     ),
     ShownCounters(
-        "mqtt_messages_dropped_session_expired mqtt_messages_dropped_site_gone", "drops", "topics",
+        "mqtt_messages_dropped_session_expired mqtt_messages_dropped_site_gone delivery_messages_dropped_site_gone",
+        "drops", "topics",
         "MQTT messages were dropped because their client or site did not return",
         "The log names the client. Raise its session expiry, or mqtt.session_expiry_max_s.",
     ),

@@ -1,0 +1,45 @@
+"""Decides when the unconfirmed jobs in a member's lane go to another worker. Pure.
+
+Invariant: no job leaves a member that can be reached and may still do it. So only an outage repeats a job.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dep2p.protocols.delivery.addressing import TopicGroupWorkers
+from dep2p.types import PeerId
+
+SITE_GONE_S: Final = 30 * 86_400.0
+_WITHDRAWN_S: Final = 660.0
+"""Longer than a broker keeps jobs without a worker. A site that still has not answered for them runs no broker."""
+
+
+class IdleMember(Struct, frozen=True, kw_only=True):
+    """A member that has jobs, and no running worker for them."""
+
+    peer: PeerId
+    idle_s: float
+    down_s: float | None
+    is_gone: bool
+    has_reported: bool
+    """Whether it has said, since its worker ended, that it has reported every result."""
+
+
+def heirs_of_program(member: IdleMember, workers: TopicGroupWorkers) -> list[PeerId]:
+    """Return the members among which a job of a subscription group finds its next worker; none if it stays."""
+    is_free = member.has_reported or member.down_s is not None
+    return workers.running if is_free and member.peer not in workers.running else []
+
+
+def heirs_of_site(site: IdleMember, workers: TopicGroupWorkers, timeout_s: float, *, is_stored: bool) -> list[PeerId]:
+    """The same for a shared subscription. A site that is up passes its jobs on by itself.
+
+    ``is_stored``: whether the site has confirmed the job. If not, it may expire, so a session that is away will do.
+    """
+    if site.is_gone:
+        return [peer for peer in workers.preferred if peer != site.peer]
+    has_withdrawn = site.idle_s >= _WITHDRAWN_S and site.peer not in (*workers.running, *workers.expected)
+    if has_withdrawn or (site.down_s is not None and site.down_s >= timeout_s):
+        return workers.running or ([] if is_stored else workers.standing_by)
+    return []
