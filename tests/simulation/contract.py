@@ -319,7 +319,7 @@ class _Judge:
                 sender, since_s = self._actors[message[0]], self._accepted.get(message, math.inf)
                 if got_s >= at_s and excuses.due_s(message, (idle,), since_s, PROMPT_S) < at_s:
                     if not excuses.paths.is_broken(excuses.machines(sender, group), since_s, at_s) or (
-                        (sender.kind == "mqtt1" or idle.kind == "group")
+                        (sender.kind in ("mqtt1", "publish") or idle.kind == "group")
                         and excuses.due_s(message, (idle,), since_s, 2 * HEALING_S) < at_s
                     ):
                         waiting.append(message)

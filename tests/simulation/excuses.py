@@ -374,10 +374,11 @@ class Excuses:
         stuck = [each.ended_s for each in self._during(first.at_s, busy_s + 1, ["stuck"])]
         confirmed_s = math.inf if reader.kind == "session" else self.paths.due_s(machines, max([busy_s, *stuck]))
         until_s = min(second.at_s, confirmed_s)
-        if reader.kind in ("worker", "shared"):  # to its broker, a worker that is cut off has crashed
+        has_old_site = reader.kind == "shared" and self._plan.old_machines
+        if reader.kind == "worker" or has_old_site:  # to its broker, a worker that is cut off has crashed
             path = self._path(sender, (reader, self._actors[second.who]))
             return self.paths.is_broken(path, self._tried[first.message].at_s, until_s)
-        if reader.kind == "group":  # a job moves from a worker that is out of reach, perhaps with a copy under way
+        if reader.kind in ("group", "shared"):  # a job moves from a worker out of reach, perhaps with a copy under way
             return any(self._may_have_held(first.message, self._actors[each.who]) for each in (first, second))
         breaks = [each for each in self._events[reader.name, "interrupted"] if first.at_s <= each.at_s <= until_s]
         return any(not self._is_clean(each, first, machines) for each in breaks)
