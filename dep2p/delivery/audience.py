@@ -169,12 +169,14 @@ class ReaderLanes:
     def ignoring_gossip(self, audience: Audience, lanes: Sequence[PeerSender]) -> list[PeerId]:
         """Return the readers that must wait for the log. One that is up and cannot be dialed has only gossip."""
         present = set(audience.present)
-        waiting = (
-            each
-            for each in lanes
-            if self._was_reached(each.peer)
-            or (each.backlog and not (each.is_unreachable and each.peer in present and self._lacks_way(each.peer)))
-        )
+
+        def waits_for_log(lane: PeerSender) -> bool:
+            if self._was_reached(lane.peer):
+                return True
+            has_only_gossip = lane.is_unreachable and lane.peer in present and self._lacks_way(lane.peer)
+            return lane.backlog > 0 and not has_only_gossip
+
+        waiting = filter(waits_for_log, lanes)
         return list(dict.fromkeys([*audience.workers, *(each.peer for each in waiting)]))[:MARKS_MAX]
 
     def may_skip(self, audience: Audience, lane: PeerSender, left_topic: str) -> bool:

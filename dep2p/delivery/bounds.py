@@ -114,8 +114,10 @@ class LogBounds:
         """Whether a reader for which nobody waits loses a new message. Until then its backlog may grow."""
         if lane.lane == PRECAUTION_LANE:
             return pressure > _SPARE_UNTIL
+        if pressure > 1:
+            return lane.backlog > 0
         is_behind = lane.size_bytes + lane.tail.size_bytes > self._capacity_bytes / 16
-        return (pressure > _SKIPPED_FROM and is_behind) or (pressure > 1 and lane.backlog > 0)
+        return pressure > _SKIPPED_FROM and is_behind
 
     def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
         """An empty lane of a connected member always takes a message, so a full log only slows those that read."""

@@ -1,4 +1,7 @@
-"""Reports of messages that will never arrive: to their reader, and to the operator."""
+"""Reports of messages that will never arrive: to their reader, and to the operator.
+
+Invariant: a count shrinks only when its reader has confirmed it, or when its message turns out not to be lost.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence

@@ -1,9 +1,13 @@
-"""Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them."""
+"""Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them.
+
+Invariant: a message leaves its sender only by a verdict, and only a program that has had it gives one. A message that
+its last holder returns is `unread`, so its sender repeats it, with all after it, for the next subscription.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -34,6 +38,14 @@ _ROOM_CHECK_S: Final = 1.0
 _OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
 
 
+class _Verdict(NamedTuple):
+    kind: TopicVerdict
+    reason: str = ""
+
+
+_HANDLED: Final = _Verdict("handled")
+
+
 class _Verdicts:
     """The verdict of the first subscription that was done with each recent message.
 
@@ -41,17 +53,17 @@ class _Verdicts:
     """
 
     def __init__(self) -> None:
-        self._older: dict[bytes, tuple[TopicVerdict, str]] = {}
-        self._newer: dict[bytes, tuple[TopicVerdict, str]] = {}
+        self._older: dict[bytes, _Verdict] = {}
+        self._newer: dict[bytes, _Verdict] = {}
 
-    def add(self, message_ids: Sequence[bytes], verdict: tuple[TopicVerdict, str]) -> None:
+    def add(self, message_ids: Sequence[bytes], verdict: _Verdict) -> None:
         if len(self._newer) >= _REMEMBERED_MAX:
             self._older, self._newer = self._newer, {}
         newer = self._newer
         for message_id in message_ids:
             newer.setdefault(message_id, verdict)
 
-    def of(self, message_id: bytes) -> tuple[TopicVerdict, str] | None:
+    def of(self, message_id: bytes) -> _Verdict | None:
         return self._older.get(message_id) or self._newer.get(message_id)
 
     def remove(self, message_id: bytes) -> None:
@@ -129,18 +141,10 @@ class ProgramFeed:
         message, source = arrival.message, arrival.source
         stuck_s = 0.0
         while not source.is_over:
-            if (known := self._verdicts.of(message.id)) is not None:
-                source.settle(arrival, *(("rejected", arrival.refusal) if arrival.refusal else known))
-                if known[0] == "rejected":
-                    self._allow_replay(message.id)
+            if self._repeat_verdict(arrival):
                 return True
             if (has_come := self.has_come(arrival)) or arrival.is_question:
-                if not self._pubsub.joined.has_subscription(message.topic):
-                    return False
-                for one in () if message.id in self._holders else self._logged.programs(message.topic):
-                    one.want_confirmation(message.id)
-                self._await(arrival, "here" if has_come else "absent")
-                return True
+                return self._await_other_copy(arrival, has_come=has_come)
             origin = self._origins.get(message.id)
             subscribed = self._logged.programs(message.topic, with_groups=arrival.groups.is_open)
             programs = [one for one in subscribed if one.hears(origin)]
@@ -169,6 +173,30 @@ class ProgramFeed:
                 continue
             with trio.move_on_after(_ROOM_CHECK_S):
                 await self._room.wait()
+        return True
+
+    def _repeat_verdict(self, arrival: Arrival) -> bool:
+        """Settle a message with which a program is done already, and return whether it is one."""
+        known = self._verdicts.of(arrival.message.id)
+        if known is None:
+            return False
+        if arrival.refusal:
+            arrival.source.settle(arrival, "rejected", arrival.refusal)
+        else:
+            arrival.source.settle(arrival, known.kind, known.reason)
+        if known.kind == "rejected":
+            self._allow_replay(arrival.message.id)
+        return True
+
+    def _await_other_copy(self, arrival: Arrival, *, has_come: bool) -> bool:
+        """Do `offer` for a message that reaches the programs by gossip, or has come on an earlier link."""
+        message = arrival.message
+        if not self._pubsub.joined.has_subscription(message.topic):
+            return False
+        if message.id not in self._holders:
+            for one in self._logged.programs(message.topic):
+                one.want_confirmation(message.id)
+        self._await(arrival, "here" if has_come else "absent")
         return True
 
     def _has_room(self, subscription: Subscription, size_bytes: int) -> bool:
@@ -246,6 +274,7 @@ class ProgramFeed:
         if is_own:
             self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
         if is_held:
+            assert len(chosen) == 1
             self._slow.hold(chosen[0], message, author, payload)
             return
         size = len(payload) + message.headers.size_bytes
@@ -306,12 +335,12 @@ class ProgramFeed:
 
     def handled(self, message_ids: Sequence[bytes]) -> None:
         """Settle messages that a program has handled."""
-        self._decide(message_ids, ("handled", ""))
+        self._decide(message_ids, _HANDLED)
 
     def failed(self, message_id: bytes, reason: str) -> None:
         """Settle a message whose handler has failed."""
         is_reported = message_id in self._awaited
-        self._decide((message_id,), ("rejected", reason))
+        self._decide((message_id,), _Verdict("rejected", reason))
         if is_reported:
             self._allow_replay(message_id)
 
@@ -320,13 +349,13 @@ class ProgramFeed:
         self._verdicts.remove(message_id)
         self.unread(message_id)
 
-    def _decide(self, message_ids: Sequence[bytes], verdict: tuple[TopicVerdict, str]) -> None:
+    def _decide(self, message_ids: Sequence[bytes], verdict: _Verdict) -> None:
         self._verdicts.add(message_ids, verdict)
         for message_id in message_ids if self._awaited or self._holders else ():
             self._holders.pop(message_id, None)
             self._origins.pop(message_id, None)
             for arrival in self._awaited.pop(message_id, ()):
-                arrival.source.settle(arrival, *verdict)
+                arrival.source.settle(arrival, verdict.kind, verdict.reason)
         if self._room.tasks:
             self._room.wake_all()
 

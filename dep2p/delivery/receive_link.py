@@ -1,4 +1,8 @@
-"""The receiving end of reliable delivery: one link of one sender, its handler task, and its acknowledgements."""
+"""The receiving end of reliable delivery: one link of one sender, its handler task, and its acknowledgements.
+
+Invariant: a sender hears of a result only when a crash here cannot undo it. Either the lane's window is on disk first,
+or the message is with a reader that has committed it and recognises a repetition.
+"""
 
 import contextlib
 import logging
@@ -704,17 +708,17 @@ class ReceiveLink:
 
     def _may_report_idle(self) -> bool:
         """Whether every message without a reported result waits for an app."""
-        return (
-            self._is_idle
-            and not (self._inbox or self._handled or self._rejected or self._is_writing)
-            and not (self.window is None or self.window.is_handling)
-        )
+        if self.window is None or self.window.is_handling:
+            return False
+        has_results = bool(self._handled or self._rejected) or self._is_writing
+        return self._is_idle and not self._inbox and not has_results
 
     # A sign of life while handlers run
 
     def next_deadline(self) -> float | None:
         """When to send the next report to the sender, or to check whether there is one."""
-        if self.is_over or (self._is_idle and not (self.window and self.window.has_working)):
+        has_open_messages = self.window is not None and self.window.has_working
+        if self.is_over or (self._is_idle and not has_open_messages):
             return None
         return min(self._reported_s + _SIGN_OF_LIFE_S, self._looked_s + _RESULTS_S)
 

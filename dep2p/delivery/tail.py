@@ -1,4 +1,8 @@
-"""The end of a lane that is only on disk, and is read back in pages."""
+"""The end of a lane that is only on disk, and is read back in pages.
+
+Invariant: every message in memory has a lower number than every message here. While the tail has any, new messages
+join it, so the lane keeps its order with a bounded window.
+"""
 
 import math
 from collections.abc import Callable, Iterable

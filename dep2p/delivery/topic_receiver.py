@@ -338,16 +338,15 @@ class TopicReceiver:
 
         That is only for what MQTT clients publish: a receipt means that a program has handled the message.
         """
-        topic, programs = arrival.message.topic, self._programs
-        subscribed = self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open)
-        is_late = programs.filters.is_overdue(topic) and programs.filters.was_read(topic)
-        return (
-            arrival.is_from_client
-            and not arrival.is_for_programs
-            and (bool(subscribed) or programs.filters.is_returning(topic) or is_late)
-            and (self._context.journal.is_durable or self.broker is not None)
-            and not programs.has_come(arrival)
-        )
+        if not arrival.is_from_client or arrival.is_for_programs:
+            return False
+        if not self._context.journal.is_durable and self.broker is None:
+            return False
+        topic, filters = arrival.message.topic, self._programs.filters
+        is_subscribed = bool(self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open))
+        is_late = filters.is_overdue(topic) and filters.was_read(topic)
+        is_wanted = is_subscribed or filters.is_returning(topic) or is_late
+        return is_wanted and not self._programs.has_come(arrival)
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Append messages to the lanes of this node's programs; return those that must be tried again."""

@@ -97,7 +97,8 @@ class ReadChains(Struct, omit_defaults=True):
     def read(self, place: ChainPlace) -> None:
         """Move past a message."""
         key = place.stream[-_KEY_BYTES:]
-        author = self.authors[key] = self.authors.pop(key, None) or _AuthorChains()
+        author = self.authors.pop(key, None) or _AuthorChains()
+        self.authors[key] = author
         author.is_mixed |= place.is_mixed
         end = author.ends[place.is_from_client]
         if place.seqno > end.seqno:

@@ -62,8 +62,9 @@ class LateReaders(Struct, frozen=True, tag="readers"):
         if not rows or record.served is not None:
             return None
         had_lapsed = self.away_since_s is not None and waiting.accepted_s - self.away_since_s >= waiting.patience_s
-        has_copy = mark in waiting.captured_by or _has_capture(served) or (bool(served) and not had_lapsed)
-        if has_copy:
+        was_for_capture = mark in waiting.captured_by or _has_capture(served)
+        was_for_subscriber = bool(served) and not had_lapsed
+        if was_for_capture or was_for_subscriber:
             return _for_captures(record) if _has_capture([each for each in rows if each not in served]) else None
         if any(each.kind is ReaderKind.UNDECLARED for each in rows):  # it may be a worker
             record = structs.replace(record, group=None)
@@ -131,7 +132,8 @@ class InheritingReaders(Struct, frozen=True, tag="inheriting"):
         record, topic = waiting.record, waiting.record.topic
         was_awaited = record.purpose is not CopyPurpose.ONLY_CAPTURES and rows_of_topic(self.awaiting, topic)
         comes_otherwise = self.before_seqno is not None and record.seqno >= self.before_seqno
-        if not was_awaited or comes_otherwise or rows_of_topic(self.served, topic) or not self.selection.of(topic):
+        is_newly_read = self.selection.of(topic) and not rows_of_topic(self.served, topic)
+        if not was_awaited or comes_otherwise or not is_newly_read:
             return None
         return structs.replace(record, purpose=CopyPurpose.NO_CAPTURES, group=NO_GROUP)
 

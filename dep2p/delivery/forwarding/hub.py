@@ -140,11 +140,8 @@ class ParcelKeeper:
         inlet.answer()
 
     def _serves(self, reader: PeerId) -> bool:
-        return (
-            self._log.bounds.has_spare_room
-            and (reader == self._rights.own or self._membership.member(reader) is not None)
-            and reader not in self._failing
-        )
+        is_known = reader == self._rights.own or self._membership.member(reader) is not None
+        return is_known and self._log.bounds.has_spare_room and reader not in self._failing
 
     async def _store(
         self, author: PeerId, reports: dict[_Lane, LaneReport], encoded: list[bytes], parcels: list[Parcel]

@@ -67,7 +67,7 @@ class UploadedLane:
     def confirm(self) -> None:
         """End the messages in memory that the last cursor covers."""
         outcomes, lane, handled, rejected = self._outcomes, self.lane, list[Receipt](), list[tuple[int, str]]()
-        highest = max((spans[-1][1] for spans in outcomes.spans.values() if spans), default=0)
+        highest = max((spans[-1].high for spans in outcomes.spans.values() if spans), default=0)
         for each in takewhile(lambda each: each.number <= highest, lane.core.unsettled.values()):
             if reason := outcomes.of(run_of(each.head, each.body), each.number):
                 rejected.append((each.number, reason))

@@ -124,7 +124,8 @@ class ParcelUploads:
     def is_uploading(self, lane: PeerSender) -> bool:
         """Whether messages of a lane are on their way to the holder."""
         state = self.state(lane)
-        return (state in self._due or state in self._busy) and self._choice.holder() is not None and not self._failures
+        is_pending = state in self._due or state in self._busy
+        return is_pending and self._choice.holder() is not None and not self._failures
 
     async def until_direct(self, lane: PeerSender) -> None:
         """See `LaneUploads`."""
@@ -134,7 +135,8 @@ class ParcelUploads:
         while (first := state.first) is not None and not self._is_direct(state):
             is_held, now = first.number <= (state.held or 0), trio.current_time()
             stall_s = state.progress_s + self._topology.timeout_s(STALL_S, 8)
-            if is_held and (now >= stall_s or (state.is_absent and self._log.is_connected(lane.peer))):
+            only_author_reaches = state.is_absent and self._log.is_connected(lane.peer)
+            if is_held and (now >= stall_s or only_author_reaches):
                 state.stalled_s = now
                 break
             if not is_held:
@@ -196,7 +198,8 @@ class ParcelUploads:
         if self._failures and now >= self._retry_s and not self._began:
             self._due |= dict.fromkeys(islice(self._lanes.values(), 1))  # its question shows whether the holder is back
         lanes = list(islice((each for each in self._due if each not in self._busy), ADDRESSES_MAX))
-        if holder is None or len(self._began) >= _UPLOADS_MAX or not (lanes or now < self._retry_s):
+        has_work = bool(lanes) or now < self._retry_s
+        if holder is None or len(self._began) >= _UPLOADS_MAX or not has_work:
             return math.inf
         if now < (start_s := max(self._retry_s, max(self._began, default=-math.inf) + _PATIENCE_S)):
             return start_s

@@ -157,7 +157,8 @@ class Chain:
         by_name, store = self._last, self._store
         seqno, is_from_client = int.from_bytes(message.seqno), _MQTT_QOS in message.headers.own
         for name in patterns if message.topic in patterns else (message.topic, *patterns):
-            last = by_name[name] = by_name.pop(name, None) or _Published()
+            last = by_name.pop(name, None) or _Published()
+            by_name[name] = last
             stored = last.advance(seqno, is_from_client)
             is_new = (key := _NOTE + name) not in store.notes
             if not is_new or self._stored_count < _STORED_MAX or name in patterns:
