@@ -1,6 +1,7 @@
 """The sessions of one daemon: their start and end, their subscriptions and their wills."""
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -181,6 +182,10 @@ class MqttBroker:
         for text in [text for text in session.record.filters if not _may_subscribe(rights, parse_filter(text))]:
             self.unsubscribe(session, text)
         self._drop_denied(session, list(session.backlog.entries))
+        self.needs_new_cover = True
+        for text in session.record.filters:
+            with suppress(MqttError):  # the next review of the cover tries again, and counts its failure
+                self._follow(session, parse_filter(text))
 
     def take_page(
         self, session: MqttSession, seqs: range, rows: Iterable[MessageRow], payloads: Mapping[int, bytes], now: float
@@ -411,13 +416,16 @@ class MqttBroker:
                 ReasonCode.QUOTA_EXCEEDED,
                 f"a daemon can have {SHARES_MAX} shared subscriptions, and a token must leave some for others",
             )
-        if not session.record.is_site_only:
-            self.dispatch.realm.follow(parsed.names, is_shared=parsed.is_shared)
+        self._follow(session, parsed)
         self._add_filter(session, text, parsed, options)
         if parsed.is_shared and options.qos:
             session.store_backlog()
         wants_retained = options.retain_handling == 0 or (options.retain_handling == 1 and is_new)
         return parsed.names if wants_retained and not parsed.is_shared else ()
+
+    def _follow(self, session: MqttSession, parsed: TopicFilter) -> None:
+        if not session.record.is_site_only:
+            self.dispatch.realm.follow(parsed.names, session.rights, is_shared=parsed.is_shared)
 
     def _may_share(self, token: str, text: str) -> bool:
         used = {each.text: each.sessions for each in self._table.groups.values() if each.sessions}

@@ -13,7 +13,7 @@ from dep2p.protocols.mqtt.routing import PatternIndex, RoutingTable, SharedGroup
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.waiting_jobs import WaitingJobs
-from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.types import PeerId
 
 WILL_KEY: Final = "will:"
@@ -33,8 +33,8 @@ class BrokerRealm(Protocol):
         """Whether this node has a rule that seals a topic."""
         ...
 
-    def follow(self, names: Sequence[str], *, is_shared: bool) -> None:
-        """Receive the messages of these names and patterns. Raises MqttError."""
+    def follow(self, names: Sequence[str], rights: RightSet, *, is_shared: bool) -> None:
+        """Receive the messages of these names and patterns, as far as a client's rights go. Raises MqttError."""
         ...
 
     def retained(self, pattern: str) -> Iterable[tuple[str, MqttMessage]]:

@@ -10,7 +10,8 @@ from dep2p.protocols.mqtt.job_window import JobWindow
 from dep2p.protocols.mqtt.packets import FilterOptions
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
-from dep2p.protocols.mqtt.topics import checked_name, is_hidden, is_local, parse_filter
+from dep2p.protocols.mqtt.topics import NAME_BYTES_MAX, checked_name, is_hidden, is_local, parse_filter
+from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.types import PeerId
 
 _CACHED_MAX: Final = 65_536
@@ -123,6 +124,12 @@ def _reads_realm(reader: Reader) -> bool:
     return isinstance(reader, tuple) and not reader[0].record.is_site_only
 
 
+def readable_parts(rights: RightSet, name: str) -> list[str]:
+    """Return the parts of a subscribed name or pattern that a client may read."""
+    parts = rights.within(RightKind.SUBSCRIBE, name)
+    return parts if all(len(each.encode()) <= NAME_BYTES_MAX for each in parts) else [name]
+
+
 def _merged(session: MqttSession, options: list[FilterOptions], for_own: RouteTarget | None = None) -> RouteTarget:
     identifiers = tuple(each.identifier for each in options if each.identifier)
     keeps_retain = any(each.retain_as_published for each in options)
@@ -192,16 +199,20 @@ class RoutingTable:
         return any(isinstance(each, SharedGroup) or _reads_realm(each) for each in readers)
 
     def local_names(self) -> list[str]:
-        """Return the names and patterns that this daemon's clients subscribe to."""
-        return [
-            name
-            for name, readers in self._readers.items()
-            if any(each.sessions if isinstance(each, SharedGroup) else _reads_realm(each) for each in readers)
-        ]
+        """Return the names and patterns that this daemon's clients subscribe to, and may read."""
+        shared = (name for text, group in self.groups.items() if group.sessions for name in parse_filter(text).names)
+        return list(dict.fromkeys([*self.unshared_names(), *shared]))
 
     def unshared_names(self) -> list[str]:
         """Return those of the `local_names` that have a subscription which is not shared."""
-        return [name for name, readers in self._readers.items() if any(map(_reads_realm, readers))]
+        found: list[str] = []
+        for name, readers in self._readers.items():
+            all_rights = [each[0].rights for each in readers if isinstance(each, tuple) and _reads_realm(each)]
+            if any(each.allows(RightKind.SUBSCRIBE, name) for each in all_rights):
+                found.append(name)
+            else:
+                found += [part for each in all_rights for part in readable_parts(each, name)]
+        return list(dict.fromkeys(found))
 
     def route(self, topic: bytes) -> TopicRoute:
         """Return the receivers of an MQTT topic. Raises MqttError if it is not valid."""

@@ -11,6 +11,7 @@ from dep2p.errors import Dep2pError
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.readers.rows import filters_overlap
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
+from dep2p.protocols.mqtt.routing import readable_parts
 from dep2p.protocols.mqtt.site import SiteInterest
 from dep2p.protocols.mqtt.topics import is_local
 from dep2p.protocols.rights.member_rights import MemberRights
@@ -123,14 +124,15 @@ class RealmFeed:
     def _own_rights(self) -> RightSet:
         return self._rights.of(self._rights.own) or ALL_RIGHTS
 
-    def follow(self, names: Sequence[str], *, is_shared: bool) -> None:
-        """Extend the cover to one more filter. Raises MqttError."""
+    def follow(self, names: Sequence[str], rights: RightSet, *, is_shared: bool) -> None:
+        """Extend the cover to the part of one more filter that its client may read. Raises MqttError."""
         if is_local(names[0]):
             return
         allowed = [each for name in names for each in self._own_rights().within(RightKind.SUBSCRIBE, name)]
         if not allowed:
             raise MqttError(ReasonCode.NOT_AUTHORIZED, denial_text("this node", RightKind.SUBSCRIBE, names[0]))
         if not is_shared:
+            allowed = [each for name in allowed for each in readable_parts(rights, name) if not is_local(each)]
             self._unshared.update(allowed)
             if (only_shared := _apart_from(self._only_shared, allowed)) != self._only_shared:
                 self._only_shared = only_shared

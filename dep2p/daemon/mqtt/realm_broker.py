@@ -38,7 +38,7 @@ from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import is_local
-from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.pubsub.retained.keepers import ValueNews
 from dep2p.pubsub.retained.site_tags import leaves_out
 from dep2p.storage.losses import OnLoss
@@ -324,9 +324,9 @@ class RealmBroker:
     def seals(self, name: str) -> bool:
         return self._sealer.audience_of("topic", name) is not None
 
-    def follow(self, names: Sequence[str], *, is_shared: bool) -> None:
+    def follow(self, names: Sequence[str], rights: RightSet, *, is_shared: bool) -> None:
         if not all(map(self._is_confined, names)):
-            self._feed.follow(names, is_shared=is_shared)
+            self._feed.follow(names, rights, is_shared=is_shared)
 
     def retained(self, pattern: str) -> Iterable[tuple[str, MqttMessage]]:
         found = [] if is_local(pattern) else self.publisher.retained(pattern)

@@ -201,3 +201,16 @@ async def test_the_clients_of_a_token_leave_memory_for_others(autojump_clock, to
         for each in (*clients, other):
             await each.drop()
         assert space.free_bytes == 100_000
+
+
+async def test_a_site_subscribes_only_to_what_its_clients_may_read(autojump_clock, tokens):
+    async with open_sites(2, tokens=tokens) as (site, other):
+        await site.subscriber("#", "device", password=await issue(site, "hall", "subscribe:a.>"), **PERSISTENT)
+        seen = other.server.site.broker.federation.sites[site.node.peer_id].record
+        assert seen.interest.names == ["a.>"]
+        await tokens.revoke("hall")
+        device = await site.connect("device", password=await issue(site, "hall", "subscribe:b"), **PERSISTENT)
+        await trio.sleep(0.1)
+        await (await other.connect()).publish("b", b"x", 1)
+        assert await device.payloads(wait_s=10) == [b"x"]
+        assert seen.interest.names == ["b"]
