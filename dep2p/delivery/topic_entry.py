@@ -220,7 +220,7 @@ class TopicEntry(LogEntry):
                     f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
                     f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
                 )
-        elif not audience.is_from_client:  # a client's message has the time among MQTT's fields
+        elif audience.is_provisional or not audience.is_from_client:  # a capture may yet be learnt
             with suppress(ValueError):
                 dated = dated_headers(headers, parts.captures.clock.now_us())
                 if len(draft.data) + dated.size_bytes <= most - _SIGNED_OVERHEAD_BYTES:

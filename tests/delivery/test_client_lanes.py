@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from dep2p import Identity
 from dep2p.daemon.mqtt.headers import native_headers
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES
 from dep2p.protocols.delivery.sender_keys import will_id_for
@@ -21,6 +22,20 @@ async def publish(site, client, topic, body, will_id=0):
     await site.delivery().log.append(entry)
     await entry.stored()
     return entry.receipts[0].lane
+
+
+@in_a_fleet
+async def test_a_reading_keeps_its_time_at_a_site_that_first_starts_offline(fleet):
+    await capture(fleet.hub)
+    fleet.identities["site"] = Identity.generate()
+    fleet.network.partition(fleet.hub.peer_id, fleet.identities["site"].peer_id)
+    async with fleet.running("site") as site:
+        await publish(site, "sensor", "a.temp", b"20")
+        await trio.sleep(100)
+        fleet.network.heal()
+        async with fleet.hub.subscribe("a.>", since_s=WEEK_S) as messages:
+            reading = await anext(messages)
+        assert reading.received_at_s - reading.published_at_s > 99
 
 
 @pytest.mark.parametrize("is_leaf", [False, True])
