@@ -337,9 +337,9 @@ class Tracer:
             await trio.sleep(run.settings.snapshot_s)
             before_us = self.log.t_us(now := trio.current_time())
             self.log.set_clock()
-            if abs(self.log.t_us(now) - before_us) >= _STEP_US:
+            if abs(step_us := self.log.t_us(now) - before_us) >= _STEP_US:
                 run.clock_stepped.set()
-            periodic.check_for_stall()  # only the wall clock shows that the machine was suspended
+            periodic.follow_wall_clock(step_us)
             periodic.snapshot(list(self._snapshot(run)))
 
     def _snapshot(self, run: _TraceRun) -> Iterator[schema.TraceEvent]:

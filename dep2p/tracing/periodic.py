@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from dep2p.base.system.clocks import asleep_s
 from dep2p.protocols.timing.clock_sync import ClockExchange
 from dep2p.traces import schema
 from dep2p.traces.schema import HEARTBEAT_S, IDLE, STALLED, TraceEvent
@@ -41,6 +42,7 @@ class PeriodicEvents:
     def __init__(self, log: TraceLog) -> None:
         self._log = log
         self._tick_us = log.t_us()
+        self._asleep_s = asleep_s()
         self._depths: list[schema.Depth] = []
         self._last_snapshot: object = None
         self._snapshots_due = 0
@@ -66,6 +68,12 @@ class PeriodicEvents:
                 log.put_routine(schema.DepthsEvent(V, log.node, 0, t, self._depths, reason=IDLE))
                 written_us, is_idle = t, True
             events = log.count()
+
+    def follow_wall_clock(self, step_us: int) -> None:
+        """Take a jump of the trace's time. It is a stall as far as the machine has slept; otherwise it was set."""
+        before_s, self._asleep_s = self._asleep_s, asleep_s()
+        self._tick_us += step_us - round((self._asleep_s - before_s) * 1e6)
+        self.check_for_stall()
 
     def check_for_stall(self) -> None:
         """Report it if the node has not run for some seconds."""

@@ -21,7 +21,7 @@ def with_idleness(runs: pd.DataFrame, heartbeats: pd.DataFrame) -> pd.DataFrame:
 def pauses(stretches: pd.DataFrame, heartbeats: pd.DataFrame, stalls: pd.DataFrame, clocks: Clocks) -> pd.DataFrame:
     """(node_id, begin, end, usual_us, is_reported): the reported stalls, and the pauses of runs without heartbeats."""
     stalls = stalls[_is_of(stalls, stretches)].drop_duplicates()
-    # A node takes a step of its clock for a stall. The clock's correction before the event removes the step.
+    # Up to 0.5.0, a node takes a step of its clock for a stall. The correction before the event removes the step.
     stalls = stalls.assign(begin=stalls["t"] + stalls["rank"], seq_before=stalls["seq"] - 1, end=stalls["t"])
     stalls = by_common_clock(by_common_clock(stalls, clocks, "begin", "seq_before"), clocks, "end")
     reported = stalls[["node_id", "begin", "end"]].assign(usual_us=float(_TICK_US), is_reported=True)
