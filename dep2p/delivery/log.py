@@ -55,7 +55,7 @@ from dep2p.protocols.delivery.lanes import (
     split_key,
 )
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, decode_topic_record
+from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON, CopyPurpose, decode_topic_record
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
@@ -66,7 +66,6 @@ logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 DROPPED: Final = "dropped by request"
 _GIVEN_UP: Final = "it was not kept, because the receiver is absent or slow, and has used up its share of the outbox"
-_PASSED_ON: Final = "another member has taken it over"
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 _LOST_LINES_PER_S: Final = 0.1
 """The rate limit for logging lost messages; a summary line counts the suppressed ones."""
@@ -457,7 +456,7 @@ class MessageLog:
             if lane.lane == UNASKED_LANE:
                 each.state = DeliveryState.ACKNOWLEDGED
             else:
-                each.state, each.reason = DeliveryState.FAILED, _PASSED_ON
+                each.state, each.reason = DeliveryState.FAILED, PASSED_ON
             each.ended()
             self.notify_watchers(each, each.state)
         if taken and lane.lane not in _UNLISTED:

@@ -1,15 +1,16 @@
 """Events of reliable messages. Delivery calls these only while a trace is on."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
 
 from dep2p.delivery.arrival import Arrival, message_of_record
 from dep2p.delivery.receipts import Receipt, Statuses
 from dep2p.errors import ProtocolError
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES, UNASKED_LANE, UNCAPTURED_LANE, split_key
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, Parcel, decoded
-from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.records import PASSED_ON, decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import delivery_message_id
 from dep2p.traces import schema
@@ -46,8 +47,18 @@ def trace_forwarded(log: TraceLog, arrival: Arrival, realm: RealmId) -> None:
         log.put(event)
 
 
+def trace_relayed(log: TraceLog, messages: Iterable[RpcMessage], sender: PeerId, realm: RealmId) -> None:
+    """Record a hop in the mesh. It is no delivery: a node passes a parcel on before its own readers take it."""
+    t, reason = log.t_us(), schema.FORWARDED_BY + sender
+    for each in messages:
+        if log.is_sampled(each.id):
+            log.put(schema.HoldEvent(V, log.node, 0, t, each.id, each.topic, "relayed", reason=reason, realm=realm))
+
+
 def _word_for(message: Receipt, state: DeliveryState) -> str | None:
     word = _STATES.get(state)
+    if word == "failed" and message.reason == PASSED_ON:
+        return "passed_on"
     return "left_to_repair" if message.is_spare and word in ("failed", "expired") else word
 
 
@@ -57,12 +68,12 @@ def trace_hold(log: TraceLog, message: Receipt, state: DeliveryState, realm: Rea
     if word is None or word == "sending" or not is_publish:
         return
     reader = None if message.lane in (UNASKED_LANE, UNCAPTURED_LANE) else message.peer
-    if reader == log.node:
-        return
     try:
         outer = decode_topic_record(message.body)
         records = decoded(outer.data[SIGNATURE_BYTES:], Parcel).records if message.lane in PARCEL_LANES else [outer]
     except ProtocolError:  # damaged on disk, which the log reports as its failure
+        return
+    if reader == log.node and not outer.group:  # a job that stays here tells that no other worker misses it
         return
     author, word = peer_id_bytes(PeerId(outer.author or log.node)), "held" if word == "created" else word
     reason = None if word in ("held", "acknowledged") else message.reason

@@ -53,6 +53,8 @@ class SubscriptionOwner(MessageOutcomes, Protocol):
 class SubscriptionTrace(Protocol):
     """The node's trace, as a subscription uses it."""
 
+    group: str | None
+
     def changed(self, state: str) -> None: ...
 
     def discarded(self, message_id: bytes, topic: str, reason: str) -> None: ...

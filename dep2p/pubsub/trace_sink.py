@@ -28,6 +28,7 @@ class ReaderTrace:
         self._realm = realm
         self._topic = topic
         self._consumer = consumer
+        self.group: str | None = None
 
     def changed(self, state: str, group: str | None = None) -> None:
         """Record that the subscription is ``open`` or ``closed``."""
@@ -69,6 +70,8 @@ class RouterTrace:
         self.pending: list[Effect | LocalDelivery | RpcMessage | float] = []
         self.pending_max: int = _AT_ONCE
         self.flush: Callable[[], None] = self._flush
+        self.share_of: Callable[[str, Subscription], str | None] = lambda _topic, _subscription: None
+        """Names the group for which alone a subscription reads, although it is not a member itself."""
 
     def to(self, log: TraceLog | None) -> None:
         """Give the router's events to a node's trace, which begins with the present state; None ends that."""
@@ -139,7 +142,8 @@ class RouterTrace:
                 one.trace = None
             elif one.trace is None and not self._is_removed:
                 one.trace = trace = ReaderTrace(self.log, self.realm, topic, f"#{next(self._numbers)} {one.task_name}")
-                trace.changed("open", None if one.group is None else one.group.group)
+                trace.group = self.share_of(topic, one) if one.group is None else one.group.group
+                trace.changed("open", trace.group)
 
     def unwatch(self, subscription: Subscription) -> None:
         """Record a subscription as closed, although it stays."""

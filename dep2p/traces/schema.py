@@ -316,7 +316,8 @@ class HoldEvent(NetworkEvent, tag="hold"):
     """This node keeps a published message. ``msg`` is its id in pub/sub, at its author and at every other holder.
 
     ``held``: the log keeps it for the reader ``peer``, or without one for readers that are not known yet. That ends
-    with ``acknowledged``, ``failed``, ``expired`` or ``left_to_repair``. ``captured``: a ``queue`` has stored it.
+    with ``acknowledged``, ``failed``, ``expired``, ``left_to_repair`` or ``passed_on`` (to another member).
+    ``captured``: a ``queue`` has stored it. ``relayed``: the mesh has brought it, from the member in ``reason``.
     """
 
     msg: bytes

@@ -28,6 +28,7 @@ GapCounts = Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)]
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 
 
+PASSED_ON: Final = "another member has taken it over"
 NO_GROUP: Final = b""
 """As `TopicRecord.group`: each group gets a copy of its own."""
 NOT_CAPTURED: Final = "no queue there captures the topic now"

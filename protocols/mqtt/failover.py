@@ -51,6 +51,7 @@ class Failover:
         """The subscriptions of clients that have moved away, and when."""
         self._left_s = -math.inf
         self._is_stored = False
+        self.on_moved: Callable[[MqttSession, float], None] = lambda _session, _at_s: None
         self.peers: Collection[str] = ()
         """The sites that have the same logins. At any other, the same name may be another device."""
 
@@ -108,6 +109,7 @@ class Failover:
             self._note_left((name for text in session.record.filters for name in parse_filter(text).names), now)
             if session.outlet is not None:
                 self._note_displaced(session, now)
+            self.on_moved(session, at_s)
             self._end(session, now)
 
     def _note_displaced(self, session: MqttSession, now: float) -> None:

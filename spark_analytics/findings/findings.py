@@ -15,6 +15,8 @@ from dep2p.spark_analytics.metrics.figures import Figures
 _ORDER: Final = {"bad": 0, "look": 1, "note": 2}
 _SYMPTOMS: Final = ("partition", "loss-period", "undelivered", "lost-messages")
 """The kinds that count losses whatever caused them."""
+_CAUSES: Final = ("killed", "restarted", "silent", "cut-off", "down", "stalled", "clock")
+"""The kinds that say what happened to a machine. They precede others that have cost as much."""
 _LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-letters": "dead"}
 """The evidence that counts a kind's losses, where that is not ``lost``."""
 
@@ -22,22 +24,29 @@ _LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-le
 def findings(found: Analysis, figures: Figures) -> list[Finding]:
     """Findings about an analysis: sentences with their evidence."""
     others = [*of_pubsub(found, figures), *of_apps(found, figures), *of_trace(found, figures)]
-    others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures)
+    others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, _lost_publishes(found))
     return sorted([*of_attacks(found), *others], key=lambda item: _ORDER[item.level])
 
 
-def _by_losses(items: list[Finding], figures: Figures) -> list[Finding]:
+def _lost_publishes(found: Analysis) -> int:
+    """Count the lost reliable messages that had a topic. Its figures tell which of them arrived all the same."""
+    rows = found.tables["delivery_names"]
+    return int(rows.loc[rows["topic"].notna(), "lost"].sum())
+
+
+def _by_losses(items: list[Finding], figures: Figures, lost_publishes: int) -> list[Finding]:
     """Sort by losses, and then by delays. A symptom ranks only by the losses that no named cause explains."""
     missing = sum(topic["missing_deliveries"] for topic in figures["topics"])
-    total = max([missing, *(_lost(each) for each in items if each.kind in _SYMPTOMS)])
+    total = missing + sum(_lost(each) - lost_publishes for each in items if each.kind == "lost-messages")
     explained = sum(_lost(each) for each in items if each.kind not in (*_SYMPTOMS, "dead-letters"))
     unexplained = max(0, total - explained)
     parted = sum(_lost(each) for each in items if each.kind == "partition")
 
-    def rank(item: Finding) -> tuple[int, int]:
+    def rank(item: Finding) -> tuple[int, int, bool]:
         if item.kind not in _SYMPTOMS:
-            return _lost(item), _lost(item) + _count(item, "delayed") + _count(item, "waiting")
-        return min(_lost(item), unexplained if item.kind == "partition" else max(0, unexplained - parted)), 0
+            affected = _lost(item) + _count(item, "delayed") + _count(item, "waiting")
+            return _lost(item), affected, item.kind in _CAUSES
+        return min(_lost(item), unexplained if item.kind == "partition" else max(0, unexplained - parted)), 0, False
 
     return sorted(items, key=rank, reverse=True)
 

@@ -35,7 +35,7 @@ def with_outages(found: Analysis, others: list[Finding]) -> list[Finding]:
     result, added, outages = list(others), list[Finding](), found.tables["outages"]
     causes = outages[outages["outage"] == outages["cause"]].assign(us=lambda rows: rows["end"] - rows["begin"])
     for row in causes.sort_values(["lost", "waiting", "delayed", "us"], ascending=False).itertuples():
-        costs = {name: int(getattr(row, name)) for name in ("lost", "delayed", "waiting")}
+        costs = {name: int(getattr(row, name)) for name in ("lost", "delayed", "waiting", "repeated")}
         is_long_cut = row.kind == CUT_OFF and row.us > SILENT_S * 1e6 and found.selects(row.node, row.begin, row.end)
         if not (any(costs.values()) or is_long_cut):
             continue
@@ -55,4 +55,6 @@ def with_outages(found: Analysis, others: list[Finding]) -> list[Finding]:
 def _with_costs(finding: Finding, costs: dict[str, int]) -> Finding:
     text = "; deliveries: " + ", ".join(f"{count:,} {name}" for name, count in costs.items() if count or name == "lost")
     level = "bad" if costs["lost"] else finding.level
+    if level == "note" and (costs["repeated"] or costs["waiting"]):  # their own findings must not precede their cause
+        level = "look"
     return replace(finding, level=level, text=finding.text + text, evidence={**finding.evidence, **costs})

@@ -11,7 +11,7 @@ from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 from dep2p.spark_analytics.metrics.topics import SETUP_US
-from dep2p.traces.schema import HEARTBEAT_S, MQTT_CLIENT
+from dep2p.traces.schema import HEARTBEAT_S, MQTT_CLIENT, PUBLIC_REALM
 
 SILENT_S: Final = 10.0
 _RELIABLE: Final = 0.999
@@ -317,7 +317,12 @@ def _late_nodes(found: Analysis) -> list[Finding]:
 
 
 def _mesh(found: Analysis, figures: Figures) -> list[Finding]:
+    """A hub carries a topic for members that have no mesh, so in a realm these matter only with missing deliveries."""
     result: list[Finding] = []
+    routes, realms = found.tables["routes"], found.tables["topic_realms"]
+    lossy = [each["topic"] for each in figures["topics"] if each["missing_deliveries"]]
+    harmless = set(realms.loc[realms["realm"] != PUBLIC_REALM, "topic"])
+    harmless -= set(routes.loc[routes["topic"].isin(lossy), "route"])
     # A link is one-way for a moment whenever a GRAFT or a PRUNE is on its way: only two samples in a row count.
     sides = found.tables["symmetry"].sort_values("bucket")
     lasting = sides["one_way"].clip(upper=sides.groupby("topic")["one_way"].shift(fill_value=0))
@@ -326,7 +331,7 @@ def _mesh(found: Analysis, figures: Figures) -> list[Finding]:
         if topic["one_way"] is not None and shares[topic["topic"]] > 0.05:
             result.append(
                 Finding(
-                    "look",
+                    "note" if topic["topic"] in harmless else "look",
                     "one-way",
                     f"{topic['topic']}: {topic['one_way']:.1%} of the mesh links are known to one end only",
                     topic["topic"],
@@ -337,7 +342,7 @@ def _mesh(found: Analysis, figures: Figures) -> list[Finding]:
     for topic, row in lonely[lonely["alone"] > 0.02 * lonely["nodes"]].iterrows():
         result.append(
             Finding(
-                "look",
+                "note" if topic in harmless else "look",
                 "no-mesh",
                 f"{topic}: subscribed nodes have no mesh peer at {row['alone'] / row['nodes']:.1%} of the sampled "
                 "times",

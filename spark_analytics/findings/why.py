@@ -14,7 +14,7 @@ from dep2p.spark_analytics.findings.pubsub import silences
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
 from dep2p.spark_analytics.kernels.blame import DELAYED_US, blamed
-from dep2p.spark_analytics.kernels.due import covers, discards_of, is_due
+from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, discards_of, is_due
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS, parse_printed_id, printed_id
@@ -39,6 +39,7 @@ _HOLD_STEPS: Final = {
     "acknowledged": "knows that {peer} has it",
     "failed": "gave it up for {peer}",
     "expired": "let it expire for {peer}",
+    "passed_on": "no longer holds it for {peer}",
     "left_to_repair": "left it to {peer} to fetch it from another copy",
 }
 _STEPS: Final = {
@@ -107,7 +108,7 @@ class MessageStory:
     stored_readers: list[MessageStep] = field(default_factory=list)
     """The programs that read the topic's history or retained values after the publish, and so may have got it."""
     holds: list[MessageStep] = field(default_factory=list)
-    """What the publisher's log, each other holder and each capturing queue did with a published message."""
+    """What the publisher's log, each other holder, the mesh and each capturing queue did with a published message."""
     waiting: list[MessageLoss] = field(default_factory=list)
     """The readers for which the publisher still holds it."""
 
@@ -123,6 +124,8 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     publisher = first.node if len(publishes) else None
     scene = _Scene(found, first.topic, first.t, publisher)
     spans = spans[(spans["topic"] == first.topic) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
+    assigned = set(scene.holds["peer"]) - scene.given_up.keys() - scene.discarded.keys()
+    served_groups = set(spans.loc[spans["node"].isin(assigned), "group"]) - {NO_GROUP}
     spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(list(scene.had)))]
     due = {*spans["node"], *scene.given_up} - {publisher} if publisher else set()
     waits = scene.held_for(due) - scene.had.keys() - scene.given_up.keys()
@@ -131,7 +134,8 @@ def story_of(message: str, found: Analysis) -> MessageStory:
         for node in sorted(waits)
     ]
     due -= waits
-    missed = ((due | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys() | scene.discarded.keys()
+    needed = due & {*spans.loc[~spans["group"].isin(served_groups), "node"], *scene.given_up}
+    missed = ((needed | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys() | scene.discarded.keys()
     lost = [MessageLoss(node, *scene.loss(node)) for node in sorted(missed)]
     duplicates = int((events["k"] == KIND_CODES["duplicate"]).sum())
     later = _stored_readers(message, found, scene.readers, first.t)
@@ -153,6 +157,9 @@ def story_of(message: str, found: Analysis) -> MessageStory:
 
 
 def _hold_step(message: str, found: Analysis, row: Any) -> MessageStep:
+    if row.state == "relayed":
+        text = f"got it through the mesh from {found.label(row.reason.removeprefix(FORWARDED_BY))}"
+        return MessageStep(message, int(row.t), row.node, row.state, text)
     if row.state == "captured":
         text = f"stored it in the queue {row.queue} as {row.partition << QUEUE_POSITION_BITS | row.position:016x}"
     elif pd.isna(row.peer):

@@ -31,7 +31,10 @@ _OTHERS = "msg_id seq size duration_us attempt position epoch count channel part
 _LANE_SPAN = 10**10
 """The positions of each lane begin at a multiple of this. Only within a lane do messages keep their order."""
 LOSSES = ("failed", "expired", "dropped")
-ENDS = ("acknowledged", "left_to_repair", *LOSSES)
+ENDS = ("acknowledged", "left_to_repair", "passed_on", *LOSSES)
+_RETRIED = ("$dep2p/history", "$dep2p/mqtt", "$dep2p/published", "$dep2p/published-by")
+"""The node's own requests that it repeats after an outage, so that no program sees them fail."""
+_NO_ANSWER = ("timeout", "StreamClosedError", "PeerNotFoundError")
 
 
 def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
@@ -42,7 +45,8 @@ def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
     )
     # dep2p's own long polls end by being cancelled, which is no failure of the peer.
     is_poll = among(requests, "outcome", ["cancelled"]) & pc.starts_with(requests["name"], "$dep2p/").to_numpy()
-    asked = requests.filter(among(requests, "side", ["out"]) & ~is_poll)
+    is_unanswered = among(requests, "name", _RETRIED) & among(requests, "outcome", _NO_ANSWER)
+    asked = requests.filter(among(requests, "side", ["out"]) & ~is_poll & ~is_unanswered)
     requests = with_columns(requests, duration_us=bucket_of(numbers(requests, "duration_us")))
     arrives = _in_state(reliable, "received", "repeated")
     arrived = reliable.filter(arrives)
@@ -160,6 +164,7 @@ def _delivery(rows: pa.Table) -> Tables:
     about = {name: ("max", name) for name in ("realm_id", "topic_id", "name")}
     each = grouped(rows, "node_id peer_id msg_id", **about, attempts=("max", "attempt"), **states)
     each = each.filter(each["left_to_repair"].is_null())  # their topics count whether these arrive
+    each = each.filter(each["passed_on"].is_null())  # their copies count
     done = each["acknowledged"].is_valid().to_numpy()
     losses = {state: each[state].is_valid().to_numpy() & ~done for state in LOSSES}
     lost = np.logical_or.reduce(list(losses.values()))

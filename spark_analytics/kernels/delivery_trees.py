@@ -10,7 +10,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from dep2p.spark_analytics.kernels.blame import DELAYED_US, blamed
-from dep2p.spark_analytics.kernels.due import covers, is_due, is_forwarded
+from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, is_due, is_forwarded
+from dep2p.spark_analytics.kernels.holds import unfinished_holds
+from dep2p.spark_analytics.kernels.jobs import ReaderPairs, served_elsewhere
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -59,7 +61,7 @@ class Publishes(NamedTuple):
 def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table, scope: PassScope) -> Tables:
     """Return the partial results of the publishes and deliveries of whole messages; ``texts`` has their ids as text.
 
-    ``discards``: see `Discards`. ``holds``: see `unfinished_holds`. Times are in µs; -1 stands for what is not known
+    ``discards``: see `Discards`. ``holds``: see `map_holds`. Times are in µs; -1 stands for what is not known
     or never happened.
     """
     events = Events(*(numbers(copies, name) for name in ("msg_id", "node_id", "peer_id", "topic_id", "t", "k")))
@@ -97,11 +99,14 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
     by_time = np.argsort(dm * len(t) + first)  # ``first`` is the place in the order of time
     counted = publishes._replace(published=published * scope.within(t0))
     refused = np.isin(ids, numbers(discards.filter(discards["is_refused"]), "msg_id"))
-    due = _eligible(counted, nodes, keys, refused, scope)
-    waiting = _waiting(holds, due, ids, nodes, counted, scope)
+    pairs = _reader_pairs(counted, nodes, keys, refused, scope)
+    due = _distinct(pairs.key[pairs.is_due])
+    waiting = _waiting(unfinished_holds(holds, copies), due, ids, nodes, counted, scope)
     waiting = waiting[~_is_in(waiting, keys)]
     due = _with_given_up(due[~_is_in(due, waiting)], discards, ids, nodes, counted, scope)
     waiting = waiting[~_is_in(waiting, due)]
+    served = _served(pairs, holds, discards, ids, nodes)
+    served = served[_is_in(served, due) & ~_is_in(served, keys)]
     in_due = _is_in(keys, due)
     is_read = ~is_forwarded(published[dm] == 1, in_due, np.isin(nodes, scope.recording)[dn])
     is_dropped = _is_dropped(ids[dm], nodes[dn], discards)
@@ -109,8 +114,9 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
     in_due &= ~is_dropped
     eligible = np.bincount(due // width, minlength=count)
     delivered = np.bincount(dm, minlength=count)
-    reached = np.bincount(dm[in_due], minlength=count)
-    coverage = _coverage(dm[by_time], latency[by_time], in_due[by_time], eligible, count)
+    elsewhere = np.bincount(served // width, minlength=count)
+    reached = np.bincount(dm[in_due], minlength=count) + elsewhere
+    coverage = _coverage(dm[by_time], latency[by_time], in_due[by_time], eligible - elsewhere, count)
 
     last, last_us, latency_sum = (np.full(count, start, dtype=np.int64) for start in (-1, -1, 0))
     by_time = by_time[is_read[by_time]]
@@ -140,8 +146,10 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
     links = pa.table({"from_id": nodes[dp], "to_id": nodes[dn], "delay": delay}).filter(has_delay)
     each = pa.table({"topic_id": topics[dm], "publisher_id": publishers[dm], "bucket": bucket[dm], "hops": hops})
     timed = with_columns(each, latency_us=bucket_of(latency)).filter(known)
+    due = due[~_is_in(due, served)]
     lost = due[(eligible > reached)[due // width]]
     fates = {"lost": lost[~_is_in(lost, keys)], "delayed": keys[in_due & (latency > DELAYED_US)], "waiting": waiting}
+    fates["repeated"] = keys[times > 1]
     return _of_messages(spread) | {
         "outage_costs": _outage_costs(fates, nodes, publishes, scope),
         "links": grouped(
@@ -165,6 +173,20 @@ def _outage_costs(fates: dict[str, np.ndarray], nodes: np.ndarray, publishes: Pu
     )
 
 
+def _served(pairs: ReaderPairs, holds: pa.Table, discards: pa.Table, ids: np.ndarray, nodes: np.ndarray) -> np.ndarray:
+    """The keys of `served_elsewhere`, except those at which a message was given up or dropped."""
+    if (pairs.group == NO_GROUP).all():
+        return pairs.key[:0]
+
+    def keys_in(rows: pa.Table, node: str) -> np.ndarray:
+        rows = rows.filter(_is_in(numbers(rows, "msg_id"), ids))
+        return np.searchsorted(ids, numbers(rows, "msg_id")) * len(nodes) + np.searchsorted(nodes, numbers(rows, node))
+
+    failed = keys_in(discards, "node_id")
+    assigned = np.setdiff1d(keys_in(holds, "peer_id"), failed)
+    return np.setdiff1d(served_elsewhere(pairs, assigned, len(nodes)), failed)
+
+
 def _waiting(
     holds: pa.Table, due: np.ndarray, ids: np.ndarray, nodes: np.ndarray, publishes: Publishes, scope: PassScope
 ) -> np.ndarray:
@@ -174,7 +196,8 @@ def _waiting(
         return due[:0]
     m, reader = np.searchsorted(ids, numbers(holds, "msg_id")), numbers(holds, "peer_id")
     is_own = (publishes.published[m] == 1) & (nodes[publishes.publisher[m]] == numbers(holds, "node_id"))
-    is_named = is_own & (reader != 0) & scope.selects(reader, np.zeros_like(reader), publishes.t0[m])
+    is_named = is_own & (reader != 0) & (reader != numbers(holds, "node_id"))
+    is_named &= scope.selects(reader, np.zeros_like(reader), publishes.t0[m])
     named = (m * len(nodes) + np.searchsorted(nodes, reader))[is_named]
     return _distinct(np.append(named, due[np.isin(due // len(nodes), m[is_own & (reader == 0)])]))
 
@@ -307,15 +330,15 @@ def _with_given_up(
     return _distinct(np.append(due, (m * len(nodes) + n)[keep]))
 
 
-def _eligible(
+def _reader_pairs(
     publishes: Publishes, nodes: np.ndarray, delivered: np.ndarray, refused: np.ndarray, scope: PassScope
-) -> np.ndarray:
-    """The sorted keys (message, node) that are due at readers. ``delivered``: the keys of those that came."""
+) -> ReaderPairs:
+    """Match messages with the spans of their readers. ``delivered``: the keys (message, node) of those that came."""
     topics, t0, publisher, published = publishes
     width, settle_us = len(nodes), scope.settle_us
-    at_topic, at_node, begins, ready, ends = scope.subscribed
+    at_topic, at_node, groups, begins, ready, ends = scope.subscribed
     place = np.searchsorted(nodes, at_node)
-    found: list[np.ndarray] = []
+    found = [ReaderPairs(delivered[:0], groups[:0], np.zeros(0, dtype=bool))]
     with_publish = np.flatnonzero(published)
     with_publish = with_publish[np.argsort(topics[with_publish], kind="stable")]
     topic_of = topics[with_publish]
@@ -332,8 +355,8 @@ def _eligible(
             facts = (ready[low + interval], t0[message], refused[message])
             unsure = np.flatnonzero(~is_due(*facts, has_arrived=False))  # only these are worth a search
             keep[unsure] &= _is_in(keys[unsure], delivered)
-            found.append(keys[keep])
-    return _distinct(np.concatenate(found)) if found else np.zeros(0, dtype=np.int64)
+            found.append(ReaderPairs(keys, groups[low + interval], keep))
+    return ReaderPairs(*map(np.concatenate, zip(*found, strict=True)))
 
 
 def _coverage(

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple, TypeAlias
 from dep2p.traces.schema import NOT_ACCEPTED
 
 Values: TypeAlias = Any
+NO_GROUP = 0
+"""The ``group`` of a reader that is due every message itself."""
 
 
 class Discards(NamedTuple):

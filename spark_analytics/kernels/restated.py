@@ -22,11 +22,11 @@ def is_restated(rows: pa.Table) -> np.ndarray:
 
 
 def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.Table, stretches: pa.Table) -> Tables:
-    """Return ``restated``, ``readers``, ``heartbeats`` and ``stalls``. The arguments have the events of each part.
+    """Return ``restated``, ``readers``, ``workers``, ``heartbeats`` and ``stalls`` from the events of each part.
 
     ``restated`` has the ``depths`` event that opens each needed restatement, and the ``add_peer``, ``join`` and
     ``graft`` changes that it stands for. ``readers`` has the starts and ends of subscriptions as ``join`` and
-    ``leave``, with their consumers as peers.
+    ``leave``, with their consumers as peers. ``workers`` has the ``group`` of those that are in one.
     """
     depths = of_kinds(node, "depths")
     beats = where(depths, among(depths, "reason", [IDLE, STALLED, RESTATED]))
@@ -49,7 +49,10 @@ def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.
     changes = (needed(openers), needed(mesh), _as_kind(meshes, "join"), _as_kind(grafts, "graft"))
     readers = _readers(split if len(of_kinds(app, "reader")) else split.emptied())
     readers = pa.concat_tables([readers.filter(~is_restated(readers)), needed(readers)])
+    workers = readers.filter(readers["name"].is_valid())
+    workers = with_columns(workers, group=keys_of(workers["name"].combine_chunks()))
     return {
+        "workers": grouped(workers, "node_id run peer_id group"),
         "readers": grouped(with_columns(readers, is_restated=is_restated(readers)), f"{_CHANGE} is_restated"),
         "restated": grouped(pa.concat_tables(rows.select(_CHANGE.split()) for rows in changes), _CHANGE),
         "heartbeats": grouped(beats, "node_id run", idle_seq=("max", idle_seq)),
@@ -59,7 +62,7 @@ def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.
 
 def _readers(split: SilverSplit) -> pa.Table:
     """No live message is due at a reader of history. The broker's own subscriptions stand for its MQTT clients."""
-    rows = of_kinds(split.read("app", f"{_CHANGE} reason consumer state side"), "reader")
+    rows = of_kinds(split.read("app", f"{_CHANGE} reason consumer state side name"), "reader")
     rows = where(rows, among(rows, "state", ["open", "closed"]) & ~among(rows, "side", ["history", "retained", "mqtt"]))
     kinds = np.where(among(rows, "state", ["open"]), KIND_CODES["join"], KIND_CODES["leave"]).astype(np.int8)
     return with_columns(rows, k=kinds, peer_id=keys_of(rows["consumer"].combine_chunks()).fill_null(0))

@@ -85,7 +85,7 @@ def whole_minutes(us: np.ndarray) -> np.ndarray:
 class PassScope:
     """Nodes, peers, topics, files and messages are their keys; an empty selection selects all. Times are in µs.
 
-    ``subscribed``: arrays (topic, node, from, ready, to), sorted by topic; a message that is missed before ``ready``
+    ``subscribed``: arrays (topic, node, group, from, ready, to), sorted by topic; what is missed before ``ready``
     was not due. ``with_duplicates``: whether a reducer needs them. ``message``: the one whose events are wanted; None
     for the slowest. ``shared_topics``: see `topic_keys`. ``period``: the only events that are read.
     """

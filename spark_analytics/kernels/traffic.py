@@ -5,7 +5,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from dep2p.spark_analytics.kernels.delivery_trees import walk
-from dep2p.spark_analytics.kernels.holds import unfinished_holds
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -138,8 +137,8 @@ def reduce_messages(rows: Tables, scope: PassScope) -> Tables:
     broken = np.bincount(ask, minlength=len(asked)) == 0
     # A node that got the message from another peer may withdraw its request.
     broken &= ~np.isin(_copy_keys(asked), _copy_keys(declined))
-    holds = unfinished_holds(rows["hold_rows"], copies)
-    return walk(of_kinds(copies, "publish", "deliver"), rows["text_rows"], rows["discard_rows"], holds, scope) | {
+    firsts = of_kinds(copies, "publish", "deliver")
+    return walk(firsts, rows["text_rows"], rows["discard_rows"], rows["hold_rows"], scope) | {
         "recovered": grouped(of_kinds(answers, "deliver"), "topic_id", recovered=COUNT),
         "promises": grouped(asked, "node_id peer_id", asked=COUNT, broken=("sum", broken)),
         "idontwant": grouped(

@@ -348,7 +348,7 @@ def _timeline(
     recording = readers.recording_runs(each, first["releases"], first["restated"], first["readers"])
     others = each.drop(recording.index)
     subscribed = pd.concat([joined, mesh.unjoined(topics.keyed(first["receivers"]), joined, topics.routes, others)])
-    opened = mesh.subscriptions(topics.keyed(_reader_changes(first, observed, fit.clocks)), each)
+    opened = mesh.subscriptions(topics.keyed(_reader_changes(first, observed, fit.clocks)), each, "group")
     reading = readers.reader_spans(opened, with_ready(subscribed, changes), recording)
     tables = {
         "runs": each.assign(records_readers=~each["node_id"].isin(others["node_id"])),
@@ -373,7 +373,8 @@ def _reader_changes(first: _Frames, observed: pd.DataFrame, clocks: Clocks) -> p
     is_restated = rows.pop("is_restated")
     openers = first["restated"][first["restated"]["k"] == KIND_CODES["depths"]]
     stated = restated.first_restatements(pd.concat([openers, rows[is_restated]]), observed)
-    return restated.restored(*(runs.by_common_clock(each, clocks) for each in (rows[~is_restated], stated)))
+    rows = restated.restored(*(runs.by_common_clock(each, clocks) for each in (rows[~is_restated], stated)))
+    return readers.with_groups(rows, first["workers"])
 
 
 def _scope(
@@ -407,7 +408,7 @@ def _scope(
         excluded_sources=excluded,
         traced=traced,
         subscribed=tuple(
-            due[name].to_numpy(dtype=np.int64) for name in ("topic_id", "node_id", "begin", "ready", "end")
+            due[name].to_numpy(dtype=np.int64) for name in ("topic_id", "node_id", "group", "begin", "ready", "end")
         ),
         bucket_us=found.bucket_us,
         settle_us=found.settle_us,

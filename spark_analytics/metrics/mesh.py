@@ -12,8 +12,8 @@ from dep2p.spark_analytics.ingest.silver import KIND_CODES
 from dep2p.spark_analytics.kernels.snapshots import peer_bits
 
 
-def subscriptions(found: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
-    """(topic_id, node_id, begin, end): from when to when each node was subscribed, by its own events.
+def subscriptions(found: pd.DataFrame, runs: pd.DataFrame, *kept: str) -> pd.DataFrame:
+    """(topic_id, node_id, begin, end, *kept): from when to when each node was subscribed, by its own events.
 
     ``runs`` has (node_id, run, last_t). A subscription ends with a leave or with the run.
     """
@@ -22,7 +22,8 @@ def subscriptions(found: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     joins = (rows["k"] == KIND_CODES["join"]).to_numpy()
     goes_on = joins & np.roll(joins, 1) & _as_before(rows, keys) & rows["is_restated"].to_numpy()
     rows = _with_ends(rows[~goes_on], keys, runs)
-    return rows.loc[rows["k"] == KIND_CODES["join"], ["topic_id", "node_id", "begin", "end"]].reset_index(drop=True)
+    columns = ["topic_id", "node_id", "begin", "end", *kept]
+    return rows.loc[rows["k"] == KIND_CODES["join"], columns].reset_index(drop=True)
 
 
 def peer_links(found: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:

@@ -3,10 +3,11 @@
 A node also loses its last connection when its only neighbour has an outage. That outage is then the *cause* of both.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -39,6 +40,18 @@ class _Outage:
     cause: int = 0
 
 
+class _Place(NamedTuple):
+    """A node's place in the network. Its ``gateway`` is its first peer, which is usually its hub or relay."""
+
+    gateway: int = 0
+    dependants: int = 0
+    """The number of nodes whose gateway it is."""
+    neighbours: int = 0
+
+    def is_more_central(self, other: "_Place") -> bool:
+        return (self.dependants, self.neighbours) > (other.dependants, other.neighbours)
+
+
 def outages_of(changes: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame, pauses: pd.DataFrame) -> pd.DataFrame:
     """Return a row for each outage. ``outage`` is its id, and ``cause`` the same or that of its neighbour's outage."""
     links = changes[changes["k"].isin([KIND_CODES["add_peer"], KIND_CODES["remove_peer"]])]
@@ -51,15 +64,22 @@ def outages_of(changes: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame
         parts = np.array([[each.node_id], [each.begin // 1_000_000], [(CUT_OFF, DOWN, STALLED).index(each.kind)]])
         each.outage = int(mixed(*parts)[0])
         of_node.setdefault(each.node_id, []).append(each)
-    neighbours = links.groupby("node_id")["peer_id"].nunique().to_dict()
+    places = _places(links)
     for each in found:
         root = each
-        while (deeper := _cause_of(root, of_node, neighbours)) is not None:
+        while (deeper := _cause_of(root, of_node, places)) is not None:
             root = deeper
         each.cause = root.outage
     dtypes: dict[object, str] = {int: "int64", bool: "bool", str: "object"}
     types = {field.name: dtypes[field.type] for field in fields(_Outage)}
     return pd.DataFrame(found, columns=list(types)).astype(types)
+
+
+def _places(links: pd.DataFrame) -> dict[int, _Place]:
+    peers = links.sort_values(["run", "seq"]).groupby("node_id")["peer_id"]
+    gateways, neighbours = peers.first().to_dict(), peers.nunique().to_dict()
+    dependants = Counter(gateways.values())
+    return {node: _Place(gateway, dependants[node], neighbours[node]) for node, gateway in gateways.items()}
 
 
 def _downs(runs: pd.DataFrame) -> Iterator[_Outage]:
@@ -92,8 +112,8 @@ def _cut_offs(links: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame) -
             yield _Outage(node, CUT_OFF, alone_t, span.last_t, span.last_t < node_end[node], last_peer[node])
 
 
-def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], neighbours: dict[int, int]) -> _Outage | None:
-    """Of two nodes that have lost each other, the one with more neighbours is the cause: it has lost them all."""
+def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], places: dict[int, _Place]) -> _Outage | None:
+    """Of two nodes that have lost each other, the more central one is the cause: it has lost all its neighbours."""
     if outage.kind != CUT_OFF:
         return None
     for own in of_node[outage.node_id]:
@@ -101,13 +121,25 @@ def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], neighbours: di
         is_aftermath = own.begin <= outage.begin <= own.end + SETUP_US and outage.end <= own.end + _NOTICE_US
         if own.kind != CUT_OFF and is_aftermath:
             return own
-    is_peer_central = neighbours.get(outage.peer_id, 0) > neighbours[outage.node_id]
-    for other in of_node.get(outage.peer_id, ()):
-        lead_us = _NOTICE_US if other.kind == CUT_OFF else CLOSING_US
-        begins_within = other.begin - lead_us <= outage.begin <= other.end + CLOSING_US
-        if begins_within and outage.end <= other.end + _REDIAL_US and (other.kind != CUT_OFF or is_peer_central):
-            return other
+    place = places[outage.node_id]
+    for peer in (outage.peer_id, place.gateway):  # a relayed connection may outlast that to its relay
+        is_peer_central = places.get(peer, _Place()).is_more_central(place)
+        for other in of_node.get(peer, ()):
+            lead_us = _NOTICE_US if other.kind == CUT_OFF else CLOSING_US
+            begins_within = other.begin - lead_us <= outage.begin <= other.end + CLOSING_US
+            may_be_cause = is_peer_central or (other.kind != CUT_OFF and peer == outage.peer_id)
+            if begins_within and may_be_cause and outage.end <= _back_t(other, of_node[peer]) + _REDIAL_US:
+                return other
     return None
+
+
+def _back_t(outage: _Outage, of_its_node: list[_Outage]) -> int:
+    """Return when a node was up again for long enough to be dialed."""
+    end = outage.end
+    for later in of_its_node:
+        if later.kind != CUT_OFF and later.begin <= end + _NOTICE_US and later.is_over:
+            end = max(end, later.end)
+    return end
 
 
 def outage_spans(outages: pd.DataFrame) -> OutageSpans:
@@ -120,5 +152,5 @@ def outage_spans(outages: pd.DataFrame) -> OutageSpans:
 
 
 def with_costs(outages: pd.DataFrame, costs: pd.DataFrame) -> pd.DataFrame:
-    """Add the deliveries that each outage has ``lost`` and ``delayed``, and those that are still ``waiting``."""
+    """Add the deliveries that each outage has ``lost``, ``delayed`` and ``repeated``, and those still ``waiting``."""
     return outages.join(costs.set_index("outage").reindex(outages["outage"], fill_value=0).set_axis(outages.index))

@@ -10,10 +10,12 @@ import numpy as np
 import pandas as pd
 
 from dep2p.spark_analytics.ingest.screen import T_END_US
+from dep2p.spark_analytics.kernels.due import NO_GROUP
 from dep2p.spark_analytics.metrics.topics import GRAFT_US, SETUP_US
 
 _RUN: Final = ["node_id", "run"]
 _PAIR: Final = ["node_id", "topic_id"]
+_READER: Final = [*_PAIR, "group"]
 _STOP_US: Final = 30_000_000
 """How long a node that is stopping may outlive its readers."""
 _RETURN_US: Final = 300_000_000
@@ -35,15 +37,21 @@ def recording_nodes(runs: pd.DataFrame) -> list[int]:
     return sorted(set(runs.loc[runs["records_readers"], "node_id"].tolist()))
 
 
+def with_groups(changes: pd.DataFrame, workers: pd.DataFrame) -> pd.DataFrame:
+    """Add the ``group`` of each reader."""
+    rows = changes.merge(workers.astype({"group": "Int64"}), how="left", on=[*_RUN, "peer_id"])
+    return rows.assign(group=rows["group"].fillna(NO_GROUP).astype("int64"))
+
+
 def reader_spans(readers: pd.DataFrame, joined: pd.DataFrame, recording: pd.DataFrame) -> pd.DataFrame:
-    """(topic_id, node_id, begin, ready, end) of the readers in the runs ``recording``, and of joins in others."""
+    """(topic_id, node_id, group, begin, ready, end) of readers in the runs ``recording``, and of joins in others."""
     own = _united(readers[_is_during(readers, recording)])
     joins = joined.rename(columns={"end": "left_t"}).astype("int64").sort_values("begin")
     own = pd.merge_asof(own.sort_values("begin"), joins, on="begin", by=_PAIR)
     ready = own["ready"].where(own["left_t"] >= own["begin"], own["begin"] + SETUP_US)
     ready = ready.mask(ready == own["begin"], ready + GRAFT_US)  # a GRAFT that leaves with the join must still arrive
     own = own.drop(columns="left_t").assign(ready=ready.astype("int64"))
-    return pd.concat([own, joined[~_is_during(joined, recording)]], ignore_index=True)
+    return pd.concat([own, joined[~_is_during(joined, recording)].assign(group=NO_GROUP)], ignore_index=True)
 
 
 def absences(spans: pd.DataFrame, recording: pd.DataFrame, settle_us: int) -> pd.DataFrame:
@@ -53,7 +61,7 @@ def absences(spans: pd.DataFrame, recording: pd.DataFrame, settle_us: int) -> pd
     only if it arrives, as a reliable message does that has waited.
     """
     rows = spans[_is_during(spans, recording)].sort_values("begin").reset_index(drop=True)
-    later = rows.groupby(_PAIR)[["begin", "ready", "end"]].shift(-1, fill_value=T_END_US)
+    later = rows.groupby(_READER)[["begin", "ready", "end"]].shift(-1, fill_value=T_END_US)
     back, left = later["begin"], rows["end"]
     old, new = _run_at(rows, left, recording), _run_at(rows, back, recording)
     has_restarted = new["first_t"] > left
@@ -67,10 +75,10 @@ def absences(spans: pd.DataFrame, recording: pd.DataFrame, settle_us: int) -> pd
 
 
 def _united(spans: pd.DataFrame) -> pd.DataFrame:
-    rows = spans.astype("int64").sort_values([*_PAIR, "begin"])
-    of_pair = rows.groupby(_PAIR)["end"]
+    rows = spans.astype("int64").sort_values([*_READER, "begin"])
+    of_pair = rows.groupby(_READER)["end"]
     is_new = (of_pair.cumcount() == 0) | (rows["begin"] > np.roll(of_pair.cummax(), 1))
-    ends = {"topic_id": "first", "node_id": "first", "begin": "min", "end": "max"}
+    ends = {**dict.fromkeys(_READER, "first"), "begin": "min", "end": "max"}
     return rows.groupby(is_new.cumsum().to_numpy()).agg(ends)
 
 

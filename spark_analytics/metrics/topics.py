@@ -111,7 +111,7 @@ def _matches(joined: pd.DataFrame, topics: pd.DataFrame) -> Iterable[np.ndarray]
 def due_spans(
     subscribed: pd.DataFrame, absent: pd.DataFrame, routes: pd.DataFrame, observed: pd.DataFrame
 ) -> pd.DataFrame:
-    """(topic_id, route_id, node_id, begin, ready, end): when a topic's messages are due at a node, sorted by topic.
+    """(topic_id, route_id, node_id, begin, ready, end, group): when messages are due at a node, sorted by topic.
 
     That is while it subscribes by name or by a pattern, and its files are there to show what came. ``absent``:
     further spans, which need no files.
@@ -119,7 +119,7 @@ def due_spans(
     rows = subscribed.merge(observed[["node_id", "first_t", "last_t"]], on="node_id")
     rows = rows.assign(begin=np.maximum(rows["begin"], rows["first_t"]), end=np.minimum(rows["end"], rows["last_t"]))
     rows = pd.concat([rows[absent.columns], absent]).rename(columns={"topic_id": "route_id"}).merge(routes)
-    rows = rows.loc[rows["begin"] <= rows["end"], ["topic_id", "route_id", "node_id", "begin", "ready", "end"]]
+    rows = rows.loc[rows["begin"] <= rows["end"], ["topic_id", "route_id", "node_id", "begin", "ready", "end", "group"]]
     return rows.sort_values("topic_id", kind="stable")
 
 

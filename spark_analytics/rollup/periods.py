@@ -66,15 +66,16 @@ class PeriodPlan:
         raw, events, node = self._raw[:, mine], self._events[mine], self._node[mine]
         low, high = (int(raw.min()), int(raw.max())) if len(mine) else (0, -1)
         near = (min(begin - SPREAD_US_MAX, oldest_t), end + SPREAD_US_MAX + scope.settle_us)
-        topic, subscriber, *times = scope.subscribed
+        topic, subscriber, group, *times = scope.subscribed
         due = np.flatnonzero((times[0] < near[1]) & (times[-1] >= near[0]))
         away, cause, *spans = scope.outages
         hit = np.flatnonzero((spans[0] < end) & (spans[1] >= near[0]))
+        readers = topic[due], subscriber[due], group[due]
         source, first_t, last_t = self._excluded
         facts = (
             *(begin, carried, int(np.unique(self._digest[mine]).sum()), int((self._shift[:, mine] * events).sum())),
             # In seconds, because each new fit of the clocks moves these times a little.
-            int(mixed(topic[due], subscriber[due], *(t[due].clip(*near) // 1_000_000 for t in times)).sum()),
+            int(mixed(*readers, *(t[due].clip(*near) // 1_000_000 for t in times)).sum()),
             int(mixed(away[hit], cause[hit], *(t[hit].clip(*near) // 1_000_000 for t in spans)).sum()),
             np.unique(source[(first_t <= high) & (last_t >= low)]).tolist(),
             scope.window and np.clip(scope.window, *near).tolist(),

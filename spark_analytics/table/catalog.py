@@ -13,6 +13,7 @@ import pandas as pd
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.screen import T_END_US
+from dep2p.spark_analytics.kernels.due import NO_GROUP
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, surveyed
 from dep2p.spark_analytics.metrics.readers import recording_nodes
@@ -27,7 +28,9 @@ CLOCKS_DDL = (
     "end_run BIGINT, end_seq BIGINT"
 )
 RUNS_DDL = "node_id BIGINT, run BIGINT, last_t BIGINT"
-DUE_DDL = "topic_id BIGINT, realm_key BIGINT, node_id BIGINT, begin_t BIGINT, ready_t BIGINT, end_t BIGINT"
+DUE_DDL = (
+    "topic_id BIGINT, realm_key BIGINT, node_id BIGINT, begin_t BIGINT, ready_t BIGINT, end_t BIGINT, group BIGINT"
+)
 _LAST = (1 << 63) - 1
 
 
@@ -48,6 +51,7 @@ class Catalog:
     copied_files: Sequence[int] = ()
     ahead_us: tuple[int, int] = (0, 0)
     span_us: tuple[int, int] = (0, T_END_US)
+    has_groups: bool = False
     has_overnight_outage: bool = False
     """Whether a backlog may have been delivered on a later date than that of its publishes."""
 
@@ -83,12 +87,13 @@ def catalog_of(
         nodes=[(key, node, found.names.get(node, node)) for key, node in nodes],
         clocks=clocks,
         runs=_rows(tables["runs"], "node_id run last_t"),
-        due=_rows(keyed.merge(tables["due"], on="topic_id"), "name_id realm_id node_id begin ready end"),
+        due=_rows(keyed.merge(tables["due"], on="topic_id"), "name_id realm_id node_id begin ready end group"),
         realms={row.realm: labels[row.realm_id] for row in tables["realms"].itertuples()},
         recording=recording_nodes(tables["runs"]),
         copied_files=survey.excluded,
         ahead_us=(int(ahead.min()), int(ahead.max())),
         span_us=(found.first_t, found.last_t),
+        has_groups=bool((tables["due"]["group"] != NO_GROUP).any()),
         has_overnight_outage=bool((is_overnight & (outages["end"] - outages["begin"] > SPREAD_US_MAX)).any()),
     )
 

@@ -6,12 +6,12 @@ They call no Python function for a row, and use only what Spark 3.5 has. The tes
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from pyspark.sql import Column, DataFrame, Window
+from pyspark.sql import Column, DataFrame, Window, WindowSpec
 from pyspark.sql import functions as F
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, NESTED
-from dep2p.spark_analytics.kernels.due import covers, discards_of, is_due, is_forwarded
+from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, discards_of, is_due, is_forwarded
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS
 from dep2p.spark_analytics.table.catalog import DUE_DDL, RUNS_DDL
@@ -20,7 +20,7 @@ from dep2p.traces.schema import RESTATED
 
 _ID_LISTS: Final = ("iwant", "idontwant")
 """Silver has the keys of these ids; ``events`` has their count, like that of ``ihave``."""
-_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP, _REFUSED = range(6)
+_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP, _REFUSED, _HELD = range(7)
 
 
 def events(table: TraceTable) -> DataFrame:
@@ -54,10 +54,13 @@ def deliveries(table: TraceTable) -> DataFrame:
     is_discard = is_kind("discard")
     fates = discards_of(F.col("reason").eqNullSafe, F.col("peer_id").isNotNull())
     is_dropped, is_given_up, is_refused = (is_discard & each for each in fates)
-    rows = table.of_kinds("publish", "deliver", "discard").where(~is_discard | is_dropped | is_given_up)
-    rows = rows.withColumn("node_id", F.when(is_given_up, F.col("peer_id")).otherwise(F.col("node_id")))
+    is_held, has_groups = is_kind("hold") & F.col("peer_id").isNotNull(), table.catalog.has_groups
+    rows = table.of_kinds("publish", "deliver", "discard", *["hold"] * has_groups)
+    rows = rows.where(is_kind("publish", "deliver") | is_dropped | is_given_up | is_held)
+    rows = rows.withColumn("node_id", F.when(is_given_up | is_held, F.col("peer_id")).otherwise(F.col("node_id")))
     role = (
         F.when(is_kind("publish"), _PUBLISH)
+        .when(is_held, _HELD)
         .when(is_given_up, _GIVEN_UP)
         .when(is_refused, _REFUSED)
         .when(is_dropped, _DISCARD)
@@ -81,11 +84,10 @@ def deliveries(table: TraceTable) -> DataFrame:
         & is_publisher
         & (origin.topic_id == F.col("due_topic_id"))
         & (origin.realm_key == F.col("due_realm_key"))
-        & (origin.node_id != F.col("due_node_id"))
         & covers(F.col("due_begin_t"), F.col("due_end_t"), origin.at, table.settle_us)
     )
     rows = rows.join(table.small(table.catalog.due, DUE_DDL, "due_"), is_subscribed, "left")
-    rows = rows.where(F.col("due_node_id").isNotNull() | ~is_publisher)
+    rows = rows.where(F.col("due_node_id").isNotNull() | ~is_publisher | (own.role > _RECEPTION))
     received_at = F.when(own.role == _RECEPTION, own.at)
     each = rows.groupBy(
         "date", "topic", "msg_id", "origin", "refused", F.coalesce("due_node_id", own.node_id).alias("node_id")
@@ -96,7 +98,12 @@ def deliveries(table: TraceTable) -> DataFrame:
         F.max(own.role == _DISCARD).alias("was_discarded"),
         F.max(own.role == _GIVEN_UP).alias("was_given_up"),
         F.min("due_ready_t").alias("ready_t"),
+        F.max(own.role == _HELD).alias("was_held"),
+        F.collect_set("due_group").alias("groups"),
+        F.collect_set(F.when(F.col("due_ready_t") <= origin.at, F.col("due_group"))).alias("ready_groups"),
     )
+    each = each.withColumn("is_served", _is_served_elsewhere(whole) if has_groups else F.lit(False))
+    each = each.where(~is_published | (F.col("node_id") != origin.node_id))
     delivered = F.col("at").isNotNull()
     due = F.col("ready_t").isNotNull() & is_due(F.col("ready_t"), origin.at, F.col("refused"), delivered)
     due |= F.col("was_given_up") & is_published
@@ -110,13 +117,21 @@ def deliveries(table: TraceTable) -> DataFrame:
         _hex(origin.msg).alias("message_id"),
         *("publisher", "publisher_name", "node", "node_name"),
         due.alias("due"),
-        delivered.alias("delivered"),
+        (delivered | F.col("is_served")).alias("delivered"),
         (delivered & F.col("was_discarded")).alias("dropped"),
         _time("at", "delivery_time"),
         F.when(is_published & ~forwarded, (F.col("at") - origin.at) / 1000).alias("latency_ms"),
         *("from_peer", "times_delivered"),
         F.col("msg_id").alias("message_key"),
     )
+
+
+def _is_served_elsewhere(message: WindowSpec) -> Column:
+    """The rule of `served_elsewhere`, over one row for each message and node."""
+    has_failed = F.col("was_given_up") | F.col("was_discarded")
+    assigned = F.when(F.col("was_held") & ~has_failed, F.array_remove("groups", NO_GROUP))
+    unserved = F.array_except("ready_groups", F.flatten(F.collect_list(assigned).over(message)))
+    return ~has_failed & (F.size(unserved) == 0)
 
 
 def _by_publish_date(table: TraceTable, rows: DataFrame) -> tuple[DataFrame, bool]:

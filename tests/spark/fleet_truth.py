@@ -29,13 +29,14 @@ from tests.simulation.devices import PUBLISH, MqttReader
 from tests.simulation.fleet import Peers
 from tests.simulation.history import Event, message_in
 from tests.simulation.operator import Operator
-from tests.simulation.plan import ACTOR_FAULTS, DAEMON_STEPS, DEPARTURES, NETWORK_FAULTS, plan_of
+from tests.simulation.plan import ACTOR_FAULTS, COMPETING, DAEMON_STEPS, DEPARTURES, NETWORK_FAULTS, plan_of
 from tests.simulation.virtual import simulate
 
-_READERS = ("program", "capture", "mqtt1", "mqtt2", "durable", "shared")
+_READERS = ("program", "capture", "mqtt1", "mqtt2", "durable", "shared", "group")
 _PERIOD_US = 30_000_000
 _FAULTS_OF_FINDING = {
     **dict.fromkeys(("killed", "restarted", "down", "silent", "stalled"), DAEMON_STEPS),
+    "clock": ("clock",),
     "cut-off": (*NETWORK_FAULTS, *DEPARTURES, "freeze"),
     **dict.fromkeys(("slow-subscriber", "discarded"), (*ACTOR_FAULTS, *DAEMON_STEPS, "unplug", "full-disk")),
 }
@@ -52,7 +53,7 @@ def topic_plan(seed, **choices):
 
 def _owed(history, reader):
     """Yield what was sent while a reader had a subscription, with its machine then, until that was removed from the
-    realm. A program's subscription ends with the program, but outlasts a restart of its daemon."""
+    realm. That of a program or a worker ends with it, but outlasts a restart of its daemon."""
     is_subscribed, machine = False, reader.machine
     for event in history.events:
         if (event.who, event.what) == (reader.machine, "removed"):
@@ -63,7 +64,7 @@ def _owed(history, reader):
             machine = event.detail if event.what == "connected" else machine
             has_exited = event.what == "fault" and event.detail in ("crash", "unplug")
             is_subscribed |= event.what == "subscribed"
-            is_subscribed &= not (reader.kind == "program" and has_exited)
+            is_subscribed &= not (reader.kind in ("program", *COMPETING) and has_exited)
 
 
 def true_counts(history):
@@ -79,12 +80,12 @@ def true_counts(history):
             times[event.message, places[event.who]][event.who] += 1
     lacks = set()
     for reader in (each for each in plan.readers if each.name not in durables):
-        sharing = [each for each in plan.readers if each is reader or each.competes_with(reader)]
-        handled = set().union(*(seen[each.name, "got"] for each in sharing))
+        sharing = [each.name for each in plan.readers if each is reader or each.competes_with(reader)]
+        handled = Counter(each.message for each in history.events if each.what == "got" and each.who in sharing)
         lacks |= {(reader.channel, *pair) for pair in _owed(history, reader) if pair[0] not in handled}
-        for pair in _owed(history, reader) if reader.kind == "shared" else ():
+        for pair in _owed(history, reader) if reader.kind in COMPETING else ():
             if pair[0] in handled:  # counts are by node, and each site of a group gets the message
-                times[pair][reader.name] = max(1, times[pair][reader.name])
+                times[pair][reader.name] = handled[pair[0]]
     for sender, machine in product(plan.senders, range(plan.machines)):
         if machine != sender.machine:
             missed = {each for each in seen[sender.name, "tried"] if (sender.channel, each, machine) in lacks}

@@ -124,7 +124,7 @@ def test_other_columns_or_bounds_of_a_survey_come_with_another_name_of_its_file(
         (name, table.column_names, sorted((table.schema.metadata or {}).items()))
         for name, table in exchange.read_tables(str(path)).items()
     ]
-    assert (path.suffixes[0], zlib.crc32(repr(form).encode())) == (".5", 2152989245), "see `SURVEY_VERSION`"
+    assert (path.suffixes[0], zlib.crc32(repr(form).encode())) == (".6", 3090560444), "see `SURVEY_VERSION`"
 
 
 def test_a_sweep_on_spark_has_the_hashes_of_its_runs_one_by_one(spark: Any) -> None:

@@ -143,6 +143,115 @@ def test_a_clock_that_is_wrong_for_less_than_a_minute_is_corrected(tmp_path):
     history, report = traced(Plan(0, "lan", 3, steps=steps, **actors), tmp_path)
     assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 7}
     assert report.figures["topics"][0]["latency_ms"]["max"] < 1_000
+    assert [each.kind for each in report.findings if each.level != "note"] == ["clock"]
+
+
+@pytest.mark.parametrize(("fault", "is_stall"), [("clock", False), ("absence", True)])
+def test_a_clock_that_is_set_forward_is_no_stall_but_a_sleep_is(tmp_path, fault, is_stall):
+    actors = {"senders": (Actor("s", "publish", 0, "topic0"),), "readers": (Actor("r", "program", 1, "topic0"),)}
+    _, report = traced(Plan(0, hubs=2, steps=(Step(5, fault, 1, lasts_s=6, amount=200),), **actors), tmp_path)
+    assert any(each.kind == "silent" for each in report.findings) == is_stall
+
+
+def _checked(plan, folder):
+    history, report = traced(plan, folder)
+    errors = errors_of(history, report, folder)
+    assert not any(errors.values()), errors
+    return report
+
+
+@pytest.fixture(scope="module", params=["group", "shared"])
+def jobs(request, tmp_path_factory):
+    """Three workers, of which one is at the publisher, and one is away for a while."""
+    senders = Actor("a", "publish", 0, "topic0"), Actor("b", "mqtt1", 0, "topic0")
+    readers = tuple(Actor(f"r{machine}", request.param, machine, "topic0") for machine in range(3))
+    sends = [Step(at_s, "send", 0, each.name, count=6) for at_s in (1, 8) for each in senders]
+    steps = *sends[:2], Step(6, "power-cut", 2, lasts_s=60), *sends[2:]
+    folder = tmp_path_factory.mktemp("jobs")
+    return folder, _checked(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), folder)
+
+
+def test_a_job_is_not_missing_at_the_workers_that_did_not_get_it(jobs):
+    folder, report = jobs
+    assert reported_counts(report) == {("a", "delivered"): 26, ("b", "delivered"): 26}
+    assert report.figures["delivery"]["lost"] == 0
+    assert why(report.tables["spread"].query("delivered < reached")["msg"].iloc[0], folder).lost == []
+
+
+@pytest.mark.long
+def test_the_view_of_deliveries_agrees_on_jobs(jobs, spark, local_engine, tmp_path):
+    local_engine.compact([str(jobs[0])], str(tmp_path))
+    rows = dataframes.deliveries(spark, tmp_path).select("due", "delivered").collect()
+    assert list(map(tuple, rows)) == [(True, True)] * 52
+
+
+def test_a_job_that_expires_for_its_only_worker_is_lost(tmp_path):
+    senders, readers = (Actor("s", "publish", 0, "topic0", ttl_s=10),), (Actor("r", "group", 1, "topic0"),)
+    steps = Step(1, "kill", 1, lasts_s=20), Step(3, "send", 0, "s", count=3)
+    report = _checked(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report)["s", "lost"] == 3
+
+
+def test_what_is_on_its_way_to_a_client_that_moves_is_lost_although_its_node_has_another_reader(tmp_path):
+    readers = Actor("moves", "mqtt2", 1, "topic0", peer=2, is_roaming=True), Actor("stays", "mqtt1", 1, "topic0")
+    steps = Step(1, "partition", 0, lasts_s=60), Step(3, "send", 0, "s", count=4), Step(9, "crash", 1, "moves", 3)
+    plan = Plan(0, "lan", 3, senders=(Actor("s", "mqtt1", 0, "topic0"),), readers=readers, steps=steps)
+    assert reported_counts(_checked(plan, tmp_path))["s", "lost"] == 4
+
+
+def test_what_expires_for_a_capture_and_is_fetched_later_is_no_loss_and_does_not_outrank_its_cause(tmp_path):
+    senders = Actor("s", "publish", 0, "topic0", ttl_s=10), Actor("plain", "mqtt0", 0, "topic1")
+    readers = Actor("a", "capture", 1, "topic0"), Actor("b", "capture", 2, "topic0"), Actor("c", "program", 2, "topic1")
+    steps = Step(1, "stop", 2, lasts_s=80), Step(5, "send", 0, "s", count=5), Step(5, "send", 0, "plain", count=1)
+    report = _checked(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert (report.figures["delivery"]["lost"], report.findings[0].evidence["lost"]) == (5, 1)
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [(Step(1, "partition", 0, lasts_s=80),), (Step(1, "power-cut", 0, lasts_s=40), Step(41, "stop", 0, lasts_s=150))],
+    ids=["cut off", "down twice"],
+)
+def test_the_outage_of_a_relay_is_the_only_alarm(tmp_path, faults):
+    """Its members lose each other too, have no mesh, and ask for history in vain."""
+    readers = Actor("a", "capture", 1, "topic0"), Actor("b", "durable", 2, "topic0"), Actor("c", "mqtt1", 3, "topic0")
+    plan = Plan(0, "nat", 4, senders=(Actor("s", "mqtt1", 2, "topic0"),), readers=readers, steps=faults)
+    report = _checked(plan, tmp_path)
+    assert {each.subject for each in report.findings if each.level != "note"} <= {Peers(plan)[0]}
+    assert report.findings[0].subject == Peers(plan)[0]
+
+
+def _story_of_captured(report, folder):
+    """Follow the slowest message by the id that its queue has given it."""
+    story = why(report.tables["spread"]["msg"][0], folder)
+    (stored,) = (each for each in story.holds if each.state == "captured")
+    by_queue_id = why(stored.text.split()[-1], folder)
+    assert (by_queue_id.tree, by_queue_id.lost, by_queue_id.waiting) == (story.tree, [], [])
+    return by_queue_id
+
+
+def test_a_captured_reading_is_followed_through_a_full_member_that_held_it(tmp_path):
+    senders, readers = (Actor("s", "mqtt1", 1, "topic0"),), (Actor("r", "capture", 2, "topic0"),)
+    steps = Step(3, "stop", 2, lasts_s=30), Step(6, "send", 1, "s", count=1), Step(20, "stop", 1, lasts_s=50)
+    plan = Plan(0, "equals", 3, 3, senders=senders, readers=readers, steps=steps)
+    story = _story_of_captured(_checked(plan, tmp_path), tmp_path)
+    holder, author, reader = (Peers(plan)[each] for each in range(3))
+    holds = [(each.node, each.state) for each in story.holds]
+    assert holds[:4] == [(author, "held"), (holder, "held"), (reader, "captured"), (holder, "acknowledged")]
+
+
+def test_a_captured_reading_is_followed_through_the_mesh(tmp_path):
+    readers = (
+        Actor("r", "capture", 1, "topic0"),
+        *(Actor(f"r{each}", "program", each, "topic0") for each in range(2, 9)),
+    )
+    senders, steps = (Actor("s", "publish", 0, "topic0"),), (Step(1, "send", 0, "s", count=2),)
+    plan = Plan(0, "crowd", 9, 9, options=("mesh",), senders=senders, readers=readers, steps=steps)
+    story = _story_of_captured(_checked(plan, tmp_path), tmp_path)
+    assert {each.node for each in story.tree} == {Peers(plan)[each] for each in range(9)}
+    senders = {each.node: each.text.split()[-1] for each in story.holds if each.state == "relayed"}
+    assert senders.keys() == {Peers(plan)[each] for each in range(1, 9)}
+    assert len(set(senders.values())) > 1, "the author has fewer neighbours than readers"
 
 
 @pytest.mark.real

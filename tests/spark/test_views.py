@@ -18,7 +18,9 @@ from dep2p.spark_analytics.kernels.partials import bucket_of
 from dep2p.spark_analytics.table.retention import expire
 from dep2p.testing import Scenario, simulate
 from dep2p.testing.simulator.faults import Churn, Partition
-from tests.spark.app_trace import write_apps
+from dep2p.traces import schema
+from dep2p.traces.schema import SCHEMA_VERSION as V
+from tests.spark.app_trace import START_US, write_apps, write_node
 from tests.spark.days_trace import DAY_US, as_of_0_2_0, files_read, write_days
 from tests.spark.edited import read_files, write_files
 from tests.spark.test_message_fates import _scene
@@ -119,6 +121,26 @@ def test_a_filter_on_the_date_reads_few_files_and_follows_messages_past_midnight
     day = dataframes.deliveries(session, table).where("date = '2020-01-04'").select("node_name", "latency_ms")
     assert sorted(map(tuple, day.collect()), key=str) == [("bob", 5.0), ("bob", 5.0), ("cat", 9.0), ("cat", None)]
     assert files_read(day) == len(list(table.glob("part=messages/date=2020-01-0[345]/*")))
+
+
+def test_a_backlog_that_arrives_on_the_next_day_counts_for_the_date_of_its_publish(session, tmp_path):
+    left_us, noon_us, back_us = (START_US + DAY_US * quarters // 4 for quarters in (1, 2, 6))
+    site = [
+        schema.AddPeerEvent(V, "site", 0, START_US, "hub"),
+        schema.RemovePeerEvent(V, "site", 0, left_us, "hub"),
+        schema.PublishEvent(V, "site", 0, noon_us, b"m", "chat"),
+        schema.AddPeerEvent(V, "site", 0, back_us, "hub"),
+        schema.ClockEvent(V, "site", 0, back_us, "hub", 0, 10),
+    ]
+    hub = [
+        schema.JoinEvent(V, "hub", 0, START_US, "chat"),
+        schema.DeliverEvent(V, "hub", 0, back_us, b"m", "chat", "site"),
+    ]
+    write_node(tmp_path / "traces", "site", site)
+    write_node(tmp_path / "traces", "hub", hub)
+    rows = dataframes.deliveries(session, _compacted(tmp_path / "traces", tmp_path / "table"))
+    day = rows.where("date = '2020-01-01'").select("due", "delivered", "latency_ms")
+    assert (list(map(tuple, day.collect())), rows.count()) == ([(True, True, DAY_US / 1000)], 1)
 
 
 @pytest.mark.long

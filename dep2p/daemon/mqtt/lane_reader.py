@@ -89,6 +89,7 @@ class LaneReader:
         self._own = broker.dispatch.realm.own
         self._store = store
         self._traced = traced
+        broker.failover.on_moved = traced.client_moved
         self._is_followed = is_followed
         self._clock = clock
         self._stuck: WeakKeyDictionary[MqttSession, int] = WeakKeyDictionary()
@@ -146,6 +147,8 @@ class LaneReader:
             native = arrival.message
             if expected and arrival.record is not None and not arrival.is_from_client and arrival.groups.is_open:
                 self._keep_for_workers(arrival, expected, now)
+            if arrival.age_s and self._traced.moved and not _was_taken(self._federation.cursors, arrival):
+                self._traced.arrived(native.id, native.topic, now - arrival.age_s)
             if not self._is_followed(native.topic):
                 self._pass(arrival)
                 if not arrival.is_from_client and self._failover.was_for_moved_client(

@@ -1,18 +1,29 @@
 """The subscriptions of MQTT clients, and the messages dropped for them, as events of the node's trace."""
 
 from collections.abc import Mapping
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
-from dep2p.base.topic_patterns import includes
+from cachetools import FIFOCache
+
+from dep2p.base.topic_patterns import includes, matches
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import Reader, RoutingTable, SharedGroup
+from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
+from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import IndirectReader, ReaderTrace, RouterTrace
 from dep2p.traces.schema import MQTT_CLIENT
 
 _ID_CHARS_MAX: Final = 80
+_MOVED_MAX: Final = 64
+
+
+class _MovedClient(NamedTuple):
+    names: list[str]
+    moved_s: float
 
 
 class TracedClients:
@@ -26,6 +37,9 @@ class TracedClients:
         self._table = table
         self._space = space
         table.on_reader, space.on_dropped = self.changed, self.dropped
+        trace.share_of = self._share_of
+        self._readers: dict[tuple[str, Reader], None] = {}
+        self.moved: FIFOCache[str, _MovedClient] = FIFOCache(_MOVED_MAX)
 
     def passing_on(self, message_id: bytes) -> None:
         """Name the pub/sub message that the sessions get next. Messages that come another way have no id."""
@@ -34,14 +48,46 @@ class TracedClients:
     def changed(self, name: str, reader: Reader, is_open: bool) -> None:
         """Record that a client or a shared subscription has begun or ceased to read a native name or pattern."""
         if not is_open:
+            self._readers.pop((name, reader), None)
             self._trace.close_reader((name, reader))
         elif isinstance(reader, SharedGroup):
+            self._readers[name, reader] = None
             label = f"{MQTT_CLIENT}s of {reader.text[:_ID_CHARS_MAX]}"
             self._trace.open_reader((name, reader), IndirectReader(name, label, "mqtt"))
         elif isinstance(reader, tuple) and not reader[0].record.is_site_only:
+            self._readers[name, reader] = None
+            self.moved.pop(reader[0].client_id, None)
             self._trace.open_reader((name, reader), IndirectReader(name, _label(reader[0].client_id), "mqtt"))
         if self._trace.log is not None and not isinstance(reader, MqttSite):
             self._review_feed(name, is_open)
+            self._review_shares()
+
+    def _share_of(self, pattern: str, subscription: Subscription) -> str | None:
+        """Return the shared subscription that is the only reader behind one of the broker's subscriptions."""
+        if self._feed.get(pattern) is not subscription or not self._table.groups:
+            return None
+        readers = list(islice((reader for name, reader in self._readers if includes(pattern, name)), 2))
+        return readers[0].text if len(readers) == 1 and isinstance(readers[0], SharedGroup) else None
+
+    def _review_shares(self) -> None:
+        for pattern, each in self._feed.items():
+            if each.trace is not None and each.trace.group != self._share_of(pattern, each):
+                self._trace.unwatch(each)
+                self._trace.watch(pattern, [each])
+
+    def client_moved(self, session: MqttSession, at_s: float) -> None:
+        """Note a session that ends because its client has connected to another site at this time."""
+        if self._trace.log is not None:
+            filters = [each for each in map(parse_filter, session.record.filters) if not each.is_shared]
+            self.moved[session.client_id] = _MovedClient([name for each in filters for name in each.names], at_s)
+
+    def arrived(self, message_id: bytes, topic: str, published_s: float) -> None:
+        """Record the loss of a message that was still on its way here when its client moved."""
+        for client_id, client in self.moved.items():
+            was_due = published_s < client.moved_s and any(matches(name, topic) for name in client.names)
+            if was_due and (log := self._trace.log) is not None:
+                reader = ReaderTrace(log, self._trace.realm, topic, _label(client_id))
+                reader.discarded(message_id, topic, "session ended")
 
     def _review_feed(self, name: str, is_open: bool) -> None:
         """The broker's subscription stays for some seconds after its last client, but is no reader then."""

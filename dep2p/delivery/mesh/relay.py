@@ -11,6 +11,7 @@ from dep2p.delivery.forwarding.opening import check_parcel
 from dep2p.delivery.forwarding.reader import ForwardedMessages
 from dep2p.delivery.mesh.links import MeshLinks
 from dep2p.delivery.mesh.reader import MeshReader
+from dep2p.delivery.trace_events import trace_relayed
 from dep2p.protocols.delivery.mesh import HOPS_MAX, MeshMessage, MeshParcel, PassedParcel, ReturnedCursor
 from dep2p.protocols.delivery.parcels import LaneReport
 from dep2p.protocols.delivery.records import TopicRecord
@@ -60,6 +61,8 @@ class MeshRelay:
             self._membership.admission.want([author])
             return
         self._came_from[passed.parcel_id] = sender
+        if self._context.trace_log is not None:
+            trace_relayed(self._context.trace_log, checked.messages, sender, self._context.realm_id)
         if passed.hops < HOPS_MAX:
             self._pass_on(structs.replace(passed, hops=passed.hops + 1), topics, sender)
         if (address := checked.address_of(self._rights.own)) is not None:
