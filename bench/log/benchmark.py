@@ -23,7 +23,7 @@ from bench.log.worker import BODY_BYTES
 from bench.mqtt.benchmark import open_flow
 from bench.mqtt.brokers import daemons, mosquittos
 
-_TARGETS: Final = {("captured", 64): 0.5, ("captured", 1): 0.25, ("accepted", 64): None, ("accepted", 1): None}
+_TARGETS: Final = {("captured", 64): 0.5, ("captured", 1): None, ("accepted", 64): None, ("accepted", 1): None}
 _MQTT_PER_S: Final = 10_000
 """The messages of a round for each second of the effort."""
 

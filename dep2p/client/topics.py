@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
+from operator import itemgetter
 from types import TracebackType
 from typing import Final, Self
 from urllib.parse import quote
@@ -46,7 +47,8 @@ from dep2p.client.reconnection.held_connection import HeldConnection
 from dep2p.client.transport import Transport
 from dep2p.client.upload import Batches
 from dep2p.errors import Dep2pError, TopicNotFoundError
-from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, ReplyWanted, decoded_headers, message_headers
+from dep2p.gossipsub.chained_headers import decoded_chained_headers
+from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, ReplyWanted, message_headers
 from dep2p.gossipsub.topic_types import (
     Acknowledgement,
     CatchUp,
@@ -75,6 +77,7 @@ _VALUED_MAX: Final = 200_000
 _COMMIT_S: Final = 5.0
 """A live value may not be on any keeper's disk for so long."""
 _QUERY_HEADERS_BYTES_MAX: Final = 8_192
+_HEADERS_OF_ROW: Final = itemgetter(6)
 _ACCEPTED: Final = Decoder(tuple[PublishResult, tuple[DeliveryReceipt, ...]]).decode
 _RESULT: Final = Decoder(PublishResult).decode
 
@@ -503,9 +506,11 @@ def _messages(give: GiveAnswer, line: dict[str, object]) -> list[TopicMessage] |
     if "rows" in line or "retained_rows" in line:
         found = convert(line, _Rows)
         kind = TopicMessage if found.rows else RetainedMessage
+        rows = found.rows or found.retained_rows
+        decoded = {each: decoded_chained_headers(each) for each in set(map(_HEADERS_OF_ROW, rows))}
         return [
-            kind(topic, body, sender, seqno, id_, neighbour, decoded_headers(headers) if headers else NO_HEADERS, at_s)
-            for topic, body, sender, seqno, id_, neighbour, headers, at_s in found.rows or found.retained_rows
+            kind(topic, body, sender, seqno, id_, neighbour, decoded[headers], at_s)
+            for topic, body, sender, seqno, id_, neighbour, headers, at_s in rows
         ]
     if "confirm" in line:
         return parse_reply(line, ConfirmLine)

@@ -437,9 +437,11 @@ class SendWindow(Generic[M]):
             self._end_aged(now)
         late: list[M] = []
         if self._linked:
+            shortest_s = self._policy.ack_timeout_s  # a busy lane comes here for each frame, with all in flight
+            old = [message for message in self.unsettled.values() if now >= message.sent_s + shortest_s]
             late = [
                 message
-                for message in self.unsettled.values()
+                for message in old
                 if (message.state is _SENDING or message.state is _DELIVERED) and now >= self._timeout_of(message)
             ]
         again: list[M] = []

@@ -93,12 +93,17 @@ def message_of(envelope: bytes, data: bytes) -> RpcMessage:
     return message
 
 
+@lru_cache(maxsize=4_096)
+def _sender_header(author: bytes) -> bytes:
+    return _SENDER_KEY + encode_text(sender_of(author))
+
+
 def attributes_of(message: RpcMessage, stored_us: int = 0) -> bytes:
     """Return the attributes under which a queue stores a message. Raises HeadersTooLargeError.
 
     ``stored_us``: for a message from another copy, when it was first stored.
     """
-    own = _ENVELOPE_KEY + encode_bytes(envelope_of(message)) + _SENDER_KEY + encode_text(sender_of(message.author))
+    own = _ENVELOPE_KEY + encode_bytes(envelope_of(message)) + _sender_header(message.author)
     key = b"\x61k" + encode_text(message.topic)
     room = ATTRIBUTES_BYTES_MAX - len(own) - len(key) - 5
     if room < 0:
