@@ -262,7 +262,10 @@ class MessageLog:
         self._by_peer.setdefault(peer, []).append(made)
         return made
 
-    def _forget_idle(self) -> None:
+    def forget_idle(self) -> None:
+        """Remove the lanes of idle members if there are too many. Call it before a new message chooses its lanes."""
+        if len(self._by_peer) <= self.context.limits.peers_known_max:
+            return
         for peer in [peer for peer, lanes in self._by_peer.items() if all(each.is_idle for each in lanes)]:
             for each in self._by_peer.pop(peer):
                 del self.lanes[each.key]
@@ -287,11 +290,9 @@ class MessageLog:
         Raises DeliveryQueueFullError without ``wait``, MessageTooLargeError, StreamClosedError when this node stops,
         and what `LogEntry.write` raises. It is a checkpoint only if it waits.
         """
-        limits = self.context.limits
         if entry.size_bytes > self.bounds.message_bytes_max:
             raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
-        if len(self._by_peer) > limits.peers_known_max:
-            self._forget_idle()
+        self.forget_idle()
         if (full := self.attempt(entry, None)) is not None:
             full.write_now()
             if not wait:

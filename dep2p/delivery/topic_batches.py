@@ -26,6 +26,7 @@ def append_batch(
     drafts = _sealed(parts, drafts)
     if not drafts or audience.version != parts.finder.version:
         return []
+    parts.log.forget_idle()
     is_gossiped = parts.lanes.needs_gossip(audience)
     if len(drafts) > 1 and not is_gossiped and _share_lanes(parts, audience, drafts):
         runs = [drafts]
