@@ -306,7 +306,7 @@ class Federation:
             self._deliver(site, entry, now)
         self._hand_out(site, now)
         self._withdraw_denied_wills(site, RightKind.PUBLISH, update)
-        site.lodge((dict.fromkeys(site.wills) if update.resets_wills else {}) | update.wills)
+        site.lodge((dict.fromkeys(site.wills | site.earlier_wills) if update.resets_wills else {}) | update.wills)
         if update.was_lost:
             self.start_over(site)
 

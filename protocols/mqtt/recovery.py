@@ -26,10 +26,10 @@ from dep2p.protocols.mqtt.federation import LANE_KEY, counted_from
 from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, REFUSED_RANGE_KEY, JobCopy, JobRefusal
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
-from dep2p.protocols.mqtt.packets import MqttMessage
+from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord, client_id_of
 from dep2p.protocols.mqtt.set_aside import ASIDE_KEY, AsideMessage
-from dep2p.protocols.mqtt.site import POSITION_KEY, SITE_KEY, SiteRecord
+from dep2p.protocols.mqtt.site import LODGED_KEY, POSITION_KEY, SITE_KEY, SiteRecord
 from dep2p.protocols.mqtt.waiting_jobs import JOBS_KEY
 from dep2p.protocols.queues.records import MessageRow
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
@@ -171,6 +171,14 @@ def _restore_values(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
             broker.dispatch.local_values.restore(name, message)
 
 
+def _restore_lodged(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
+    for key, value in definitions.items():
+        if key.startswith(LODGED_KEY):
+            _, peer, will_id = key.split(":")
+            if (site := broker.federation.sites.get(PeerId(peer))) is not None:
+                site.earlier_wills[int(will_id)] = decode(value, type=Will)
+
+
 def _restore_aside(broker: MqttBroker, definitions: dict[str, bytes]) -> None:
     for key, value in definitions.items():
         if key.startswith(ASIDE_KEY):
@@ -227,6 +235,7 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
         broker.space.journal.remove(partition)
     _restore_jobs(broker, definitions, logs, now)
     _restore_values(broker, definitions)
+    _restore_lodged(broker, definitions)
     _restore_aside(broker, definitions)
     _account_for_late_start(broker, stored, now)
     if moved := definitions.get(MOVED_KEY):

@@ -4,7 +4,7 @@ Each side sends updates, one at a time: what its clients subscribe to, their wil
 stores the last number in the same commit as the messages, so each arrives once and in order.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Annotated, Final
 
@@ -16,6 +16,7 @@ from dep2p.types import PeerId
 
 SITE_KEY: Final = "site:"
 POSITION_KEY: Final = "position:"
+LODGED_KEY: Final = "lodged:"
 SHARES_MAX: Final = 256
 """The shared subscriptions of one daemon."""
 _QUESTIONS_MAX: Final = 4_096
@@ -129,6 +130,8 @@ class MqttSite:
         self.dropped: int = 0
         self.last_unshared: int = 0
         self.wills: dict[int, Will] = {}
+        self.earlier_wills: dict[int, Will] = {}
+        """The retained wills from before this start. It may have withdrawn them, so only its removal revives them."""
         self._wills_bytes = 0
         self.lacks_interest: bool = True
         self.interests_sent: int = 0
@@ -182,7 +185,7 @@ class MqttSite:
         """Remove the link from memory and from the store."""
         for entry in self.backlog.entries.values():
             self._space.lose("messages_dropped_site_gone", qos=entry.qos)
-        self.lodge(dict.fromkeys(self.wills))
+        self.lodge(dict.fromkeys(self.wills | self.earlier_wills))
         self.backlog.discard()
         self._space.journal.put(SITE_KEY + self.peer, None)
         self._space.journal.put(POSITION_KEY + self.peer, None)
@@ -271,6 +274,7 @@ class MqttSite:
     def lodge(self, wills: Mapping[int, Will | None]) -> None:
         """Keep or withdraw wills of the site's clients."""
         for will_id, will in wills.items():
+            before = self.earlier_wills.pop(will_id, None) or self.wills.get(will_id)
             more = -_size_of(self.wills.pop(will_id)) if will_id in self.wills else 0
             if will is not None and self._space.has_room(self._wills_bytes, _size_of(will)):
                 self.wills[will_id] = will
@@ -282,6 +286,19 @@ class MqttSite:
                 self._space.counts["wills_dropped_full"] += 1
             self._wills_bytes += more
             self._space.free_bytes -= more
+            self._store_will(will_id, before, self.wills.get(will_id))
+
+    def _store_will(self, will_id: int, before: Will | None, will: Will | None) -> None:
+        key, journal = f"{LODGED_KEY}{self.peer}:{will_id}", self._space.journal
+        if will is not None and will.message.retain:
+            if will != before:
+                journal.put_deferred(key, lambda: will)
+        elif before is not None and before.message.retain:
+            journal.put_deferred(key, None)
+
+    def revive_wills(self, is_needed: Callable[[Will], bool]) -> None:
+        """Lodge some of the `earlier_wills` again."""
+        self.lodge({will_id: will for will_id, will in self.earlier_wills.items() if is_needed(will)})
 
     def note_released(self, will_ids: Iterable[int]) -> None:
         """Remember that the local clients have got these wills."""

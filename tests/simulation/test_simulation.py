@@ -222,6 +222,22 @@ def test_a_late_worker_takes_over_the_backlog_of_one_that_fails(machine, fault):
     history_of(Actor("s", "mqtt1", 0, "topic"), workers, *steps)
 
 
+@pytest.mark.parametrize("kind", ["publish", "mqtt1"])
+def test_an_author_that_was_killed_still_moves_the_jobs_of_a_lost_site(kind):
+    workers = Actor("a", "shared", 1, "topic"), Actor("b", "shared", 2, "topic")
+    sending = Step(0, "late", 2, "b", 9), Step(0, "stuck", 1, "a", 150), Step(1, "send", 0, "s", count=20)
+    faults = Step(4, "power-cut", 1, "", 150), Step(5, "kill", 0)
+    history = history_of(Actor("s", kind, 0, "topic"), workers, *sending, *faults, machines=3, hubs=3)
+    moved = [each for each in history.events if (each.who, each.what) == ("b", "got") and each.at_s < 100]
+    assert len(moved) >= 19  # the stuck worker may have taken one
+
+
+def test_a_retired_sites_device_goes_offline_although_the_other_site_has_restarted():
+    device, watcher = Actor("s", "mqtt-device", 1, "status"), Actor("r", "mqtt-watcher", 0, "status")
+    steps = Step(2, "kill", 0, "", 8), Step(4, "retire", 1, "", 15)
+    history_of(device, [watcher], *steps, hubs=1, options=("governed",))
+
+
 LEAVES = {"topology": "leaves", "machines": 3, "hubs": 1}
 
 

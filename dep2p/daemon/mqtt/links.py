@@ -19,6 +19,7 @@ from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.job_copies import JobState
 from dep2p.protocols.mqtt.journal import encode_record
+from dep2p.protocols.mqtt.packets import Will
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.site import MqttSite, SiteInterest, SiteUpdate
 from dep2p.protocols.realm.hub_messages import MemberQuery
@@ -65,6 +66,7 @@ class SiteLinks:
     ) -> None:
         self._membership = joined.membership
         self._messaging = joined.messaging
+        self._values = joined.services.retained
         self._broker = broker
         self._readers = joined.services.reliable_topics.inferred
         self._directory = broker.federation.directory
@@ -174,6 +176,7 @@ class SiteLinks:
             down_s = 0.0 if site.record.down_at_s is None else now - site.record.down_at_s
             if self._membership.is_removed(site.peer):  # its devices must not stay online for ever
                 could_publish = partial(self._membership.had_right_until_removal, site.peer, RightKind.PUBLISH)
+                site.revive_wills(partial(self._would_change_status, site.peer))
                 self._federation.release_wills(site, math.inf, now, could_publish)
             elif is_up and not was_up:
                 self._retry_now(site)
@@ -194,6 +197,11 @@ class SiteLinks:
                 self._withdrawn_at_s.pop(site, None)
                 self._federation.forget(site, now)
             self._directory.review(site.peer)
+
+    def _would_change_status(self, site: PeerId, will: Will) -> bool:
+        """Whether a will's topic has another value of its site. The client may have moved, or be reported already."""
+        values = self._values.current(self._broker.dispatch.table.route(will.message.topic).name)
+        return any(each.sender == site and each.body != will.message.payload for each in values)
 
     def _retry_now(self, site: MqttSite) -> None:
         if site in self._pausing:
