@@ -30,8 +30,7 @@ def findings(found: Analysis, figures: Figures) -> list[Finding]:
 
 def _lost_publishes(found: Analysis) -> int:
     """Count the lost reliable messages that had a topic. Its figures tell which of them arrived all the same."""
-    rows = found.tables["delivery_names"]
-    return int(rows.loc[rows["topic"].notna(), "lost"].sum())
+    return sum(int(row.lost) for row in found.tables["delivery_names"].itertuples() if isinstance(row.topic, str))
 
 
 def _by_losses(items: list[Finding], figures: Figures, lost_publishes: int) -> list[Finding]:

@@ -68,6 +68,7 @@ def absences(spans: pd.DataFrame, recording: pd.DataFrame, settle_us: int) -> pd
     has_returned = (back < T_END_US) & (has_restarted | (back - left <= _RETURN_US))
     is_outage = has_restarted & (new["started"] > 0) & (new["up_us"] - old["up_us"] <= _RETURN_US)
     is_outage &= old["last_t"] - left <= _STOP_US
+    is_outage &= (left - rows["begin"] > GRAFT_US) | (old["last_t"] - left <= GRAFT_US)  # else it only came and went
     begin = np.maximum(rows["begin"], left - settle_us)
     ready = begin.where(old["stopped"] > 0, left + settle_us)  # a kill also loses the end of the trace
     end = back.where(has_returned, left).mask(is_outage, np.minimum(later["ready"], later["end"]).clip(lower=back))
