@@ -211,7 +211,8 @@ class TopicReceiver:
         message, topic, now = arrival.message, arrival.message.topic, trio.current_time()
         is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
         is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
-        if is_kept or is_read or self._is_kept_for_programs(arrival):
+        has_id = message.seqno != bytes(8)  # a job that a site has passed on has none
+        if has_id and (is_kept or is_read or self._is_kept_for_programs(arrival)):
             self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
 
     def _objection(self, arrival: Arrival) -> str:

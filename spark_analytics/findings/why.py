@@ -39,6 +39,7 @@ _HOLD_STEPS: Final = {
     "acknowledged": "knows that {peer} has it",
     "failed": "gave it up for {peer}",
     "expired": "let it expire for {peer}",
+    "shared": "gave it to a shared subscription that has workers at {peer}",
     "passed_on": "no longer holds it for {peer}",
     "left_to_repair": "left it to {peer} to fetch it from another copy",
 }
@@ -299,7 +300,7 @@ class _Scene:
 
     def held_for(self, due: set[str]) -> set[str]:
         """Return the readers for which the publisher's last event is a hold. One without a reader is for all."""
-        own = self.holds[(self.holds["node"] == self._publisher) & (self.holds["state"] != "captured")]
+        own = self.holds[(self.holds["node"] == self._publisher) & ~self.holds["state"].isin(["captured", "shared"])]
         last = own.drop_duplicates("peer", keep="last")
         readers = last.loc[last["state"] == "held", "peer"]
         return set(readers.dropna()) | (due if readers.isna().any() else set())

@@ -59,8 +59,8 @@ def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:
     carried |= {name: _extremes(rows[name], end_us - wait_us, end_us) for name, wait_us in _ORDERED.items()}
     carried["push_rows"] = _unreceived(rows["push_rows"], end_us)
     finished = {name: where(rows[name], ~mask) for name, mask in held.items()}
-    # What is not carried waits no longer, so only the ends of its holds count.
-    finished["hold_rows"] = where(finished["hold_rows"], numbers(finished["hold_rows"], "held") < 0)
+    # What is not carried waits no longer, so the beginnings of its holds do not count.
+    finished["hold_rows"] = where(finished["hold_rows"], numbers(finished["hold_rows"], "held") <= 0)
     found = reduce_partition(scope, rows | finished)
     return found | {CARRIED + name: table.replace_schema_metadata() for name, table in carried.items()}
 

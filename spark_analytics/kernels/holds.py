@@ -8,11 +8,12 @@ from dep2p.spark_analytics.kernels.scope import is_kind, of_kinds
 
 
 def map_holds(events: pa.Table) -> Tables:
-    """Shuffle the events of the kind ``hold`` by message. ``held``: 1 begins a hold, -1 ends it, 0 is a capture."""
+    """Shuffle the events of the kind ``hold`` by message. ``held``: 1 begins a hold, -1 ends it, 0 does neither."""
     rows = where(events, is_kind(events, "hold") & ~among(events, "state", ["relayed"]))
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
-    columns["held"] = np.select([among(rows, "state", [state]) for state in ("held", "captured")], [1, 0], -1)
+    columns["held"] = np.select([among(rows, "state", each) for each in (["held"], ["captured", "shared"])], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
+    columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
     return {"hold_rows": shuffled(pa.table(columns), "msg_id")}
 
@@ -23,7 +24,7 @@ def unfinished_holds(holds: pa.Table, copies: pa.Table) -> pa.Table:
     Either ``node_id`` still holds it, or ``held`` is 0, and the reader may fetch it from another copy of its capture.
     """
     each = grouped(holds, "msg_id node_id peer_id", t=("max", "t"), **sums("held left_to_repair expired"))
-    is_captured = among(each, "msg_id", numbers(holds, "msg_id")[numbers(holds, "held") == 0])
+    is_captured = among(each, "msg_id", numbers(holds, "msg_id")[numbers(holds, "captured")])
     is_repairable = is_captured & (numbers(each, "expired") > 0) & (numbers(each, "peer_id") != 0)
     each = where(each, is_repairable | (numbers(each, "held") + numbers(each, "left_to_repair") > 0))
     if not len(each):

@@ -22,6 +22,7 @@ from dep2p.daemon.mqtt.headers import (
 )
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
+from dep2p.daemon.mqtt.trace_events import trace_jobs
 from dep2p.delivery.audience import Audience
 from dep2p.delivery.entry import TopicDraft
 from dep2p.delivery.topic_batches import append_batch
@@ -297,6 +298,10 @@ class RealmPublisher:
     def _note_logged(self, progress: _Progress, entry: TopicEntry) -> None:
         self._order.note(progress.client, entry)
         progress.is_order_checked = False
+        if self._pubsub.router_trace.log is not None and self._dispatch.table.groups:
+            messages = progress.batch.messages[progress.sent - entry.items : progress.sent]
+            for message, result in zip(messages, entry.results, strict=False):
+                trace_jobs(self._pubsub.router_trace, self._dispatch, message, result.id)
 
     async def _publish_refused_values(self, batch: Publications, appended: dict[int, TopicEntry], client: str) -> None:
         """A message that the log failed to commit may be its topic's value already. Subscribers must agree with it."""

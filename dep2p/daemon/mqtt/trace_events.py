@@ -8,6 +8,8 @@ from cachetools import FIFOCache
 
 from dep2p.base.topic_patterns import includes, matches
 from dep2p.protocols.mqtt.backlog import BrokerSpace
+from dep2p.protocols.mqtt.dispatch import MqttDispatch
+from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import Reader, RoutingTable, SharedGroup
 from dep2p.protocols.mqtt.session import MqttSession
@@ -15,7 +17,8 @@ from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import IndirectReader, ReaderTrace, RouterTrace
-from dep2p.traces.schema import MQTT_CLIENT
+from dep2p.traces.schema import MQTT_CLIENT, HoldEvent
+from dep2p.traces.schema import SCHEMA_VERSION as V
 
 _ID_CHARS_MAX: Final = 80
 _MOVED_MAX: Final = 64
@@ -106,6 +109,17 @@ class TracedClients:
             except MqttError:  # a retained value may have a longer name than MQTT clients can use
                 return
             ReaderTrace(log, self._trace.realm, name, _label(client_id)).discarded(message_id, name, reason)
+
+
+def trace_jobs(trace: RouterTrace, dispatch: MqttDispatch, message: MqttMessage, message_id: bytes) -> None:
+    """Record the sites that share a client's message. Its job travels without the id, so no event will follow."""
+    if (log := trace.log) is None or not log.is_sampled(message_id):
+        return
+    route = dispatch.table.route(message.topic)
+    for group in route.groups:
+        peers = [site.peer for site in dispatch.sites_of(group, message) if message.qos or site.is_up]
+        for peer in [dispatch.realm.own] if group.sessions else peers:
+            log.put(HoldEvent(V, log.node, 0, log.t_us(), message_id, route.name, "shared", peer, realm=trace.realm))
 
 
 def _label(client_id: str) -> str:
