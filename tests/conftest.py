@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from dep2p.base.concurrency.imports import lasting_objects
+from tests.effort import examples
 from tests.jumping_clock import waiting_for_threads
 from tests.seeding import RUN_SEED, seeded_entropy, seeded_runs
 
@@ -34,7 +35,9 @@ def _take_interrupts() -> None:
 _prefer_bundled_node()
 _take_interrupts()
 # A busy machine breaks Hypothesis's 200 ms for an example. `--hypothesis-profile default` tries new examples.
-settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "steady", max_examples=examples(100), deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("steady")
 
 

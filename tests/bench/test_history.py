@@ -75,6 +75,7 @@ def test_three_nodes_keep_their_promises(seed, faults):
     assert verdict.counts["accepted"] > 50
 
 
+@pytest.mark.long
 def test_without_checksums_a_flipped_bit_reaches_a_handler(monkeypatch):
     monkeypatch.setattr("dep2p.api.sql.app_outbox.row_sum", lambda *_row: 0)
     kinds = {each.partition(":")[0] for each in check(run_seed(1, 1)).violations}

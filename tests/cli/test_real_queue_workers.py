@@ -64,6 +64,7 @@ def test_a_program_that_cannot_run_costs_no_attempt(ann: Person, tmp_path: Path)
     assert ann.json("queue", "receive", "typo", "c")["attempts"] == 1
 
 
+@pytest.mark.long
 def test_a_stopped_consumer_is_ended_and_goes_on_when_it_runs_again(ann: Person) -> None:
     ann.run("queue", "create", "hung", "--msg-timeout", "1")
     child = ann.background("queue", "consume", "hung", "c", "--json")

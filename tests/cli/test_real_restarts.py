@@ -333,8 +333,8 @@ class Traffic:
             tasks.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.long_except("asyncio")
 def test_nothing_reliable_is_lost_over_restarts_under_traffic(people: tuple[Person, Person], backend: str) -> None:
     see_each_other(*people)  # the test before may have ended with Ann's start, and only Bob knows an address
     mark = backend.encode()

@@ -33,9 +33,9 @@ def old_tests(tree_of, tmp_path_factory):
     return folder
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(900)
-@pytest.mark.long_except("sync")
 @pytest.mark.parametrize("area", FOLDERS)
 def test_the_tests_of_the_previous_release_pass(old_tests, area):
     chosen = [f"--deselect={line}" if "::" in line else line for line in LINES if line.split("/")[1] == area]

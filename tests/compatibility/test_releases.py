@@ -67,6 +67,7 @@ def test_each_kind_of_break_is_found() -> None:
     }
 
 
+@pytest.mark.long_except("0.1.0", "0.5.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @each_release
@@ -75,10 +76,10 @@ def test_the_program_of_a_release_runs_unchanged(release: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long_except("0.1.0", "0.5.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @each_release
-@pytest.mark.long_except("0.1.0", "0.3.0", "0.5.0")
 def test_the_data_directories_of_a_release_open_whole(release: Path) -> None:
     with two_daemons() as (root, ann, bob):
         faults, passed = check(release / "data.tar.gz", root, ann, bob)

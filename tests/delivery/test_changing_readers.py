@@ -40,6 +40,7 @@ async def dead_capture(fleet, is_leaf=False):
     return old.peer_id
 
 
+@pytest.mark.long_except("False-False", "True-True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 @pytest.mark.parametrize("is_removed_first", [False, True])
 def test_a_new_capture_takes_over_the_backlog_of_a_removed_one(tmp_path, is_leaf, is_removed_first):

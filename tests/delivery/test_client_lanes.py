@@ -38,6 +38,7 @@ async def test_a_reading_keeps_its_time_at_a_site_that_first_starts_offline(flee
         assert reading.received_at_s - reading.published_at_s > 99
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_clients_keep_their_lanes_through_a_restart_and_a_capture_its_one_order(tmp_path, is_leaf):
     async def story(fleet):

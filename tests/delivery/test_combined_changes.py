@@ -40,6 +40,7 @@ async def test_a_capture_that_is_made_twice_gets_the_backlog_twice(fleet):
         assert await history(fleet.hub) == numbers(5), state(site)
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_two_deleted_captures_do_not_stand_in_for_each_other(tmp_path, is_leaf):
     async def story(fleet):
@@ -60,6 +61,7 @@ def test_two_deleted_captures_do_not_stand_in_for_each_other(tmp_path, is_leaf):
     in_a_fleet(story)(tmp_path)
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_a_site_that_returns_long_after_a_removal_delivers_its_backlog(tmp_path, is_leaf):
     async def story(fleet):

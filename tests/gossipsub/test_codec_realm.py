@@ -374,7 +374,7 @@ def test_keys_of_later_versions_are_skipped() -> None:
     assert codec().decode(cbor2.dumps(value, canonical=True)) == Rpc(graft=("t",))
 
 
-_topics = st.text(min_size=1, max_size=20).filter(lambda text: text.isprintable())
+_topics = st.text(st.characters(exclude_categories=("C", "Z"), include_characters=" "), min_size=1, max_size=20)
 _ids = st.lists(st.binary(max_size=40), max_size=5).map(tuple)
 _uint64s = st.integers(0, (1 << 64) - 1)
 

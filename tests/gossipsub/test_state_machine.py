@@ -16,6 +16,7 @@ from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.scoring.params import hardening_scores, standard_scores
 from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.subscriptions import PATTERNS_PER_PEER_MAX
+from tests.effort import examples
 from tests.gossipsub.hostile import PEERS, TOPICS, some_event, some_rpc
 from tests.gossipsub.network import make_router, peer
 
@@ -175,5 +176,5 @@ class RouterMachine(RuleBasedStateMachine):
             check(self.router)
 
 
-RouterMachine.TestCase.settings = settings(max_examples=40, stateful_step_count=25, deadline=None)
+RouterMachine.TestCase.settings = settings(max_examples=examples(40), stateful_step_count=25, deadline=None)
 TestRouterMachine = RouterMachine.TestCase

@@ -241,9 +241,9 @@ async def echoes(dialled: Any, accepted: Any) -> None:
         other.fail("done")
 
 
+@pytest.mark.long_except("1-False", "601-True")
 @pytest.mark.parametrize("over_websocket", [False, True])
 @pytest.mark.parametrize("start", [1, 101, 201, 301, 401, 501, 601])
-@pytest.mark.long_except("1-False", "201-True", "401-False", "601-True")
 async def test_an_upgrade_split_at_any_byte_gives_the_same_connection(start: int, over_websocket: bool) -> None:
     for split in [*range(start, start + 100, 3 if over_websocket else 1), JOINED]:
         dial, accept = upgrades(split, over_websocket=over_websocket)

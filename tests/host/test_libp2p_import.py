@@ -72,6 +72,7 @@ def test_upstream_prints_no_line_per_hostile_event() -> None:
 LEAN = "import sys\nfrom dep2p.host.libp2p_import import import_libp2p\nimport_libp2p()\nimport dep2p.host.host\n"
 
 
+@pytest.mark.long_except("discovery.dht")
 @pytest.mark.real
 @pytest.mark.parametrize("feature", ["discovery.dht", "discovery.rendezvous"])
 def test_a_feature_loads_later_and_then_an_app_gets_all_of_libp2p(feature: str) -> None:

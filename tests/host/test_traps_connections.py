@@ -29,6 +29,7 @@ def port_of(host: Any) -> int:
     return int(host.listen_addrs()[0].split("/")[4])
 
 
+@pytest.mark.long
 async def test_300_connections_in_a_row_leave_no_task_slot_or_file(two_hosts: Any, eventually: Any) -> None:
     async with two_hosts() as (one, other):
         await one.dial(other.peer_id, other.listen_addrs())

@@ -139,6 +139,7 @@ async def test_go_restarts_and_is_a_neighbour_again() -> None:
             await until(lambda: not topic.peers())
 
 
+@pytest.mark.long
 async def test_ours_restarts_with_the_same_identity_and_is_go_s_neighbour_again() -> None:
     identity = Identity.generate()
     async with go_daemon() as go:
@@ -152,6 +153,7 @@ async def test_ours_restarts_with_the_same_identity_and_is_go_s_neighbour_again(
                 assert (await at_go.next()).data == b"round %d" % round_number
 
 
+@pytest.mark.long
 async def test_a_mesh_of_three_and_three_delivers_everything_to_all() -> None:
     async with AsyncExitStack() as stack:
         gos = [await stack.enter_async_context(go_daemon()) for _ in range(3)]

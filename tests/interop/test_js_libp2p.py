@@ -122,6 +122,7 @@ async def test_a_hundred_megabytes_arrive_intact_both_ways_when_js_dials(
             assert (fetched["bytes"], fetched["sha256"]) == (BULK_BYTES, expected)
 
 
+@pytest.mark.long
 async def test_a_hundred_megabytes_arrive_intact_both_ways_when_we_dial(
     js_peer: Any, our_host: Any, traffic: Any
 ) -> None:

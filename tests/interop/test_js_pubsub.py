@@ -149,6 +149,7 @@ async def test_a_lost_connection_made_again_carries_messages_both_ways() -> None
                     await until(lambda: not ours.peers())
 
 
+@pytest.mark.long
 async def test_js_restarted_with_the_same_identity_is_heard_again() -> None:
     with trio.fail_after(90):
         async with our_node() as node:
@@ -223,6 +224,7 @@ async def test_unsubscribing_and_subscribing_again_finds_the_mesh_again() -> Non
                 await exchange(ours, messages, js)
 
 
+@pytest.mark.long
 async def test_bursts_of_two_thousand_both_ways_lose_nothing() -> None:
     count, size = 2_000, 1_024
     with trio.fail_after(90):

@@ -236,6 +236,7 @@ async def test_a_flood_is_served_in_turns_and_another_member_at_once(
             assert handled.count("flood") == count
 
 
+@pytest.mark.long
 async def test_a_flood_waits_while_another_member_is_active_and_loses_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

@@ -24,11 +24,11 @@ async def wait_direct(one: LabMember, other: LabMember) -> None:
             await trio.sleep(0.1)
 
 
+@pytest.mark.long_except("cone-cone-quic")
 @pytest.mark.parametrize("transport", ["tcp", "quic"])
 @pytest.mark.parametrize(
     "kinds", [("cone", "cone"), ("strict", "strict"), ("restricted", "restricted", "symmetric")], ids="-".join
 )
-@pytest.mark.long_except("cone-cone-quic", "strict-strict-tcp")
 async def test_homes_find_a_direct_path(transport: str, kinds: tuple[Kind, ...]) -> None:
     async with open_members(["none", *kinds], transport) as (_, members):
         await found_realm(members)

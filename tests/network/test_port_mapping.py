@@ -67,6 +67,7 @@ def test_a_home_behind_a_symmetric_router_is_reached_by_its_mapping(
         assert any("unmap" in each or "Delete" in each for each in gateway.router.asked[len(asked) :])
 
 
+@pytest.mark.long
 def test_two_homes_need_no_public_member_when_one_router_maps(lab: Lab, tmp_path: Path) -> None:
     machines, gateway = homes(lab, "pcp")
     with gateway, daemons_on(tmp_path, *machines[1:]) as (ann, bob):

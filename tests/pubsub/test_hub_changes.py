@@ -104,6 +104,7 @@ async def test_leaves_that_move_to_a_new_hub_lose_no_message(autojump_clock, mon
         assert [len(each) for each in readers] == [250, 250]
 
 
+@pytest.mark.long_except("killed-author", "removed-reader")
 @pytest.mark.parametrize("side", [0, 1], ids=["author", "reader"])
 @pytest.mark.parametrize("end", ["killed", "removed"])
 async def test_what_is_lost_with_a_hub_is_counted_and_nothing_reliable_is_lost(autojump_clock, end, side):
@@ -254,6 +255,7 @@ async def test_a_leaf_that_starts_offline_keeps_reliable_messages_for_a_name_tha
         await until(lambda: sorted(got) == list(range(20)), within_s=120)
 
 
+@pytest.mark.long_except("down")
 @pytest.mark.parametrize("favourite", ["busy", "down"])
 async def test_a_starting_leaf_moves_to_its_favourite_hub_only_if_that_was_down(autojump_clock, monkeypatch, favourite):
     monkeypatch.setattr(hub_choice, "REBALANCE_S", 3)

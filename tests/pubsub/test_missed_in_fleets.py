@@ -33,6 +33,7 @@ async def command_all(monkeypatch):
         return [inbox.lagged_total for inbox in inboxes], len(asked)
 
 
+@pytest.mark.long_except("cut")
 @pytest.mark.parametrize("batch_bytes", [32_768, 170], ids=["whole", "cut"])
 async def test_each_leaf_asks_once_and_gets_its_own_count(autojump_clock, monkeypatch, batch_bytes):
     monkeypatch.setattr(missed_messages, "_BATCH_BYTES_MAX", batch_bytes)

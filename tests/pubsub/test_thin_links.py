@@ -103,6 +103,7 @@ async def test_a_hub_takes_what_is_on_its_way_to_a_device_that_turns_slow(autoju
         assert firmware == list(range(150))
 
 
+@pytest.mark.long_except("error-0.15", "ok-1.5")
 @pytest.mark.parametrize("latency_s", [0.15, 1.5])
 @pytest.mark.parametrize("on_no_peers", ["error", "queue", "ok"])
 async def test_a_leaf_that_publishes_and_stops_has_sent_its_message(autojump_clock, on_no_peers, latency_s):
@@ -117,6 +118,7 @@ async def test_a_leaf_that_publishes_and_stops_has_sent_its_message(autojump_clo
         assert got == [0]
 
 
+@pytest.mark.long_except("0.4")
 @pytest.mark.parametrize("latency_s", [0.05, 0.4])
 async def test_a_waking_leaf_dials_one_hub_and_sends_its_reliable_reading_before_it_stops(
     autojump_clock, tmp_path, latency_s

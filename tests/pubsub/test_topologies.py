@@ -119,6 +119,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.long_except("chain of 4", "sites joined by (1, 4)")
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_plain_and_reliable_messages_and_requests_cross_a_connected_realm(autojump_clock, shape):
     async with open_site() as site:

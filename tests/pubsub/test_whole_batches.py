@@ -163,6 +163,7 @@ async def test_a_message_over_the_limit_takes_no_other_of_its_batch_along(autoju
         assert nodes[1].counters()["pubsub_rpcs_malformed"] == 1
 
 
+@pytest.mark.long_except("none", "author dies")
 @pytest.mark.parametrize("fault", ["none", "silent link", "closed link", "author dies"])
 async def test_neighbours_of_an_author_forward_its_bursts_only_to_one_that_misses_them(autojump_clock, fault):
     async with open_site() as site:

@@ -128,6 +128,7 @@ async def test_an_owner_keeps_a_name_that_its_record_has_no_room_for(autojump_cl
         assert await host_for(producer) == hub.peer_id
 
 
+@pytest.mark.long_except("queue-host observe-delete", "queue-host queue-administer-leave")
 @pytest.mark.parametrize("how", ["delete", "forget", "remove", "leave"])
 @pytest.mark.parametrize("rights", ["queue-host observe", "queue-host queue-administer"])
 async def test_a_name_is_handed_over(autojump_clock, tmp_path, how, rights):
@@ -183,6 +184,7 @@ async def test_a_host_without_a_lasting_identity_gets_its_name_back_after_a_rest
             await trio.sleep(60)
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("is_announced", [True, False])
 async def test_a_name_follows_a_failover(autojump_clock, tmp_path, monkeypatch, is_announced):
     server = SharedMemory()

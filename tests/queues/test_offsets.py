@@ -25,6 +25,7 @@ async def bodies(queues, found, partition=0):
     return read
 
 
+@pytest.mark.long_except("distributed")
 @everywhere
 async def test_ranges_give_each_message_once_until_retention_passes_them(autojump_clock, where):
     async with jobs(where) as queues:

@@ -9,11 +9,15 @@ from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.plan_files import read_plan, write_plan
 from tests.simulation.virtual import simulate
 
+IN_MAKE_TEST = {"restore", "replace", "move-capture", "groups", "bridge", "old-members"}
+"""A seed costs seconds, so `make test-long` has those of the other features."""
+
 
 def cases():
     for seed, name in enumerate(FEATURES):
         if name in PASSED:
-            yield pytest.param(name, seed, marks=[pytest.mark.real] if name == "old-members" else [])  # it runs git
+            marks = [pytest.mark.real] if name == "old-members" else []  # it runs git
+            yield pytest.param(name, seed, marks=marks if name in IN_MAKE_TEST else [*marks, pytest.mark.long])
 
 
 @pytest.mark.parametrize(("name", "seed"), list(cases()))

@@ -46,12 +46,13 @@ def test_a_pinned_plan_keeps_the_contract(path):
     assert any(each.what == "got" for each in history.events)
 
 
-@pytest.mark.long_except("line")
+@pytest.mark.long
 @pytest.mark.parametrize("topology", LARGE_TOPOLOGIES)
 def test_a_large_topology_keeps_the_contract(topology):
     assert breaches_of(simulate(plan_of(2, topologies=[topology]))) == []
 
 
+@pytest.mark.long_except("program-nat", "mqtt1-leaves")
 @pytest.mark.parametrize("topology", ["nat", "leaves"])
 @pytest.mark.parametrize("reader", ["program", "capture", "mqtt1"])
 def test_a_site_keeps_messages_for_readers_whose_certificates_it_has_seen_expire(topology, reader):
@@ -116,6 +117,7 @@ def test_a_subscriber_hears_once_of_what_expired_at_a_leaf_without_a_hub(is_know
     assert sum(each.detail.count for each in history.events if each.what == "gap") == 3
 
 
+@pytest.mark.long_except("capture-options0", "mqtt1-options1")
 @pytest.mark.parametrize("options", [(), ("governed",)])
 @pytest.mark.parametrize("reader", ["program", "capture", "mqtt1"])
 def test_a_site_that_crashes_remembers_a_reader_that_has_just_joined(reader, options, monkeypatch):
@@ -212,6 +214,7 @@ def test_a_full_sessions_drop_fails_the_receipt_and_is_remembered_after_a_kill(k
     assert [each.detail[Report(SESSION_BOUND)] for each in history.events if each.what == "losses"] == [1]
 
 
+@pytest.mark.long_except("1-fault1")
 @pytest.mark.parametrize(
     ("machine", "fault"),
     [(0, Step(0, "stuck", 0, "a", 150)), (1, Step(0, "stuck", 1, "a", 150)), (1, Step(0.5, "power-cut", 1, "", 150))],
@@ -311,6 +314,7 @@ def test_a_session_gets_a_missed_value_although_its_site_restarts_after_fetching
     assert closed[0]._for_next_broker
 
 
+@pytest.mark.long_except("1-2")
 @pytest.mark.parametrize(("author", "site"), [(1, 0), (1, 2), (0, 0)])
 def test_a_session_gets_the_value_whose_message_was_lost_with_its_sites_disk(author, site):
     steps = Step(0, "crash", site, "r", 20), Step(1, "send", author, "s")

@@ -16,7 +16,7 @@ from dep2p.traces import schema
 from tests.spark.app_trace import START_US, write_node
 
 
-@pytest.mark.long_except("cold-boot-eclipse", "message-spam")
+@pytest.mark.long_except("message-spam")
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_each_attack_of_the_simulator_is_named(attack: str) -> None:
     counts = judge(attack, 18, 2, sybils_per_node=1)
@@ -34,6 +34,7 @@ def test_a_peer_whose_copies_were_declined_is_no_censor() -> None:
     assert not judge("large-messages", 20, 12)["named"]
 
 
+@pytest.mark.long
 def test_twenty_healthy_nodes_have_no_finding(tmp_path: Path) -> None:
     simulate(Scenario(nodes=20), trace_dir=tmp_path)
     assert analyze(tmp_path).findings == []

@@ -168,6 +168,7 @@ def test_strange_lines_kinds_fields_and_versions_are_named(hurt: Hurt, result: J
     assert of(result, "newer-schema")[0].evidence["versions"] == [1, 9]
 
 
+@pytest.mark.long_except("local")
 def test_workers_name_damage_anywhere_in_a_file_also_behind_a_url(engine: Any, tmp_path: Path) -> None:
     pack = zstandard.ZstdCompressor(write_checksum=True).compress
     first, second = (pack(b'{"v":1,"node":"a","seq":%d,"t":5,"kind":"join","topic":"t"}\n' % n) for n in (0, 1))

@@ -73,6 +73,7 @@ def test_splits_and_partitions_change_nothing(traces: Path, whole: TraceReport) 
     assert_same(whole, analyze(traces, engine=LocalEngine(split_bytes=1, partitions=11)))
 
 
+@pytest.mark.long_except("workers merge")
 @pytest.mark.parametrize("merged_here_max", [8, 1], ids=["driver merges", "workers merge"])
 def test_spark_finds_the_same_in_few_jobs(
     spark_engine: Any, traces: Path, whole: TraceReport, merged_here_max: int, monkeypatch: pytest.MonkeyPatch
@@ -127,6 +128,7 @@ def test_other_columns_or_bounds_of_a_survey_come_with_another_name_of_its_file(
     assert (path.suffixes[0], zlib.crc32(repr(form).encode())) == (".6", 3090560444), "see `SURVEY_VERSION`"
 
 
+@pytest.mark.long
 def test_a_sweep_on_spark_has_the_hashes_of_its_runs_one_by_one(spark: Any) -> None:
     scenarios = [Scenario(nodes=10, messages=4, loss=0.05, seed=seed) for seed in range(4)]
     assert run_tasks(run_one, scenarios, "local[2]", print) == [run_one(scenario) for scenario in scenarios]

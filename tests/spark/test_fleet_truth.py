@@ -106,6 +106,7 @@ def test_what_an_absent_capture_fetches_from_another_copy_is_not_lost(tmp_path, 
     assert (report.figures["delivery"]["lost"], report.figures["delivery"]["under_way"]) == (0, 0)
 
 
+@pytest.mark.long_except("mqtt1")
 @pytest.mark.parametrize("reader", ["capture", "mqtt1"])
 def test_nothing_is_due_at_a_removed_member_even_after_its_restart(tmp_path, reader):
     senders = (Actor("s", "mqtt0", 0, "topic0"),)

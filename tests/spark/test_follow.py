@@ -150,6 +150,7 @@ def once(engine: Any, place: object, out: Path, files_per_batch: int = 200) -> J
     return made
 
 
+@pytest.mark.long
 def test_a_file_that_was_empty_is_read_later_and_the_engine_may_change(spark_engine: Any, tmp_path: Path) -> None:
     late = write_sample(traces := tmp_path / "traces")[0]
     whole = late.read_bytes()

@@ -108,8 +108,8 @@ def test_a_report_of_a_sample_says_so(tmp_path: Path, shares: tuple[float, ...],
         assert topic["messages"] == MESSAGES and topic["reliability"] is not None and topic["reliability"] < 1.0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("share", [0.01, 0.1, 0.5, 0.9])
-@pytest.mark.long_except("0.1")
 def test_what_is_estimated_is_right_within_the_error_19_times_of_20(share: float) -> None:
     right = 0
     for seed in range(400):

@@ -27,7 +27,7 @@ class Case(NamedTuple):
     figures: Figures
 
 
-@pytest.fixture(scope="module", params=SEEDS)
+@pytest.fixture(scope="module", params=[pytest.param(seed, marks=[pytest.mark.long] * (seed > 0)) for seed in SEEDS])
 def case(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Case:
     seed: int = request.param
     base = tmp_path_factory.mktemp(f"seed{seed}")

@@ -135,6 +135,7 @@ def test_names_of_topics_stay_data_in_exports(chain: Files, tmp_path: Path) -> N
     assert (sample.labels, sample.value) == ({"topic": name}, 0.03) and "<img" not in (out / "report.html").read_text()
 
 
+@pytest.mark.long
 def test_the_notebook_runs(spark: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cells = json.loads((Path(__file__).parents[2] / "docs/howto/traces.ipynb").read_text())["cells"]
     monkeypatch.chdir(tmp_path)

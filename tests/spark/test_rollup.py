@@ -132,7 +132,7 @@ def test_the_survey_does_not_grow_with_the_files_and_a_copy_still_counts_once(ta
     table.check()
 
 
-@pytest.mark.long_except("7200000000")
+@pytest.mark.long
 @pytest.mark.parametrize("ahead_us", [0, 20_000_000, 7_200_000_000, -3 * DAY_US])
 def test_a_message_that_spreads_across_midnight_counts_once_whatever_the_clocks_show(table, ahead_us):
     write_days(table.traces, 3, cat_ahead_us=ahead_us)
@@ -168,11 +168,13 @@ def test_queues_sessions_and_reliable_messages_are_carried_from_period_to_period
     assert len(table.check()) == 3
 
 
+@pytest.mark.long
 def test_spark_carries_the_same_rows(table, monkeypatch, spark_engine):
     _write_slow_apps(table, monkeypatch, 1, 100)
     table.check(spark_engine)
 
 
+@pytest.mark.long
 def test_ten_bad_minutes_are_found_between_the_samples_of_a_long_trace(table):
     trace = MonthTrace(table.traces, members=6, every_s=120, partitions=(4_800, 21_360), losses=(12_000,))
     trace.write(DAY_S)

@@ -113,6 +113,7 @@ def test_realms_patterns_slow_subscribers_names_and_printed_ids(session, tmp_pat
     assert why(dropped[0].message_id, tmp_path / "table").topic == "chat (blue)"
 
 
+@pytest.mark.long
 def test_a_filter_on_the_date_reads_few_files_and_follows_messages_past_midnight(session, tmp_path):
     table = _compacted(write_days(tmp_path / "traces", 7, cat_ahead_us=-2_000_000), tmp_path / "table")
     day = dataframes.events(session, table).where("date = '2020-01-04'")
@@ -150,6 +151,7 @@ def test_a_clock_that_is_days_off_loses_no_delivery(session, tmp_path):
     assert sorted(map(tuple, day.collect()), key=str) == [("bob", 5.0), ("bob", 5.0), ("cat", 9.0), ("cat", None)]
 
 
+@pytest.mark.long
 def test_batches_of_two_releases_are_one_table_also_behind_a_url(session, tmp_path):
     out = tmp_path / "a [b] %20"
     as_of_0_2_0(_compacted(write_days(tmp_path / "old", 2), out / "silver/batch=0"))

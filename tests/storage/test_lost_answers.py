@@ -81,8 +81,8 @@ def test_a_lost_answer_is_found_out_and_the_batch_written_once(proxy: CuttingPro
     store.close()
 
 
+@pytest.mark.long_except("redis-True")
 @pytest.mark.parametrize("is_written", [True, False])
-@pytest.mark.long_except("postgres-False", "redis-True", "mariadb-False")
 def test_away_for_longer_the_outcome_is_not_known_and_the_same_batch_is_written_once(
     proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -108,6 +108,7 @@ def test_away_for_longer_the_outcome_is_not_known_and_the_same_batch_is_written_
     store.close()
 
 
+@pytest.mark.long_except("postgres")
 def test_away_before_anything_was_sent_it_has_failed(proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (relational, redis):
         monkeypatch.setattr(module, "RECONNECT_S", 0.3)

@@ -60,8 +60,8 @@ def _be_impatient(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(primary, "STALLED_S", 0.2)
 
 
+@pytest.mark.long_except("redis-stopped")
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, None], ids=["killed", "stopped", "goes on"])
-@pytest.mark.long_except("postgres-killed", "redis-stopped")
 def test_the_store_follows_a_promotion_whatever_became_of_the_primary(
     pair: ServerPair, stack: ExitStack, fault: signal.Signals | None
 ) -> None:
@@ -76,6 +76,7 @@ def test_the_store_follows_a_promotion_whatever_became_of_the_primary(
     assert _seqs(_open(pair, stack)) == [1, 2]  # the address names the old primary first
 
 
+@pytest.mark.long_except("postgres")
 def test_a_commit_that_only_the_primary_has_is_not_acknowledged(pair: ServerPair, stack: ExitStack) -> None:
     """The primary shows the batch's number to the next connection, although no replica has it."""
     store = _open(pair, stack)

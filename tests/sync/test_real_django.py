@@ -63,7 +63,7 @@ PROGRAMS = {
 }
 
 
-@pytest.mark.long_except("persistent", "asyncio")
+@pytest.mark.long_except("persistent")
 @pytest.mark.parametrize("kind", PROGRAMS)
 def test_a_lost_connection_fails_at_most_one_call(kind, data_dir, running_servers):  # noqa: F811
     program, max_age_s, printed = PROGRAMS[kind]

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.real
 PROGRAM = Path(__file__).with_name("gevent_program.py")
 
 
+@pytest.mark.long_except("patched")
 @pytest.mark.parametrize("order", ["patched", "preloaded"])
 def test_the_client_works_among_greenlets(order, client, data_dir):
     with client.subscribe("green-exit") as last_words:

@@ -148,6 +148,7 @@ def test_a_lone_publish_to_a_node_that_is_down_goes_to_the_next() -> None:
     assert report.publishes_refused == 0
 
 
+@pytest.mark.long_except("cold-boot-eclipse", "publisher-censorship")
 @pytest.mark.parametrize("attack", list(ATTACKS))
 def test_four_sybils_for_each_node_do_not_keep_messages_from_honest_nodes(attack: str) -> None:
     report = simulate(Scenario(nodes=60, publishers=6, messages=40, seed=5, attack=attack))

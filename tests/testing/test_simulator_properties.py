@@ -13,6 +13,7 @@ from dep2p.testing.simulator.attacks import ATTACKS
 from dep2p.testing.simulator.calendar import NO_SENDER, Agenda
 from dep2p.testing.simulator.simulator import TOPIC, Simulation
 from dep2p.testing.simulator.topology import random_graph
+from tests.effort import examples
 
 FORGETFUL = GossipParams(d=3, d_lo=2, d_hi=4, d_score=2, d_out=1, seen_items_max=8)
 STORM = Scenario(
@@ -79,7 +80,7 @@ def check_bounds(router: Router, params: GossipParams) -> None:
     assert len(router.mesh(TOPIC)) <= min(params.d_hi + 10, sizes["peers"])
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(SCENARIOS)
 @example(STORM)
 def test_no_run_breaks_an_invariant(scenario: Scenario) -> None:
@@ -111,7 +112,7 @@ def test_no_run_breaks_an_invariant(scenario: Scenario) -> None:
         assert router.peers().count(simulation.world.peers[0]) <= 1
 
 
-@settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=examples(15), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.integers(0, 1 << 32), st.integers(13, 40), st.sampled_from([GossipParams(), go_defaults()]))
 def test_in_a_healthy_network_meshes_are_within_bounds_symmetric_and_all_is_delivered(
     seed: int, nodes: int, params: GossipParams
@@ -129,7 +130,7 @@ def test_in_a_healthy_network_meshes_are_within_bounds_symmetric_and_all_is_deli
             assert world.peers[number] in meshes[world.numbers[peer]]
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50), deadline=None)
 @given(st.lists(st.floats(0.0, 3.0), min_size=1, max_size=60), st.data())
 def test_the_agenda_gives_entries_in_order_also_those_put_while_it_is_worked_off(times: list[float], data: Any) -> None:
     agenda = Agenda()

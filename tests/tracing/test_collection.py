@@ -109,6 +109,7 @@ async def test_events_arrive_within_seconds_and_open_hours_never_change(fleet, a
     assert not {"request", "stream"} & set(kinds(fleet.folder, bob))
 
 
+@pytest.mark.long_except("saved", "damaged")
 @pytest.mark.parametrize("positions", ["saved", "stale", "gone", "damaged"])
 async def test_a_new_collector_continues_whatever_became_of_the_positions(fleet, positions, autojump_clock):
     saved = fleet.folder / "_collector/positions.json"

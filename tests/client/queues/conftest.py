@@ -19,7 +19,7 @@ def served() -> Iterator[Served]:
         yield started
 
 
-@pytest.fixture(params=["asyncio", "trio"])
+@pytest.fixture(params=["asyncio", pytest.param("trio", marks=pytest.mark.long)])
 def run(request: pytest.FixtureRequest, served: Served) -> Run:
     def runner(body: Body) -> None:
         async def main() -> None:

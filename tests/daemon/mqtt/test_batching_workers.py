@@ -41,6 +41,7 @@ async def test_a_stalled_worker_stays_within_its_receive_maximum(autojump_clock)
         assert await (await site.subscriber(SHARE)).payloads() == JOBS[40:]
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("other_at", [0, 1])
 async def test_a_stalled_worker_gets_no_more_while_another_has_room(autojump_clock, other_at):
     async with open_sites(2) as sites:

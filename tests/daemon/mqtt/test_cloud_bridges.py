@@ -31,6 +31,7 @@ async def drained(site, within_s=300):
             await trio.sleep(1)
 
 
+@pytest.mark.long_except("5-151")
 @pytest.mark.parametrize(("version", "answer"), [("3.1.1", IGNORE), ("3.1.1", CLOSE), ("5", 0x97)])
 async def test_a_backlog_crosses_a_rate_limit(autojump_clock, version, answer):
     async with StandInCloud(rate_limit(answer)).running() as cloud, bridged(version) as (site,):

@@ -18,6 +18,7 @@ async def publish_brief(client, topic, count, size=10_000):
         assert await client.publish(topic, bytes(size), 1, properties=BRIEF) == 0
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(4))
 def test_lasting_messages_survive_any_number_of_expired_ones_between_them(tmp_path, seed):
     """Two sessions share their payloads, and one does not."""

@@ -78,6 +78,7 @@ async def test_a_backlog_that_has_lost_is_followed_by_the_winner_once(autojump_c
         assert await watcher.payloads(wait_s=120) == [b"won", b"1", b"2", b"3", b"won"]
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("qos", [0, 1, 2])
 async def test_a_value_from_a_partition_comes_once_to_known_and_unknown_subscriptions(autojump_clock, qos):
     network = MemoryNetwork()

@@ -64,6 +64,7 @@ async def test_a_leaf_gets_what_another_publishes_after_suback(autojump_clock, h
         assert await reader.payloads(wait_s=5) == NUMBERS
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_the_hub_publishes_a_lost_leafs_will_once(autojump_clock, has_crashed):
     network = MemoryNetwork()

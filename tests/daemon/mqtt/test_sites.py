@@ -132,6 +132,7 @@ async def test_a_lost_workers_messages_move_to_another_site_except_one_in_a_qos_
         assert await worker.payloads() == moved
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("has_crashed", [False, True])
 async def test_a_lost_sites_wills_are_published_once_and_undone_if_it_was_only_cut_off(autojump_clock, has_crashed):
     network = MemoryNetwork()
@@ -211,6 +212,7 @@ class Device:
         return True
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("seed", list(map(int, os.environ.get("DEP2P_TEST_SEEDS", "1,2").split(","))))
 async def test_qos_2_is_exactly_once_and_in_order_through_crashes_and_partitions(autojump_clock, seed):
     rng, network = random.Random(seed), MemoryNetwork()

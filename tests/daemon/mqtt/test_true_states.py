@@ -12,6 +12,7 @@ async def states(client):
     return {each.topic: each.payload for each in await client.messages()}
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("count", [2, 3])
 async def test_a_clients_own_site_has_the_last_word(autojump_clock, count):
     network = MemoryNetwork()
@@ -37,6 +38,7 @@ async def test_a_clients_own_site_has_the_last_word(autojump_clock, count):
         assert await pump.publish("still connected", b"", 1) == 0
 
 
+@pytest.mark.long_except("0-closed-0", "1--2")
 @pytest.mark.parametrize("qos", [0, 1, 2])
 @pytest.mark.parametrize(("site", "winner"), [(0, b"closed"), (1, b"closed"), (1, b"")])
 async def test_the_value_that_won_comes_last(autojump_clock, qos, site, winner):

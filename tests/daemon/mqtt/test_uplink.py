@@ -73,6 +73,7 @@ async def test_a_retained_message_crosses_once_for_each_site(autojump_clock, cou
             assert await each.payloads() == [IMAGE]
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("retain", [False, True])
 async def test_a_slow_uplink_delays_no_local_client(autojump_clock, retain):
     async with open_sites(2, network=MemoryNetwork(bytes_per_s=250_000)) as (one, other):

@@ -170,8 +170,8 @@ async def test_other_peer_at_the_address_is_an_error(two_hosts: Any, listen: str
         assert one.connections() == []
 
 
+@pytest.mark.long_except("quic")
 @every
-@pytest.mark.long_except("ws", "quic")
 async def test_stopped_peer_is_noticed(open_host: Any, event_log: Any, peer_process: Any, listen: str) -> None:
     remote = peer_process("11" * 32, listen)
     async with open_host(limits=Limits(liveness_interval_s=0.3, liveness_timeout_s=0.6), listen=[listen]) as host:

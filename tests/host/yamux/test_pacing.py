@@ -131,6 +131,7 @@ async def test_a_delay_that_others_cause_does_not_starve_the_stream_and_is_forgo
         assert (await flowing.measure(3))[0] < 0.2
 
 
+@pytest.mark.long_except("4000-0.2", "65536-3.0")
 @pytest.mark.parametrize("base_s", [0.2, 0.6, 3.0])
 @pytest.mark.parametrize("piece_bytes", [4_000, 65_536])
 async def test_small_messages_pass_bulk_data_on_a_thin_link_from_the_start(autojump_clock, base_s, piece_bytes):

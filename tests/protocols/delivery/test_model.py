@@ -12,6 +12,7 @@ from dep2p.protocols.delivery.sender import DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import decode_ack, decode_hello, encode_hello, split_ack
 from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_frame
+from tests.effort import examples
 from tests.protocols.delivery.world import FOLLOWS
 
 _EPOCH = b"12345678"
@@ -244,7 +245,7 @@ class DeliveryMachine(RuleBasedStateMachine):
 
 
 DeliveryMachine.TestCase.settings = settings(
-    max_examples=int(os.environ.get("DEP2P_TEST_EXAMPLES", "100")),
+    max_examples=int(os.environ.get("DEP2P_TEST_EXAMPLES") or examples(100)),
     stateful_step_count=50,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much, HealthCheck.data_too_large],

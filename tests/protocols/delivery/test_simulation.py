@@ -52,6 +52,7 @@ def test_everything_accepted_is_handled_once_whatever_happens(block: int) -> Non
     assert retries, "these seeds try nothing"
 
 
+@pytest.mark.long_except("0", "1")
 @pytest.mark.parametrize("block", range(10))
 def test_what_is_rejected_is_never_called_acknowledged(block: int) -> None:
     for seed in range(block, SEEDS, 10):

@@ -17,6 +17,7 @@ from dep2p.protocols.wire.frame import (
     FrameType,
 )
 from dep2p.protocols.wire.payload import PayloadReader
+from tests.effort import examples
 from tests.protocols.messaging.request_frames import one_frame, request_frame, responder, response
 
 
@@ -118,5 +119,5 @@ class Link(RuleBasedStateMachine):
         assert deadline is None or deadline <= min(at for _, at in self.waiting.values())
 
 
-Link.TestCase.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
+Link.TestCase.settings = settings(max_examples=examples(40), stateful_step_count=40, deadline=None)
 TestLinkAgainstModel = Link.TestCase

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from dep2p.errors import NotInFlightError, StoreError
+from tests.effort import examples
 from tests.protocols.queues.world import Taker, World
 
 _CHANNELS = ("a", "b")
@@ -167,7 +168,7 @@ class QueueMachine(RuleBasedStateMachine):
 
 
 QueueMachine.TestCase.settings = settings(
-    max_examples=int(os.environ.get("DEP2P_TEST_EXAMPLES", "60")),
+    max_examples=int(os.environ.get("DEP2P_TEST_EXAMPLES") or examples(60)),
     stateful_step_count=40,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much, HealthCheck.data_too_large],

@@ -54,6 +54,7 @@ from dep2p.protocols.realm.table_events import (
 )
 from dep2p.protocols.wire.frame import FrameDecoder
 from dep2p.types import PeerId
+from tests.effort import examples
 
 KEYS = derive_keys(bytes(range(32)))
 OTHER_KEYS = derive_keys(bytes(32))
@@ -651,7 +652,7 @@ class Net:
             self.send(node, one.on_deadline(self.now))
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=examples(25), deadline=None)
 @given(st.integers(0, 2**32), st.integers(2, 6), st.floats(0, 0.7), st.floats(0, 0.3))
 def test_tables_converge_over_links_that_lose_repeat_and_reorder(
     seed: int, nodes: int, loss: float, duplication: float
@@ -686,7 +687,7 @@ Step = tuple[int, int, bool]
 STEPS = st.lists(st.tuples(st.integers(1, 3), st.integers(1, 8), st.booleans()), max_size=30)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     STEPS,
     st.randoms(use_true_random=False),
@@ -732,6 +733,7 @@ def test_sums_do_not_depend_on_the_order(step: int) -> None:
     assert store.summary() == bytes(32) and len(store) == 0
 
 
+@pytest.mark.long_except("0", "1", "2", "3", "4", "5", "6")
 @pytest.mark.parametrize("seed", range(30))
 def test_no_order_of_short_lived_records_proofs_losses_and_clock_jumps_fails_or_leaves_anything(seed: int) -> None:
     rng, now, wall_s, seq = Random(seed), 0.0, 0.0, 1

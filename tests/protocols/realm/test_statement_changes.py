@@ -97,6 +97,7 @@ def test_changes_at_a_start_go_together_and_soon() -> None:
     assert record is not None and record.statement.services == (ServiceOffer("9", "g"),)
 
 
+@pytest.mark.long_except("2-5.0")
 @pytest.mark.parametrize(("members", "interval_s"), [(2, CHANGE_INTERVAL_S), (1_000, 50.0)])
 def test_a_member_that_changes_its_fields_a_thousand_times_a_second_does_not_flood_its_realm(
     members: int, interval_s: float
@@ -134,6 +135,7 @@ def test_members_take_all_changes_of_an_honest_member() -> None:
     assert other.counts["record_owner_rate"] == 0 and other.counts["record_applied"] >= 7
 
 
+@pytest.mark.long
 def test_a_hostile_member_that_changes_its_record_in_a_loop_is_neither_passed_on_nor_cut() -> None:
     own = table(burst=OWNER_BURST)
     for link, identity in enumerate(IDENTITIES[1:6], 1):

@@ -22,6 +22,7 @@ from dep2p.protocols.sessions.wire import (
     read_reset,
 )
 from dep2p.protocols.wire.frame import Frame, FrameDecoder
+from tests.effort import examples
 
 _OPTIONS = SessionOptions(
     items_max=6,
@@ -238,4 +239,4 @@ class Sessions(RuleBasedStateMachine):
 
 
 TestSessions = Sessions.TestCase
-TestSessions.settings = settings(max_examples=60, stateful_step_count=60, deadline=None)
+TestSessions.settings = settings(max_examples=examples(60), stateful_step_count=60, deadline=None)

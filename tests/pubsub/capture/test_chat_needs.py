@@ -11,6 +11,7 @@ from tests.pubsub.capture.test_repair import network as network
 from tests.pubsub.capture.test_resume import STARTS
 
 
+@pytest.mark.long_except("0-{'durable': 'page'}", "1100-{'since_s': 20}")
 @STARTS
 @pytest.mark.parametrize("stored", [0, 1_100])
 async def test_caught_up_comes_once_and_at_once_between_history_and_live_messages(autojump_clock, start, stored):

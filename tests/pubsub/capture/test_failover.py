@@ -35,6 +35,7 @@ def as_0_3_saves(position):
     return {name: getattr(position, name) for name in ("since_s", "wants_last", "log", "cursors", "marks")}
 
 
+@pytest.mark.long_except("False-True")
 @pytest.mark.parametrize(("kill", "is_away"), [(False, False), (True, False), (False, True)])
 def test_a_rolling_restart_of_copies_with_different_starts_is_no_gap(kill, is_away):
     async def run(driver):

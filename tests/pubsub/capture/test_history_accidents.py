@@ -44,6 +44,7 @@ async def fill(hub, **options):
     await send(hub, numbered(0, 40))
 
 
+@pytest.mark.long_except("consumed-options0", "by_offset-options1")
 @pytest.mark.parametrize("options", [{}, {"ttl_s": 3_600}])
 @pytest.mark.parametrize("reader", [consumed, by_offset])
 async def test_every_reader_waits_for_a_damaged_block(autojump_clock, hubs, reader, options):

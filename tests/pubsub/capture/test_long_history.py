@@ -107,6 +107,7 @@ async def columns(node, **more):
     return rows
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_a_start_a_rare_topic_and_last_values_do_not_read_the_history(autojump_clock, hubs, reads, is_killed):
     async with hubs.run(is_killed=is_killed) as hub:
@@ -221,6 +222,7 @@ async def test_an_old_capture_converts_through_kills_in_the_space_that_it_has(
 DAMAGE = "update segments set data = zeroblob(99) where id = (select id from segments limit 1 offset 2)"
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("is_read_first", [True, False])
 async def test_a_damaged_block_comes_back_from_another_copy_under_its_offsets(autojump_clock, hubs, is_read_first):
     async with hubs.run("other") as other:

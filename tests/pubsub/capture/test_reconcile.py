@@ -26,6 +26,7 @@ def compare(own, other):
     return missing, size
 
 
+@pytest.mark.long_except("0", "1")
 @pytest.mark.parametrize("share", [0, 0.3, 0.6, 0.99, 1])
 def test_the_missing_keys_come_in_order(share):
     rng = random.Random(1)

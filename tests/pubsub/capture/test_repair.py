@@ -235,6 +235,7 @@ async def test_a_failover_between_aligned_copies_is_no_gap_although_one_has_remo
             assert await all_of(messages, 30) == [b"next"]
 
 
+@pytest.mark.long_except("offsets_s2")
 @pytest.mark.parametrize("offsets_s", [(0, -200), (200, 0), (-200, 0)])
 def test_a_removal_ends_history_at_the_same_message_whichever_clock_is_wrong(offsets_s):
     async def run(driver):

@@ -46,6 +46,7 @@ async def test_calls_and_subscriptions_take_turns_on_a_channel(autojump_clock: C
             await jobs.simple_consumer("shared").receive(exclusive=True)
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_distributed", [False, True])
 async def test_keys_keep_their_order_over_an_expansion_and_callers_that_forget(
     autojump_clock: Clock, is_distributed: bool

@@ -84,6 +84,7 @@ async def _consume(queues: Queues, group: Group, name: str, task_status: trio.Ta
             await trio.sleep_forever()
 
 
+@pytest.mark.long_except("strict")
 @pytest.mark.parametrize("order", ["strict", "best_effort"])
 async def test_a_group_keeps_the_order_of_every_key(autojump_clock: Clock, order: str) -> None:
     """Four consumers on four nodes, of which one joins late, one leaves, one loses its link again and again, while

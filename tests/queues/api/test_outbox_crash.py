@@ -127,6 +127,7 @@ def postgres() -> Iterator[str]:
     server.remove()
 
 
+@pytest.mark.long
 def test_kill_9_neither_loses_nor_repeats_what_was_committed_to_postgresql(postgres: str, tmp_path: Path) -> None:
     import psycopg
 

@@ -158,6 +158,7 @@ async def test_in_fifo_mode_the_messages_of_a_key_are_handled_in_order(
         assert numbers == sorted(numbers), key
 
 
+@pytest.mark.long_except("remote")
 async def test_in_fifo_mode_a_lost_connection_keeps_the_order_and_repeats_nothing_that_was_done(
     setup: QueueSetup, autojump_clock: Clock
 ) -> None:

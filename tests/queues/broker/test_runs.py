@@ -152,6 +152,7 @@ def _history(seed: int, *, one_by_one: bool) -> list[object]:
     return seen
 
 
+@pytest.mark.long_except("0", "1", "2")
 @pytest.mark.parametrize("seed", range(12))
 def test_runs_do_the_same_as_single_messages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def never(*_arguments: object) -> int:

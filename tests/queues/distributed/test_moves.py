@@ -244,6 +244,7 @@ async def test_a_malformed_state_is_not_stored_and_the_move_is_undone_without_it
         assert [each.body for each in await exported(queues, "jobs")] == [b"a", b"b"]
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("DEP2P_TEST_SEEDS", "6"))))
 async def test_any_node_may_crash_at_any_step(autojump_clock: MockClock, seed: int) -> None:
     rng, done = Random(seed), trio.Event()

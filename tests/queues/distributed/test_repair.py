@@ -108,6 +108,7 @@ async def test_a_consumer_waits_for_the_channel_of_a_restored_shard(autojump_clo
             assert (await anext(messages)).body == b"x"
 
 
+@pytest.mark.long_except("targets0-False", "targets3-True")
 @pytest.mark.parametrize("is_copied_in_move", [False, True])
 @pytest.mark.parametrize("targets", [[2], [2, 3], [2, 1, 3], [2, 1]])
 async def test_a_restored_controller_follows_the_moves_that_it_has_forgotten(

@@ -47,6 +47,7 @@ async def _until_known(member: object, a: SetSide) -> None:
             await trio.sleep(0.1)
 
 
+@pytest.mark.long_except("die")
 @pytest.mark.parametrize("how", ["die", "freeze", "leave"])
 async def test_what_a_member_publishes_and_consumes_goes_on_at_the_next_owner(autojump_clock: Clock, how: str) -> None:
     """It named the first node, and hears of the others from it."""

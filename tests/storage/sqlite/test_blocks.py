@@ -87,6 +87,7 @@ def test_every_changed_or_missing_byte_of_a_block_is_noticed():
                 MessageBlock(wrong).check()
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(4))
 def test_random_commits_seals_removals_and_kills_match_the_store_in_memory(tmp_path, seed):
     rng, rows, store, model = Random(seed), readings(2_500), opened(tmp_path / "0"), MemoryStore()

@@ -28,8 +28,8 @@ def _opened(path: Path, rows: list[MessageRow]) -> SqliteStore:
     return store
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("seed", range(10))
-@pytest.mark.long_except("0", "1", "2")
 def test_any_numbers_sizes_and_trims_read_as_they_were_written(seed: int, tmp_path: Path) -> None:
     """Holes, partitions that alternate, bodies of all sizes, trims in the middle of a segment; after a restart, too."""
     rng = Random(seed)

@@ -28,6 +28,7 @@ from dep2p.protocols.queues.clients.producer import (
 from dep2p.protocols.queues.names import logical_partition
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.timing.backoff import Backoff
+from tests.effort import examples
 
 SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", "40"))
 
@@ -476,7 +477,7 @@ def test_in_strict_order_only_the_current_message_is_ever_repeated() -> None:
     candidates=st.integers(1, 5),
     attempts_max=st.integers(1, 5),
 )
-@settings(deadline=None, max_examples=100)
+@settings(deadline=None, max_examples=examples(100))
 def test_with_any_bounds(seed: int, order: Order, candidates: int, attempts_max: int) -> None:
     _live(seed, order, candidates, attempts_max)
 

@@ -25,6 +25,7 @@ from dep2p.protocols.queues.clients.push_consumer import (
 )
 from dep2p.protocols.queues.wire.frames import Settle
 from dep2p.protocols.timing.backoff import Backoff
+from tests.effort import examples
 from tests.protocols.queues.clients.world import PushBounds, PushWorld
 
 SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", "40"))
@@ -255,6 +256,7 @@ def _live(world: PushWorld) -> None:
     world.check_all_done()
 
 
+@pytest.mark.long_except("True-normal", "False-fifo")
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("key_queues", [True, False])
 def test_everything_is_handled_in_order_under_faults(mode: Mode, key_queues: bool) -> None:
@@ -270,7 +272,7 @@ def test_everything_is_handled_in_order_under_faults(mode: Mode, key_queues: boo
     items_max=st.integers(1, 40),
     attempts_max=st.integers(1, 5),
 )
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 def test_with_any_bounds(seed: int, mode: Mode, keys: int, concurrency: int, items_max: int, attempts_max: int) -> None:
     _live(PushWorld(seed, mode, keys=keys, bounds=PushBounds(concurrency, items_max, attempts_max)))
 

@@ -20,8 +20,8 @@ BLOCKS = 4
 _MUTANT_SEEDS = 80
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("block", range(BLOCKS))
-@pytest.mark.long_except("0", "1")
 def test_strict_order_holds_while_nodes_and_the_controller_fail(block: int) -> None:
     """Nodes, controller and consumers crash, freeze and come back, two expansions add nodes, publishers have old
     tables: exact order, repeats of the current message only, nothing is lost, nothing goes elsewhere.

@@ -22,8 +22,8 @@ _MUTANT_SEEDS = 200
 """A mutant is found earlier; each has its own chance per seed."""
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("block", range(BLOCKS))
-@pytest.mark.long_except("0", "1")
 def test_strict_order_holds_whatever_happens(block: int) -> None:
     """Loss, crashes, pauses beyond the lease, restarts of the broker, two expansions: exact order, repeats only of the
     current message, never two consumers inside a partition, and in the end everything is done."""
@@ -74,11 +74,13 @@ def test_mutant_without_the_fencing_check(monkeypatch: pytest.MonkeyPatch) -> No
     assert "is in work" in _first_broken(Plan())
 
 
+@pytest.mark.long
 def test_mutant_without_the_drain_barrier(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Route, "is_readable", _gives(True))
     assert "is done" in _first_broken(Plan())
 
 
+@pytest.mark.long
 def test_mutant_without_the_scope_of_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A consumer that wakes after its lease goes on."""
 
@@ -91,11 +93,13 @@ def test_mutant_without_the_scope_of_the_lease(monkeypatch: pytest.MonkeyPatch) 
     assert "two consumers" in _first_broken(Plan())
 
 
+@pytest.mark.long
 def test_mutant_whose_broker_does_not_wait_for_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dep2p.protocols.queues.ordering.consumer_group._DRIFT", 0.5)
     assert "two consumers" in _first_broken(Plan())
 
 
+@pytest.mark.long
 def test_mutant_that_hands_over_before_its_handlers_have_finished(monkeypatch: pytest.MonkeyPatch) -> None:
     """Release the lock, then drain: the order of QMQ's text, not of its code."""
     on_lease = MemberCore.on_lease
@@ -110,6 +114,7 @@ def test_mutant_that_hands_over_before_its_handlers_have_finished(monkeypatch: p
     assert "two consumers" in _first_broken(Plan())
 
 
+@pytest.mark.long
 def test_mutant_that_tells_of_a_grant_before_it_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     """A crash takes the grant back, and the partition is given to another one under the same epoch.
 
@@ -126,11 +131,13 @@ def test_mutant_that_tells_of_a_grant_before_it_is_stored(monkeypatch: pytest.Mo
     assert "under the epoch" in _first_broken(plan)
 
 
+@pytest.mark.long
 def test_mutant_without_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyQueues, "join", _gives(True))
     assert "is in work" in _first_broken(Plan(faults=False))
 
 
+@pytest.mark.long
 def test_mutant_that_forgets_leases_at_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """A broker that takes every partition for free when it starts: its consumers still work."""
     monkeypatch.setattr(Group, "restore", _gives(None))

@@ -34,6 +34,7 @@ from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, SealedRec
 from dep2p.protocols.realm.record_store import Applied, RecordStore
 from dep2p.protocols.rights.roles import Role
 from dep2p.types import PeerId
+from tests.effort import examples
 from tests.protocols.realm.ledger.world import AUTHORITY, WALL_MS, World, identity, peer
 
 NODES, ADMINS, INVENTED = 6, 3, 99
@@ -249,9 +250,10 @@ class Machine(RuleBasedStateMachine):
             self.model.step(name, a, b)
 
 
+@pytest.mark.long
 def test_the_same_holds_for_the_steps_that_hypothesis_chooses() -> None:
     options = settings(
-        max_examples=20,
+        max_examples=examples(20),
         stateful_step_count=30,
         deadline=None,
         derandomize=True,
