@@ -11,7 +11,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-node wine home-assistant services run test test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine home-assistant services run test test-real test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -25,9 +25,11 @@ setup-node:
 run:  ## set up, start a node and say what to type next
 	@exec $(ANY_PYTHON) packaging/run.py
 
-# The real tests have timeouts on the wall clock, so nothing runs beside them.
-test: test-tools  ## set up, then everything that CI runs, the fast tests first
-	@$(MAKE) -j3 --output-sync --no-print-directory check quick test-spark
+# The real tests wait for processes and timers, so they begin when `check` ends, while the others keep the cores busy.
+test: test-tools  ## set up, then everything that CI runs
+	@$(MAKE) -j3 --output-sync --no-print-directory -o setup -o spark -o test-tools check quick test-spark test-real
+
+test-real: test-tools  ## the tests with sockets, processes and other implementations
 	$(PYTEST) -n 3 -m "(real or interop or fuzz) and not spark and not long"
 
 test-spark: spark  ## the tests of trace analysis, which share one Spark session
