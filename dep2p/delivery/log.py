@@ -450,6 +450,8 @@ class MessageLog:
     def release(self, lane: PeerSender, receipts: list[Receipt]) -> None:
         """Remove messages whose copies in other lanes are on disk. That is no loss."""
         taken = lane.take_out(receipts)
+        if taken and self._is_durable:  # first, because a receipt that follows a successor takes its number
+            self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
         for each in taken:
             self.stand_ins.released(each)
             if self.stand_ins.follow_successor(each):
@@ -462,8 +464,6 @@ class MessageLog:
             self.notify_watchers(each, each.state)
         if taken and lane.lane not in _UNLISTED:
             self._counts["messages_acknowledged" if lane.lane == UNASKED_LANE else "messages_passed_on"] += len(taken)
-        if taken and self._is_durable:
-            self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
         lane.go_on()
 
     def outlasts_member(self, lane: PeerSender) -> bool:

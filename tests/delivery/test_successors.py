@@ -52,3 +52,19 @@ def test_a_site_that_was_cut_off_meanwhile_sends_each_message_once(tmp_path, is_
             assert not site.delivery().outbox() + site.delivery().lost()
 
     in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_what_a_new_capture_has_taken_over_is_gone_after_a_restart(fleet):
+    """Its numbers in the old lane differ from those in the new one."""
+    async with fleet.running("site") as site:
+        async with fleet.running("old") as old:
+            await old.queues.of().create("history", {"capture": "a"})
+            await trio.sleep(5)
+            await (await site.publish_reliably("a", b"0")).wait()
+        waiting = await site.publish_reliably("a", b"1", ttl_s=WEEK_S)
+        await fleet.hub.governance().remove(old.peer_id)
+        await fleet.hub.queues.of().create("next", {"capture": "a"})
+        await waiting.wait()
+    async with fleet.running("site") as site:
+        assert not site.delivery().counters().get("messages_restored")
