@@ -18,7 +18,6 @@ NOT_PASSED = {
     "laptop": _FEW_SEEDS,
     "alarm": _FEW_SEEDS,
     "seldom-together": _FEW_SEEDS,
-    "site-traffic": "a leaf downloads what its client may not read",
     "mesh": _FEW_SEEDS,
     "short-memories": "a node repeats a message whose id it has forgotten",
     "exact-gaps": "a gap counts 1 for any loss",
