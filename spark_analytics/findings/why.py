@@ -125,7 +125,7 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     publisher = first.node if len(publishes) else None
     scene = _Scene(found, first.topic, first.t, publisher)
     spans = spans[(spans["topic"] == first.topic) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
-    assigned = set(scene.holds["peer"]) - scene.given_up.keys() - scene.discarded.keys()
+    assigned = set(scene.holds["peer"]) - scene.given_up.keys()
     served_groups = set(spans.loc[spans["node"].isin(assigned), "group"]) - {NO_GROUP}
     spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(list(scene.had)))]
     due = {*spans["node"], *scene.given_up} - {publisher} if publisher else set()

@@ -183,7 +183,7 @@ def _served(pairs: ReaderPairs, holds: pa.Table, discards: pa.Table, ids: np.nda
         return np.searchsorted(ids, numbers(rows, "msg_id")) * len(nodes) + np.searchsorted(nodes, numbers(rows, node))
 
     failed = keys_in(discards, "node_id")
-    assigned = np.setdiff1d(keys_in(holds, "peer_id"), failed)
+    assigned = np.setdiff1d(keys_in(holds, "peer_id"), keys_in(discards.filter(discards["is_given_up"]), "node_id"))
     return np.setdiff1d(served_elsewhere(pairs, assigned, len(nodes)), failed)
 
 

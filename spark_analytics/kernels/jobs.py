@@ -19,7 +19,7 @@ class ReaderPairs(NamedTuple):
 def served_elsewhere(pairs: ReaderPairs, assigned: np.ndarray, width: int) -> np.ndarray:
     """Return the sorted keys (message, node) at which every reader is of a group that has the job.
 
-    ``assigned``: the keys for which a log has held the message, and no loss is recorded.
+    ``assigned``: the keys for which a log has held the message, and has not given it up.
     """
     is_worker = pairs.group != NO_GROUP
     jobs = mixed(pairs.key // width, pairs.group)
