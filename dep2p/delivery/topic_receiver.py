@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
+from cachetools import FIFOCache
 from msgspec import msgpack, structs
 
 from dep2p.base.topic_patterns import matches
@@ -46,6 +47,7 @@ from dep2p.realm.membership import Membership
 if TYPE_CHECKING:
     from dep2p.delivery.forwarding.reader import ForwardedMessages
 
+_TRACED_MAX: Final = 4_096
 _BROKER_NOTE: Final = "broker"
 
 
@@ -86,6 +88,8 @@ class TopicReceiver:
         self._told_gaps: dict[str, int] = {}
         """The last report of each lane that a program has got."""
         self._router_trace = pubsub.router_trace
+        self._traced_as: FIFOCache[bytes, bytes] = FIFOCache(_TRACED_MAX)
+        """The group for which each recent message came first. Its copy for other readers is no repeat."""
         self._captures = captures
         self._programs = programs
         self._jobs = jobs
@@ -213,7 +217,8 @@ class TopicReceiver:
         is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
         has_id = message.seqno != bytes(8)  # a job that a site has passed on has none
         if has_id and (is_kept or is_read or self._is_kept_for_programs(arrival)):
-            self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
+            if self._traced_as.setdefault(message.id, arrival.job_of) == arrival.job_of:
+                self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
 
     def _objection(self, arrival: Arrival) -> str:
         message = arrival.message

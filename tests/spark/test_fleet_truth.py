@@ -163,9 +163,10 @@ def _checked(plan, folder):
 
 @pytest.fixture(scope="module", params=["group", "shared"])
 def jobs(request, tmp_path_factory):
-    """Three workers, of which one is at the publisher, and one is away for a while."""
+    """Three workers, of which one is at the publisher, one is beside another reader, and one is away for a while."""
     senders = Actor("a", "publish", 0, "topic0"), Actor("b", "mqtt1", 0, "topic0")
     readers = tuple(Actor(f"r{machine}", request.param, machine, "topic0") for machine in range(3))
+    readers += (Actor("beside", "mqtt1", 1, "topic0"),)
     sends = [Step(at_s, "send", 0, each.name, count=6) for at_s in (1, 8) for each in senders]
     steps = *sends[:2], Step(6, "power-cut", 2, lasts_s=60), *sends[2:]
     folder = tmp_path_factory.mktemp("jobs")

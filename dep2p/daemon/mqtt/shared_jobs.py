@@ -14,6 +14,7 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.headers import job_headers, mqtt_message, will_id_of
 from dep2p.daemon.mqtt.listeners import confined_names
+from dep2p.daemon.mqtt.trace_events import trace_jobs
 from dep2p.delivery.arrival import Arrival
 from dep2p.delivery.readers.known import OwnShares
 from dep2p.errors import Dep2pError
@@ -126,6 +127,8 @@ class SharedJobs:
         is_for_clients = not (route.is_local or is_hidden(row.filter, route.name))
         if is_for_clients and not self._dispatch.take_job(row.group, job, now, is_late=arrival.age_s > 0):
             arrival.refusal = BACKLOG_FULL
+        elif not arrival.is_from_client:
+            trace_jobs(self._pubsub.router_trace, self._dispatch, job, native.id)
 
     def answer(self, questions: Sequence[Arrival]) -> None:
         """Confirm each copy when its job is in no backlog."""

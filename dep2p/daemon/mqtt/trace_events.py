@@ -112,13 +112,13 @@ class TracedClients:
 
 
 def trace_jobs(trace: RouterTrace, dispatch: MqttDispatch, message: MqttMessage, message_id: bytes) -> None:
-    """Record the sites that share a client's message. Its job travels without the id, so no event will follow."""
+    """Record the sites that share a message. Between sites its job has no id, so no event will follow."""
     if (log := trace.log) is None or not log.is_sampled(message_id):
         return
     route = dispatch.table.route(message.topic)
     for group in route.groups:
-        peers = [site.peer for site in dispatch.sites_of(group, message) if message.qos or site.is_up]
-        for peer in [dispatch.realm.own] if group.sessions else peers:
+        peers = [site.peer for site in dispatch.sites_of(group, message) if message.qos or site.is_up or group.sessions]
+        for peer in peers + [dispatch.realm.own] * bool(group.sessions):
             log.put(HoldEvent(V, log.node, 0, log.t_us(), message_id, route.name, "shared", peer, realm=trace.realm))
 
 
