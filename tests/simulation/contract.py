@@ -213,6 +213,8 @@ class _Judge:
             if not groups or sender.channel.startswith("queue"):  # all queues share one name in the outbox
                 continue
             for receiver, count in self._reports.listed(sender).items():
+                if receiver == self._plan.outsider:  # it lacks them all, which `_rights` checks
+                    continue
                 there = [each for each in groups if receiver in self._excuses.receivers(each)]
                 if receiver == sender.machine or not there:  # it stands for readers that are not known, or beyond it
                     there = groups

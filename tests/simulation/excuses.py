@@ -433,10 +433,18 @@ class Excuses:
             since_s = max(since_s, self._accepted.get(message, self._refused.get(message, since_s)))
         else:
             path |= self._at_bounds(message)
+        since_s = max(since_s, self._enrolled_s(self.machines(sender, group)))
         first_fault_s = min((each.began_s for each in self._during(-math.inf)), default=math.inf)
         early = (each.message for each in self._events[group[0].name, "got"] if each.at_s < first_fault_s)
         have_met = len(group) == 1 and any(each in self._accepted and each[0] == sender.name for each in early)
         return self.paths.due_s(path, since_s, within_s + self._turns_s(message), have_met=have_met)
+
+    def _enrolled_s(self, machines):
+        """Return by when the admin must have admitted those of some machines that were installed during the faults."""
+        if "governed" not in self._plan.options or len(machines) == 1:
+            return -math.inf
+        installs = [each for each in self._during(0, kinds=["install"]) if each.step.machine in machines]
+        return max((self.paths.due_s({0, each.step.machine}, each.began_s) for each in installs), default=-math.inf)
 
     def _at_bounds(self, message):
         """Return the receivers of a message that may have been at a bound, with all their readers."""
