@@ -43,7 +43,7 @@ from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
 from dep2p.protocols.delivery.mesh import MeshMessage, MeshParcel
-from dep2p.protocols.delivery.outcomes import RunOutcomes
+from dep2p.protocols.delivery.outcomes import OutcomeSpan, RunOutcomes
 from dep2p.protocols.delivery.parcels import LaneReport, Parcel, ParcelAddress, ParcelUpload, decode_upload, decoded
 from dep2p.protocols.delivery.readers import wire as readers_wire
 from dep2p.protocols.delivery.readers.filter_index import FilterIndex
@@ -146,7 +146,7 @@ def _reader_seeds():
 def _parcel_seeds() -> list[bytes]:
     member, record = peer_id_bytes(_OWN.peer_id), TopicRecord("a.b", bytes(8), b"", b"21.5", run=b"run")
     parcel = msgpack.encode(Parcel([ParcelAddress(member, 3, 7, 6)], [record], [0], [300]))
-    report = LaneReport(member, 3, bytes(64) + RunOutcomes({b"run": [(7, 8, "")]}).cursor(), (b"run", 8))
+    report = LaneReport(member, 3, bytes(64) + RunOutcomes({b"run": [OutcomeSpan(7, 8, "")]}).cursor(), (b"run", 8))
     return [msgpack.encode(ParcelUpload([bytes(64) + parcel], [(member, 1)])), msgpack.encode([report])]
 
 
