@@ -1,9 +1,11 @@
 """A full member leaves its messages for an absent reader with a member that is up."""
 
+import random
+
 import trio
 
-from dep2p import MemberTerms, RightSet
-from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+from dep2p import GossipParams, MemberTerms, RightSet
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
 async def visit_and_publish(fleet, bodies):
@@ -67,3 +69,37 @@ async def test_a_command_for_a_sleeping_leaf_outlasts_its_author_although_that_i
         author.host.kill()
     async with fleet.running("leaf") as leaf, leaf.subscribe("a") as messages:
         assert await read(messages) == numbers(1)
+
+
+@in_a_fleet
+async def test_a_batch_beyond_the_window_is_handed_on_and_leaves_no_copy_behind(fleet):
+    """https://github.com/nats-io/nats-server/issues/5450"""
+    await fleet.leave_subscribed("reader", "a.>")
+    async with fleet.running("author") as author:
+        await publish_as_batch(author, numbers(1_300))
+    async with fleet.running("reader") as reader, reader.subscribe("a.>") as messages:
+        assert await read(messages, 20) == numbers(1_300)
+    async with fleet.running("author") as author:
+        await trio.sleep(30)
+        assert not author.delivery().outbox() + author.delivery().lost() + fleet.hub.delivery().outbox()
+
+
+@in_a_fleet
+async def test_the_largest_body_that_is_accepted_is_handed_on(fleet):
+    """https://github.com/n0-computer/iroh-gossip/issues/131"""
+    body = random.Random(1).randbytes(GossipParams().message_bytes_max)
+    await fleet.leave_subscribed("reader", "a")
+    await visit_and_publish(fleet, [body, b"next"])
+    assert list(map(len, await visit_and_read(fleet))) == [len(body), 4]
+
+
+@in_a_fleet
+async def test_what_arrived_in_time_is_no_loss_for_an_author_that_returns_late(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    async with fleet.running("author") as author:
+        await author.publish_reliably("a", b"0", ttl_s=120)
+    assert await visit_and_read(fleet) == [b"0"]
+    await trio.sleep(200)
+    async with fleet.running("author") as author:
+        await trio.sleep(60)
+        assert not author.delivery().outbox() + author.delivery().lost()

@@ -7,7 +7,10 @@ import pytest
 import trio
 
 from dep2p import Identity, InviteTerms, Lagged, Limits, Node, Realm
+from dep2p.delivery.entry import TopicDraft
 from dep2p.errors import DeliveryFailedError, DeliveryQueueFullError
+from dep2p.gossipsub.headers import NO_HEADERS
+from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.testing import MemoryNetwork, run_seeded
 
@@ -24,12 +27,13 @@ class Fleet:
         self.invites = {}
 
     @asynccontextmanager
-    async def running(self, name, *, is_leaf=False, **limits):
+    async def running(self, name, *, is_leaf=False, pubsub_params=None, **limits):
         identity = self.identities.setdefault(name, Identity.generate())
         if name != "hub" and name not in self.invites:
             invite = Realm.from_invite(await self.hub.governance().invite(InviteTerms(is_leaf=is_leaf)))
             self.invites[name] = invite.realm.with_bootstrap(invite.addrs)
         options = {"host": self.network.host(identity), "identity": identity, "data_dir": self.folder / name}
+        options["pubsub_params"] = pubsub_params
         async with Node.open(self.invites.get(name, self.realm), limits=Limits(**limits), **options) as node:
             await trio.sleep(5)
             yield node
@@ -70,6 +74,15 @@ async def read(subscription, quiet_s=60):
 def without_holder(node):
     """What the node publishes meanwhile takes only its lane's own link, as in a realm of two."""
     return patch.object(node.delivery().log.uploads, "run_for", return_value=b"")
+
+
+async def publish_as_batch(node, bodies):
+    """Publish on topics under ``a``, as a daemon does with the calls that a client makes at once."""
+    drafts = [TopicDraft(f"a.{index % 3}", body, NO_HEADERS) for index, body in enumerate(bodies)]
+    appended = node.delivery().topics.append_ready(drafts, Acknowledgement(None, "all", WEEK_S), None)
+    assert sum(each.entry.items for each in appended) == len(bodies)
+    for each in appended:
+        await each.entry.stored()
 
 
 def numbers(count):

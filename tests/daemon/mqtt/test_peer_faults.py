@@ -3,6 +3,9 @@
 import pytest
 import trio
 
+from dep2p.testing import MemoryNetwork
+from tests.daemon.mqtt.test_leaves import hub_and_leaves
+from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet
 
 ONE_AT_A_TIME = PERSISTENT | {"properties": PERSISTENT["properties"] + b"\x21\0\1\x27" + (64).to_bytes(4)}
@@ -77,3 +80,34 @@ async def test_repetitions_that_come_in_one_read_are_published_once(autojump_clo
         assert [await writer.read(5) for _ in range(6)] == 3 * [(0x50, b"\0\1"), (0x50, b"\0\2")]
         for reader in readers:
             assert await reader.payloads(wait_s=5) == [b"1", b"2"]
+
+
+async def test_the_jobs_of_a_wildcard_move_with_their_topics(autojump_clock):
+    """https://github.com/emqx/emqx/pull/9094"""
+    network = MemoryNetwork()
+    async with open_sites(3, network=network) as (here, lost, other):
+        await lost.subscriber("$share/g/a/#", properties=b"\x21\0\2")
+        writer, topics = await here.connect(), ["a", "a/b", "a/b/c", "a/d.e"]
+        for topic in topics:
+            await writer.publish(topic, topic.encode(), 1)
+        await here.node.publish_reliably("a.native", b"a/native")
+        await trio.sleep(1)
+        isolate(network, lost, [here, other])
+        moved = await (await other.subscriber("$share/g/a/#")).messages(wait_s=60)
+        assert sorted(each.topic for each in moved) == [*topics, "a/native"]
+
+
+async def test_a_removal_reaches_a_leaf_that_is_never_online_with_its_author(autojump_clock, tmp_path):
+    """https://github.com/eclipse-mosquitto/mosquitto/issues/1040"""
+    network = MemoryNetwork()
+    async with hub_and_leaves(2, network, folder=tmp_path) as (hub, here, there):
+        device, watcher = await here.connect(), await there.subscriber("badge")
+        await device.publish("badge", b"valid", 1, retain=True)
+        assert await watcher.payloads(wait_s=10) == [b"valid"]
+        isolate(network, there, [hub, here])
+        await device.publish("badge", b"", 1, retain=True)
+        await trio.sleep(100)
+        network.heal()
+        isolate(network, here, [hub, there])
+        assert await watcher.payloads(wait_s=120) == [b""]
+        assert await (await there.subscriber("badge")).payloads(wait_s=5) == []
