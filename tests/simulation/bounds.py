@@ -19,7 +19,7 @@ PACING = {
     "delivery.forwarding.hub": ("_CURSOR_S",),
     "delivery.forwarding.handover": ("_RETURN_S",),
     "delivery.forwarding.uploads": ("_UPLOADS_MAX", "_DIRECT_S", "_PATIENCE_S"),
-    "delivery.mesh.author": ("_IN_FLIGHT_MAX",),
+    "delivery.mesh.author": ("_IN_FLIGHT_MAX", "_GATHER_S", "_UNCONFIRMED_MAX"),
     "delivery.frames": ("_DIRECT_ITEMS",),
     "delivery.journal": ("_LAZY_S",),
     "delivery.receive_link": ("_ACK_ITEMS", "_DURABLE_ACK_ITEMS", "_RESULTS_S", "_WANTED_MAX"),

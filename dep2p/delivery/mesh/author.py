@@ -37,6 +37,10 @@ _DIRECT: Final = Backoff(first_s=10.0, max_s=3_600.0)
 """How long a lane avoids the mesh after stalls in a row."""
 _IN_FLIGHT_MAX: Final = 4
 """Parcels that no reader has confirmed. Further messages wait, and so share the next one."""
+_GATHER_S: Final = 0.25
+"""They wait no longer than this, because their readers may not be the slow ones."""
+_UNCONFIRMED_MAX: Final = 64
+"""Beyond so many such parcels, or their bytes, the readers would have no room."""
 
 
 class _MeshLane(UploadedLane):
@@ -49,6 +53,7 @@ class _MeshLane(UploadedLane):
 class _Message(Struct, frozen=True):
     record: TopicRecord
     size_bytes: int
+    taken_s: float
     copies: dict[_MeshLane, Receipt]
 
     def awaited(self) -> dict[_MeshLane, Receipt]:
@@ -88,7 +93,7 @@ class MeshAuthor:
         """Carry those of the stored copies whose lanes can use the mesh now."""
         joining = {lane for lane, _ in copies if not (lane.core.unsettled or lane.tail.items)}
         for body, alike in groupby(copies, lambda copy: copy[1].body):
-            message = _Message(decode_topic_record(body), len(body), {})
+            message = _Message(decode_topic_record(body), len(body), trio.current_time(), {})
             if not message.record.run or self._unsent_bytes > self._context.limits.delivery_queue_bytes_max:
                 return
             for lane, copy in islice(alike, MESH_ADDRESSES_MAX):
@@ -109,6 +114,7 @@ class MeshAuthor:
             state.numbers = range(0)
             return
         state.numbers, state.held = range(number, number), number - 1
+        state.progress_s = trio.current_time()
         if lane.link is not None:
             lane.link.end(StreamClosedError("the mesh carries this lane"))
 
@@ -129,8 +135,6 @@ class MeshAuthor:
             return
         while (first := state.first) is not None and first.number in state.numbers:
             lane.is_forwarded, now = True, trio.current_time()
-            if first.number > (state.held or 0):
-                state.progress_s = now
             patience_s = self._context.gate.topology.timeout_s(_STALL_S, 16) + len(first.body) / _BYTES_PER_S
             if now >= state.progress_s + patience_s:
                 self._leave(state)
@@ -150,14 +154,23 @@ class MeshAuthor:
 
     async def _send_all(self) -> None:
         while True:
-            if self._unsent:
-                self._in_flight = [each for each in self._in_flight if each.is_in_flight]
-            if self._unsent and len(self._in_flight) < _IN_FLIGHT_MAX:
+            if (due_s := self._next_due_s()) <= trio.current_time():
                 self._send(self._next_batch())
                 await trio.lowlevel.checkpoint()
             else:
-                with trio.move_on_after(_STALL_S if self._unsent else math.inf):  # a message expires without an event
+                with trio.move_on_at(due_s):
                     await self._sleeper.wait()
+
+    def _next_due_s(self) -> float:
+        """Return when the next parcel may leave, or when to look again."""
+        if not self._unsent:
+            return math.inf
+        self._in_flight = [each for each in self._in_flight if each.is_in_flight]
+        if len(self._in_flight) < _IN_FLIGHT_MAX:
+            return -math.inf
+        if sum(math.ceil(each.size_bytes / PARCEL_BYTES) for each in self._in_flight) < _UNCONFIRMED_MAX:
+            return self._unsent[0].taken_s + _GATHER_S
+        return trio.current_time() + _STALL_S  # a message expires without an event
 
     def _next_batch(self) -> list[_Message]:
         """Take out the next messages that follow each other in the same lanes."""
