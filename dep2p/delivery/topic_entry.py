@@ -19,6 +19,7 @@ from dep2p.delivery.sender import PeerSender
 from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
 from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import PublishResult
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES, PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord, encode_topic_record
@@ -75,6 +76,7 @@ class TopicEntry(LogEntry):
         self.size_bytes: int = sum([len(each.data) + each.headers.size_bytes + OVERHEAD_BYTES for each in drafts])
         self.ttl_s = ttl_s
         self._parts = parts
+        self._chained: list[RpcMessage] = []
         self.audience = audience
         self.is_from_client: bool = audience.is_from_client
         self.is_long_lived: bool = audience.is_from_client
@@ -167,6 +169,7 @@ class TopicEntry(LogEntry):
         self.results.append(result)
         if audience.capturing:
             parts.captures.published(message, audience.patterns)
+            self._chained.append(message)
         if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
             parts.programs.leave_to_lane()
         elif is_own_reader:
@@ -208,6 +211,8 @@ class TopicEntry(LogEntry):
     def refuse(self, error: Exception) -> None:
         for draft, result in zip(self.drafts, self.results, strict=True):
             self._parts.pubsub.router_trace.not_accepted(result.id, draft.topic)
+        for message in self._chained:
+            self._parts.captures.refused(message, self.audience.patterns)
         super().refuse(error)
 
     def _signed_headers(self, draft: TopicDraft, lanes: Sequence[PeerSender]) -> MessageHeaders:

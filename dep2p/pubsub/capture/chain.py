@@ -12,7 +12,7 @@ from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Final, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from dep2p.base.encoding.shapes import is_list
 from dep2p.base.topic_patterns import has_wildcard
@@ -94,6 +94,14 @@ def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: 
     )
 
 
+class _Refused(Struct, frozen=True, gc=False):
+    """The last of some refused publishes in a row, and the publish before them."""
+
+    seqno: int
+    previous: int
+    is_previous_from_client: bool
+
+
 class _Published(Struct, gc=False):
     """The last publish on a topic or under a pattern, and the length of each chain."""
 
@@ -101,6 +109,7 @@ class _Published(Struct, gc=False):
     is_from_client: bool = False
     by_programs: int = 0
     by_clients: int = 0
+    refused: _Refused | None = None
 
     def next_index(self, is_from_client: bool) -> bytes:
         index = ((self.by_clients if is_from_client else self.by_programs) + 1) % _SWITCHED
@@ -115,6 +124,19 @@ class _Published(Struct, gc=False):
         else:
             self.by_programs = (self.by_programs + 1) % _SWITCHED
         return _STORED.pack(seqno, is_from_client, self.by_programs, self.by_clients)
+
+    def withdraw(self, refused: _Refused, is_from_client: bool) -> bytes:
+        """Undo `advance`, and return the stored form. A later publish that may yet be accepted stays the last."""
+        if self.refused is not None and self.refused.seqno == refused.previous:
+            refused = structs.replace(self.refused, seqno=refused.seqno)
+        self.refused = refused
+        if self.seqno == refused.seqno:
+            self.seqno, self.is_from_client = refused.previous, refused.is_previous_from_client
+        if is_from_client:
+            self.by_clients = max(0, self.by_clients - 1)
+        else:
+            self.by_programs = max(0, self.by_programs - 1)
+        return _STORED.pack(self.seqno, self.is_from_client, self.by_programs, self.by_clients)
 
 
 _NONE_YET: Final = _Published()
@@ -169,3 +191,15 @@ class Chain:
                 del by_name[name]
                 self._stored_count -= _NOTE + name in store.notes
                 store.note(_NOTE + name, None)
+
+    def refused(self, message: RpcMessage, patterns: Sequence[str]) -> None:
+        """Undo `published` for a message whose commit has failed, so that no reader takes it for lost."""
+        seqno = int.from_bytes(message.seqno)
+        for name in {message.topic, *patterns} & self._last.keys():
+            place = chain_place(message.headers, b"", seqno, name)
+            assert place is not None
+            is_previous_from_client = place.is_from_client != place.may_pass_previous
+            refused = _Refused(seqno, exact_previous(message.headers, name), is_previous_from_client)
+            stored = self._last[name].withdraw(refused, place.is_from_client)
+            if _NOTE + name in self._store.notes:
+                self._store.note(_NOTE + name, stored)

@@ -390,6 +390,10 @@ class Captures:
         """Note a publish of this node."""
         self._chain.published(message, patterns)
 
+    def refused(self, message: RpcMessage, patterns: Sequence[str]) -> None:
+        """See `Chain.refused`."""
+        self._chain.refused(message, patterns)
+
     def _capturing(self, topic: str) -> list[_Running]:
         return [each for queue, each in self._running.items() if matches(queue.options.capture, topic)]
 

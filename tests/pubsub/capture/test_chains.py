@@ -1,5 +1,6 @@
 """From an author's headers to a reader's counts, with any losses and any passing of one chain by the other."""
 
+import itertools
 from types import SimpleNamespace
 
 from hypothesis import given
@@ -64,3 +65,21 @@ def test_the_seqnos_that_the_previous_release_has_stored_still_link_messages():
     message = publish({f"chain {PATTERN}": (7).to_bytes(8)}, 9, "a.one", is_from_client=True)
     place = chain_place(message.headers, STREAM, 9, PATTERN)
     assert (place.previous, place.index, place.may_pass_previous) == (7, 1, False)
+
+
+@given(st.lists(st.tuples(st.booleans(), st.lists(st.booleans(), max_size=4)), max_size=8))
+def test_refused_commits_leave_the_chains_as_they_were(commits):
+    notes, without_refused, seqnos = {}, {}, itertools.count(1)
+    chain = Chain(lambda: 1, SimpleNamespace(notes=notes, note=notes.__setitem__))
+    for is_refused, senders in [*commits, (False, [False])]:
+        messages = [RpcMessage(b"", b"", next(seqnos).to_bytes(8), "a.one", b"") for _ in senders]
+        for message, is_from_client in zip(messages, senders, strict=True):
+            message.headers = chain.headers(OF_CLIENT if is_from_client else NO_HEADERS, "a.one", [PATTERN], [])
+            chain.published(message, [PATTERN])
+        for message, is_from_client in zip(messages, senders, strict=True):
+            if is_refused:
+                chain.refused(message, [PATTERN])
+            else:
+                expected = publish(without_refused, int.from_bytes(message.seqno), "a.one", is_from_client)
+                assert message.headers.encoded == expected.headers.encoded
+    assert notes == without_refused
