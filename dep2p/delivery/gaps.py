@@ -16,7 +16,8 @@ from msgspec import Struct, msgpack
 from dep2p.api.control.losses import ACCEPTED_MESSAGES
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.receipts import Receipt
-from dep2p.protocols.delivery.records import GAPS_MAX
+from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.records import GAPS_MAX, GapSubject, decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.storage.losses import DropRecorder, OnLoss
 from dep2p.types import PeerId
@@ -56,12 +57,21 @@ class GapReports:
         self._notes = notes
         self._note = note
         self._reports: dict[PeerId, GapReport] = {}
-        self.filters_of: Callable[[PeerId, str], list[str]] = lambda _peer, _topic: []
-        """The filters by which a member has declared that its programs read a topic."""
+        self.readers_of: Callable[[PeerId, str], Sequence[object]] = lambda _peer, _key: []
+        """The declared programs of a member that a count concerns."""
+        self.declares: Callable[[PeerId], bool] = lambda _peer: False
+        """False for a member of release 0.5.0, which knows gaps only by topic."""
         self.on_untold: Callable[[PeerId], None] = lambda _peer: None
         """Told of a member that may have counts for which no message will come."""
         self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
         """The losses on open links about which the reader has yet to be asked. No message carries them meanwhile."""
+
+    def key_of(self, message: Receipt | LostMessage) -> str:
+        """Return what the other methods take as the topic of a lost copy, which may be for some readers only."""
+        if message.head or not self.declares(PeerId(message.peer)):
+            return message.topic
+        group = decode_topic_record(message.body).group
+        return GapSubject(message.topic, None if group is None else group.hex()).key
 
     def counts(self, peer: PeerId) -> dict[str, int]:
         """Return the losses by topic."""
@@ -78,8 +88,8 @@ class GapReports:
     def _counted_as(self, peer: PeerId, topic: str, counts: Mapping[str, int]) -> str:
         if topic in counts:
             return topic
-        if filters := self.filters_of(peer, topic):
-            return next((each for each in counts if self.filters_of(peer, each) == filters), topic)
+        if readers := self.readers_of(peer, topic):
+            return next((each for each in counts if self.readers_of(peer, each) == readers), topic)
         if len(counts) < _TOPICS_MAX:
             return topic
         return max(counts, key=lambda each: len(commonprefix([each, topic])))  # noqa: RUF071  (no paths)
@@ -124,7 +134,7 @@ class GapReports:
 
     def is_awaited(self, peer: PeerId) -> bool:
         """Whether a member has a program that has yet to be told of a loss."""
-        return any(self.filters_of(peer, topic) for topic in self.counts(peer))
+        return any(self.readers_of(peer, topic) for topic in self.counts(peer))
 
     def report(self, peer: PeerId, new_id: int) -> GapReport | None:
         """Return what a member is to be told next."""

@@ -542,7 +542,7 @@ class MessageLog:
         if message.lane == UNASKED_LANE:
             self.unaddressed.lost(message)
         elif _makes_gap(message) and not message.was_refused:
-            self.context.gaps.add(message.peer, message.topic)
+            self.context.gaps.add(message.peer, self.context.gaps.key_of(message))
         lost = LostMessage(
             peer=message.peer,
             number=message.lane * LANE_SPAN + message.number,
@@ -581,7 +581,7 @@ class MessageLog:
         """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""
         self.lost.remove([message])
         if _makes_gap(message):
-            self.context.gaps.remove(PeerId(message.peer), {message.topic: 1})
+            self.context.gaps.remove(PeerId(message.peer), {self.context.gaps.key_of(message): 1})
 
     def take_back_loss(self, message: LostMessage) -> None:
         """Forget a lost message whose acknowledgement has come after all."""
@@ -607,7 +607,12 @@ def _makes_gap(message: Receipt | LostMessage) -> bool:
     """Whether a lost message was for subscriptions that were there to take it."""
     if not message.topic or message.reason == NOT_TAKEN:
         return False
-    return bool(message.head) or decode_topic_record(message.body).purpose is not CopyPurpose.ONLY_CAPTURES
+    if message.head:
+        return True
+    from dep2p.protocols.delivery.readers.rows import is_share_key
+
+    record = decode_topic_record(message.body)
+    return record.purpose is not CopyPurpose.ONLY_CAPTURES and not is_share_key(record.group or b"")
 
 
 def _harmless_end(message: Receipt) -> str:

@@ -17,6 +17,8 @@ from dep2p.delivery.log import MessageLog
 from dep2p.delivery.program_filters import ProgramFilters
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.delivery.readers.rows import group_key_of
+from dep2p.protocols.delivery.records import NO_GROUP, GapSubject
 from dep2p.pubsub.logged import GroupChoice
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
@@ -205,7 +207,7 @@ class ProgramFeed:
     def _may_hold(self, arrival: Arrival, programs: list[Subscription]) -> bool:
         """Whether a message for full buffers can leave its link, on which other readers' messages may follow."""
         has_others = arrival.is_kept or self._log.serves_several(self._own, arrival.message.topic)
-        return has_others and len(programs) == 1 and self._slow.can_hold(programs[0])
+        return has_others and self._slow.can_hold(programs)
 
     @cached_property
     def _slow(self) -> "SlowPrograms":
@@ -274,8 +276,8 @@ class ProgramFeed:
         if is_own:
             self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
         if is_held:
-            assert len(chosen) == 1
-            self._slow.hold(chosen[0], message, author, payload)
+            for one in chosen:
+                self._slow.hold(one, message, author, payload)
             return
         size = len(payload) + message.headers.size_bytes
         ready = [
@@ -305,20 +307,24 @@ class ProgramFeed:
 
     # What subscriptions report
 
-    def report_gap(self, topic: str, count: int) -> None:
-        """Tell a topic's programs of lost messages. Without one, store the count for a program that returns."""
-        for one in (programs := self._logged.programs(topic)):
+    def report_gap(self, subject: GapSubject, count: int) -> None:
+        """Tell programs of their lost messages. Without one, store the count for a program that returns."""
+        for one in (programs := self.concerned_by(subject)):
             one.put_missed(count)
         if not programs:
-            self._context.gaps.add(_RETURNING, topic, count)
+            self._context.gaps.add(_RETURNING, subject.key, count)
+
+    def concerned_by(self, subject: GapSubject) -> list[Subscription]:
+        """Return the subscriptions that lack the messages of a gap."""
+        return [one for one in self._logged.programs(subject.topic) if subject.concerns(_group_key(one))]
 
     def _report_stored_gaps(self) -> None:
         gaps = self._context.gaps
-        for topic, count in gaps.counts(_RETURNING).items():
-            if self._logged.programs(topic):
-                gaps.remove(_RETURNING, {topic: count})
-                if self.filters.was_read(topic) or self.filters.is_overdue(topic):
-                    self.report_gap(topic, count)
+        for key, count in gaps.counts(_RETURNING).items():
+            if self.concerned_by(subject := GapSubject.parse(key)):
+                gaps.remove(_RETURNING, {key: count})
+                if self.filters.was_read(subject.topic) or self.filters.is_overdue(subject.topic):
+                    self.report_gap(subject, count)
 
     def subscriptions_changed(self, name: str, *, has_new: bool) -> None:
         """Act on a subscription that has begun or ended."""
@@ -382,3 +388,8 @@ class ProgramFeed:
             arrival.source.settle(arrival, "unsubscribed")
             if self._logged.programs(arrival.message.topic):
                 self._resend(arrival.message.topic)
+
+
+def _group_key(subscription: Subscription) -> bytes:
+    group = subscription.group
+    return NO_GROUP if group is None else group_key_of(group.topic, group.group)

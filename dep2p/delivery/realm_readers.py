@@ -24,6 +24,7 @@ from dep2p.delivery.unaddressed import UnaddressedMessages
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
+from dep2p.protocols.delivery.records import GapSubject
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
@@ -75,7 +76,8 @@ class RealmReaders:
         )
         # In the order of their messages: what waits for another capture is older.
         known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
-        context.gaps.filters_of = lambda peer, topic: known.directory.get(peer).program_filters(topic)
+        context.gaps.readers_of = lambda peer, key: known.directory.get(peer).programs_of(GapSubject.parse(key))
+        context.gaps.declares = lambda peer: known.directory.get(peer).table.version > 0
         self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
         known.subscribers.append(self.reboot_gaps.on_listing)
         self.finder: AudienceFinder = AudienceFinder(

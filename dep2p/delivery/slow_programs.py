@@ -1,7 +1,7 @@
 """Gives a subscription whose buffer is full a lane of its own, so that the link goes on for the node's other readers.
 
-A message that a faster subscription confirms is forgotten by its sender, so it waits on disk. One that only the slow
-subscription wants waits in memory: its sender still has it, and sends it again if the subscription or this node ends.
+A message that a faster subscription confirms is forgotten by its sender, so it waits on disk. One that only slow
+subscriptions want waits in memory: its sender still has it, and sends it again if they or this node end.
 
 Invariant: the subscription gets both kinds in the order of their arrival. While it has a lane, nothing else fills its
 buffer with reliable messages, and each one in memory names the stored ones before it.
@@ -86,17 +86,17 @@ class SlowPrograms:
             self._context.start(partial(self._feed, subscription))
         return self._lanes[subscription]
 
-    def _can_have_lane(self, subscription: Subscription) -> bool:
-        return subscription in self._lanes or len(self._lanes) < len(SLOW_LANES)
+    def _can_have_lanes(self, subscriptions: list[Subscription]) -> bool:
+        return len(self._lanes) + sum(each not in self._lanes for each in subscriptions) <= len(SLOW_LANES)
 
     # In memory
 
-    def can_hold(self, subscription: Subscription) -> bool:
-        """Whether `hold` may be called."""
-        return self._held_bytes < self._context.limits.delivery_queue_bytes_max and self._can_have_lane(subscription)
+    def can_hold(self, subscriptions: list[Subscription]) -> bool:
+        """Whether `hold` may be called for each."""
+        return self._held_bytes < self._context.limits.delivery_queue_bytes_max and self._can_have_lanes(subscriptions)
 
     def hold(self, subscription: Subscription, message: RpcMessage, author: PeerId, payload: bytes) -> None:
-        """Take a message for later that no other subscription gets."""
+        """Take a message for later that no other subscription gets now."""
         lane = self._lane_of(subscription)
         lane.held.append(held := _HeldMessage(message, author, payload, lane.stored.core.next_number - 1))
         self._held_bytes += held.size_bytes + _HELD_OVERHEAD_BYTES
@@ -118,11 +118,11 @@ class SlowPrograms:
         """Take a message for later that others get now. Returns False if the subscription's own buffer must take it."""
         log = self._log
         may_store = subscription.wants_all and self._context.journal.is_durable and log.bounds.has_spare_room
-        if may_store and self._can_have_lane(subscription):
+        if may_store and self._can_have_lanes([subscription]):
             self._store(subscription, message, author)
         elif subscription not in self._lanes:
             return False
-        elif self._lanes[subscription].held and self.can_hold(subscription):
+        elif self._lanes[subscription].held and self.can_hold([subscription]):
             self.hold(subscription, message, author, payload)
         else:
             self._miss(subscription, message.id)

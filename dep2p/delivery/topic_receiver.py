@@ -35,7 +35,7 @@ from dep2p.errors import (
 )
 from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
-from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose
+from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, GapSubject
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import is_brought_to
@@ -178,11 +178,12 @@ class TopicReceiver:
         sender, _lane = split_key(key)
         is_repeat = gaps_id in (self._told_gaps.get(key), self._told_gaps.get(sender))
         self._told_gaps[key] = gaps_id
+        counts = {GapSubject.parse(each): count for each, count in gaps.items()}
         if is_repeat:
-            return not any(one.has_unread_gap() for topic in gaps for one in self._pubsub.logged.programs(topic))
-        for topic, count in gaps.items():
-            if not self._rights.lacks(sender, RightKind.PUBLISH, topic):
-                self._programs.report_gap(topic, count)
+            return not any(one.has_unread_gap() for each in counts for one in self._programs.concerned_by(each))
+        for subject, count in counts.items():
+            if not self._rights.lacks(sender, RightKind.PUBLISH, subject.topic):
+                self._programs.report_gap(subject, count)
         return False
 
     # Checks
@@ -398,7 +399,7 @@ class TopicReceiver:
             self._programs.forget(arrival)
             if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):
                 self._context.drops.lose("messages_dropped_program_gone")
-                self._programs.report_gap(message.topic, 1)
+                self._programs.report_gap(GapSubject(message.topic), 1)
             if self._programs.may_come_by_gossip(arrival):
                 self._pubsub.logged.mark_seen(message)
             settle(arrival, "kept")

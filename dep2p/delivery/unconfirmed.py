@@ -72,7 +72,7 @@ class UnconfirmedLosses:
         """Note a lost message that may have arrived."""
         number = message.number
         if lane.link is not None and message.tries:
-            self._context.gaps.doubted[lane.peer][message.topic] += 1
+            self._context.gaps.doubted[lane.peer][self._context.gaps.key_of(message)] += 1
         spans, epoch = self._spans(lane.peer), lane.core.epoch if number < lane.core.epoch_end else b""
         span = next((each for each in spans if (each.lane, each.epoch) == (lane.lane, epoch)), None)
         if span is None:

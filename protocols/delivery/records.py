@@ -31,6 +31,8 @@ _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 PASSED_ON: Final = "another member has taken it over"
 NO_GROUP: Final = b""
 """As `TopicRecord.group`: each group gets a copy of its own."""
+_BEFORE_GROUP: Final = ".*."
+"""No topic contains it."""
 NOT_CAPTURED: Final = "no queue there captures the topic now"
 """The rejection of a message that is due at a capture which has ended. Its author keeps it for another."""
 
@@ -71,6 +73,33 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     """The key of the group whose job it is, and of no other reader. None: the groups choose by ``sent_to``."""
 
 
+class GapSubject(Struct, frozen=True):
+    """Whose messages a count of losses is about.
+
+    >>> GapSubject.parse(GapSubject("a.b", "0f").key)
+    GapSubject(topic='a.b', group_hex='0f')
+    """
+
+    topic: str
+    group_hex: str | None = None
+    """Their `TopicRecord.group`."""
+
+    @staticmethod
+    def parse(key: str) -> "GapSubject":
+        """Return the subject of a key of `RecordBatch.gaps`."""
+        topic, separator, group_hex = key.partition(_BEFORE_GROUP)
+        return GapSubject(topic, group_hex if separator else None)
+
+    @property
+    def key(self) -> str:
+        """Its form on the wire and on disk."""
+        return self.topic if self.group_hex is None else self.topic + _BEFORE_GROUP + self.group_hex
+
+    def concerns(self, group: bytes) -> bool:
+        """Whether the topic's readers in a group, or in `NO_GROUP`, lack the messages."""
+        return self.group_hex in (None, group.hex())
+
+
 class RecordBatch(Struct, array_like=True, omit_defaults=True):
     """The payload of one frame."""
 
@@ -81,7 +110,7 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     ages_s: list[_Count] = []
     """How long each record has waited at its sender; empty if none has waited a second."""
     gaps: GapCounts = {}
-    """How many messages of each topic the sender has given up for this receiver."""
+    """How many messages of each `GapSubject` the sender has given up for this receiver."""
     gaps_id: _Count = 0
     """The same in each repetition of these gaps."""
 

@@ -1,9 +1,14 @@
 """A subscriber learns of its own losses, with their number, although no further message comes."""
 
+from unittest.mock import patch
+
+import pytest
 import trio
 
 from dep2p import Lagged
-from tests.delivery.test_log import in_a_fleet, read
+from dep2p.errors import StoreError
+from tests.daemon.mqtt.world import Site
+from tests.delivery.test_log import in_a_fleet, numbers, publish_as_batch, read
 
 
 @in_a_fleet
@@ -24,3 +29,47 @@ async def test_losses_on_many_topics_reach_their_own_readers_once(fleet):
         assert not fleet.hub.delivery().context.gaps.has(reader.peer_id)
         await fleet.hub.publish_reliably("alarm", b"next")
         assert await read(alarms) == [b"next"]
+
+
+async def lose_three(fleet, reader):
+    await trio.sleep(5)
+    await fleet.cut(reader, fleet.hub)
+    for body in numbers(3):
+        await fleet.hub.publish_reliably("a", body, ttl_s=5)
+    await trio.sleep(10)
+    fleet.network.heal()
+
+
+@in_a_fleet
+async def test_a_subscriber_and_the_workers_beside_it_count_only_their_own_losses(fleet):
+    async with (
+        fleet.running("reader") as reader,
+        reader.subscribe("a") as messages,
+        reader.subscribe("a", group="one") as first,
+        reader.subscribe("a", group="other") as second,
+    ):
+        await lose_three(fleet, reader)
+        assert [await read(each, 90) for each in (messages, first, second)] == [[Lagged(3)]] * 3
+
+
+@in_a_fleet
+async def test_the_lost_jobs_of_a_shared_subscription_are_no_gap_for_a_program(fleet):
+    async with fleet.running("reader") as reader, Site(reader).running() as site, reader.subscribe("a") as messages:
+        await site.subscriber("$share/g/a")
+        await lose_three(fleet, reader)
+        assert await read(messages, 90) == [Lagged(3)]
+
+
+@in_a_fleet
+async def test_publishes_that_were_refused_leave_no_gap_in_the_history(fleet):
+    await fleet.hub.queues.of("fleet").create("history", {"capture": "a.>"})
+    async with fleet.running("author") as author:
+        await author.publish_reliably("a.0", b"before")
+        store = type(author.delivery().context.journal.store)
+        with patch.object(store, "commit", side_effect=StoreError("the disk has failed")), pytest.raises(StoreError):
+            await publish_as_batch(author, numbers(10))
+        await trio.sleep(10)
+        await (await author.publish_reliably("a.0", b"after")).wait()
+        for name in ("a.>", "a.0"):
+            async with fleet.hub.subscribe(name, since_s=600) as history:
+                assert await read(history) == [b"before", b"after"]

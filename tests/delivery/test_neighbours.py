@@ -56,3 +56,18 @@ async def test_a_capture_passes_a_stuck_program_whose_successor_gets_the_rest_in
             assert not any(each.has_ended for each in last.receipts)
         async with hub.subscribe("sensors.>") as successor:
             assert await numbers(successor, 40) == list(range(40))
+
+
+async def test_an_alarm_passes_two_stuck_loggers(autojump_clock):
+    async with (
+        fleet(2) as (hub, site),
+        hub.subscribe("plant.>", buffer_items=8) as first,
+        hub.subscribe("plant.>", buffer_items=8) as second,
+        hub.subscribe("plant.alarm") as alarms,
+    ):
+        await trio.sleep(2)
+        await fill(site, "plant.log", 40)
+        await site.publish_reliably("plant.alarm", b"fire", ttl_s=DAY_S)
+        with trio.fail_after(2):
+            await anext(alarms)
+        assert await numbers(first, 40) == await numbers(second, 40) == list(range(40))

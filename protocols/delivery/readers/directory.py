@@ -22,6 +22,7 @@ from dep2p.protocols.delivery.readers.rows import (
     filters_overlap,
     rows_of_topic,
 )
+from dep2p.protocols.delivery.records import NO_GROUP, GapSubject
 from dep2p.types import PeerId
 
 
@@ -71,10 +72,11 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
         of_programs = {root_of(each.filter) for each in self.rows if each.kind is ReaderKind.PROGRAM}
         return frozenset(root for root in of_programs if readers[root] > 1)
 
-    def program_filters(self, topic: str) -> list[str]:
-        """Return the filters by which its programs read a topic; none for a member that declares nothing."""
-        rows = rows_of_topic(self.rows, topic) if self.table.version else []
-        return [each.filter for each in rows if each.kind in (ReaderKind.PROGRAM, ReaderKind.WORKER)]
+    def programs_of(self, subject: GapSubject) -> list[ReaderRow]:
+        """Return the rows of the programs that a gap concerns; none for a member that declares nothing."""
+        rows = rows_of_topic(self.rows, subject.topic) if self.table.version else []
+        programs = [each for each in rows if each.kind in (ReaderKind.PROGRAM, ReaderKind.WORKER)]
+        return [each for each in programs if subject.concerns(each.group_key if each.is_worker else NO_GROUP)]
 
     def shares_lane(self, topic: str) -> bool:
         """Whether the lane of a topic serves a program and another reader."""
