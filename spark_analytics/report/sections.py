@@ -163,7 +163,8 @@ def _delay_map(found: Analysis) -> str:
     cells: list[list[float | None]] = [[None] * len(nodes) for _ in nodes]
     for row in links.itertuples(index=False):
         if row.sender in place and row.receiver in place:
-            cells[place[row.receiver]][place[row.sender]] = row.delay_sum / row.firsts / 1000
+            # The error between two clocks can exceed the delay of a fast link.
+            cells[place[row.receiver]][place[row.sender]] = max(0.0, row.delay_sum / row.firsts / 1000)
     values = sorted(value for line in cells for value in line if value is not None)
     if not values:
         return ""
