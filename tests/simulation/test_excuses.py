@@ -1,0 +1,49 @@
+"""The checker excuses only what the manual states. Each excuse is listed here with its words in guarantees.md."""
+
+import re
+from pathlib import Path
+
+from tests.simulation.excuses import Excuses
+
+GUARANTEES = Path(__file__).parents[2] / "docs/reference/guarantees.md"
+STATED = {
+    "is_void": ["every disk that held it is lost", "A reader begins when the publisher's node learns"],
+    "is_disowned": ["denied by changed rights or its sender's removal"],
+    "_meets_removal": ["when its member is removed"],
+    "_meets_change": ["every disk that held it is lost", "each reader that subscribed before and has not left"],
+    "_has_left": ["It ends when it unsubscribes", "waits only for 5 minutes, in its server's memory"],
+    "absences": ["subscribes again within a minute", "is left behind by an MQTT session that ends or moves"],
+    "_stays_away": ["remains a reader for an hour, or for the message's time to live"],
+    "has_readers": ["If a topic has no reader, a reliable publish fails"],
+    "causes_of_loss": ["lost only if it expires, runs out of retries, meets a bound, is denied by changed rights"],
+    "_passes_for_downtime": ["A clock that is put ahead while its node is off counts as time that has passed"],
+    "may_be_replayed": ["A message that you replay"],
+    "may_be_repaired": ["that a capture fetches from another copy, comes after later ones"],
+    "may_repeat": [
+        "what a reader had not confirmed when it or its node crashed, and what a restored backup holds",
+        "moves to another site before the two sites have told each other can get a message at both",
+    ],
+    "_crashed_while_full": ["A site that crashes while its disk is full can also repeat an MQTT message"],
+    "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
+    "was_resent": ["if a client resends at QoS 1"],
+    "was_restored_since": ["After a restore, a gap may count messages that its reader has"],
+    "due_s": ["within a minute plus the transfer", "send needs both members up at the same time"],
+    "_enrolled_s": ["The messages of a new member wait until it is admitted"],
+    "_other_handlers": ["Reliable sends to one member are handled in turn"],
+    "may_hold_up": ["Publishers wait only at a bound"],
+    "may_overtake": ["a retained value can come before older messages of its topic"],
+    "may_have_missed": ["a plain publish and QoS 0 are best effort"],
+    "may_be_current": ["a plain publish and QoS 0 are best effort", "every disk that held it is lost"],
+    "is_true_finding": ["`dep2p check` reports a later one"],
+}
+FACTS = {"receivers", "machines", "has_ended", "knew_of_removal", "was_denied", "may_be_mended"}
+"""They excuse nothing by themselves."""
+
+
+def test_every_excuse_that_the_checker_asks_for_is_listed():
+    assert {name for name in vars(Excuses) if not name.startswith("_")} <= STATED.keys() | FACTS <= vars(Excuses).keys()
+
+
+def test_the_manual_states_each_excuse():
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(GUARANTEES.read_text().split()))
+    assert [words for each in STATED.values() for words in each if words not in text] == []
