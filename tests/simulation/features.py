@@ -8,24 +8,9 @@ from tests.simulation import actions, bounds, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
-_FEW_SEEDS = "it is built, but has yet to pass 50 seeds"
 NOT_PASSED = {
-    "retire": _FEW_SEEDS,
     "rights": "a subscriber gets no gap for what a publisher's lost right has denied",
-    "retention": "the loss has no count",
-    "neighbours": _FEW_SEEDS,
-    "one-copy": _FEW_SEEDS,
-    "laptop": _FEW_SEEDS,
-    "alarm": _FEW_SEEDS,
-    "seldom-together": _FEW_SEEDS,
-    "mesh": _FEW_SEEDS,
     "short-memories": "a node repeats a message whose id it has forgotten",
-    "exact-gaps": "a gap counts 1 for any loss",
-    "no-false-gap": "a durable name takes a backlog in its author's other lane for a gap",
-    "no-false-loss": "a message that expires in a stuck program's buffer may stay listed",
-    "independent-readers": "the readers of one node share a bound",
-    "prompt-acceptance": "see neighbours, one-copy, laptop and returning-uplink",
-    "any-holder": "see seldom-together",
 }
 """`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
 
