@@ -22,9 +22,9 @@ async def create_capture(hub: str, site: str) -> None:
     await trio.sleep(_SPREAD_S)
 
 
-async def publish_numbers(port: int, numbers: range) -> None:
+async def publish_numbers(port: int, numbers: range, topic: str = "sensors/hall/temp") -> None:
     """Publish at QoS 1, and return when all are acknowledged. Raises WorkerError."""
-    command = ["mosquitto_pub", "-h", "127.0.0.1", "-p", str(port), "-q", "1", "-t", "sensors/hall/temp", "-l"]
+    command = ["mosquitto_pub", "-h", "127.0.0.1", "-p", str(port), "-q", "1", "-t", topic, "-l"]
     for start in range(0, len(numbers), _LINES_MAX):
         lines = b"".join(b"%0*d\n" % (BODY_BYTES, each) for each in numbers[start : start + _LINES_MAX])
         done = await trio.run_process(command, stdin=lines, capture_stderr=True, check=False)

@@ -15,16 +15,14 @@ import trio
 from bench.harness.compare import Run
 from bench.harness.processes import WorkerError
 from bench.harness.report import Result, Sample
-from bench.harness.servers import free_port
-from bench.upgrade.releases import PREVIOUS_RELEASE, THIS_TREE, daemon_command, export_commit, plain_environment
+from bench.upgrade.daemons import PAUSE_S, WAIT_S, UpgradedDaemon, until
+from bench.upgrade.fleet import upgrade_fleets
+from bench.upgrade.releases import PREVIOUS_RELEASE, THIS_TREE, export_commit
 from bench.upgrade.subscribers import PATTERN, DurableReader, topic_of
 from dep2p import Dep2pError, Identity, InviteTerms, PeerId, Realm
 from dep2p.client import Client, Notification, Request
 
 DAEMONS: Final = 5
-_WAIT_S: Final = 120.0
-"""The timeout of each call and of each step. It must cover a restart on a busy machine."""
-_PAUSE_S: Final = 0.1
 _CALLS_PER_STAGE: Final = 5
 """Calls of each kind that each node completes between two restarts."""
 _NAME: Final = "work"
@@ -55,45 +53,9 @@ class _Traffic:
             except Dep2pError as error:
                 self.errors.append(f"{body.decode()}: {type(error).__name__}: {error}")
             self.longest_s = max(self.longest_s, trio.current_time() - began_s)
-            await trio.sleep(_PAUSE_S)
+            await trio.sleep(PAUSE_S)
             if stop.is_set():
                 return
-
-
-class _Daemon:
-    """One data directory and one port, served by one release after the other."""
-
-    def __init__(self, data_dir: Path) -> None:
-        self.data_dir = data_dir
-        self._port = free_port()
-        self._process: trio.Process | None = None
-
-    async def start(self, tree: Path) -> None:
-        with self.data_dir.with_suffix(".log").open("ab") as log:
-            command = daemon_command(tree, self.data_dir, self._port)
-            self._process = await trio.lowlevel.open_process(command, env=plain_environment(), stderr=log)
-
-    async def stop(self) -> None:
-        """Let the daemon drain, as a service manager does."""
-        if self._process is not None:
-            self._process.terminate()
-            await self._process.wait()
-
-    async def kill(self) -> None:
-        if self._process is not None:
-            self._process.kill()
-            with trio.CancelScope(shield=True):
-                await self._process.wait()
-
-
-async def _until(what: str, condition: Callable[[], Awaitable[object]]) -> None:
-    with trio.move_on_after(_WAIT_S):
-        while True:
-            with suppress(Dep2pError):
-                if await condition():
-                    return
-            await trio.sleep(_PAUSE_S)
-    raise WorkerError(f"{what} did not happen in {_WAIT_S:g} s")
 
 
 async def _serve(client: Client, arrived: set[bytes]) -> None:
@@ -120,10 +82,10 @@ async def _consume(client: Client, broker: PeerId, arrived: set[bytes]) -> None:
 
 def _calls(client: Client, peer: PeerId, topic: str) -> dict[str, Callable[[bytes], Awaitable[object]]]:
     return {
-        "request": lambda body: client.request(peer, _NAME, body, idempotent=True, timeout_s=_WAIT_S),
-        "service": lambda body: client.request_any(_NAME, body, idempotent=True, timeout_s=_WAIT_S),
+        "request": lambda body: client.request(peer, _NAME, body, idempotent=True, timeout_s=WAIT_S),
+        "service": lambda body: client.request_any(_NAME, body, idempotent=True, timeout_s=WAIT_S),
         "reliable": lambda body: client.send(peer, _NAME, body, reliable=True),
-        "queue": lambda body: client.queues.at(peer).publish(_NAME, body, timeout_s=_WAIT_S),
+        "queue": lambda body: client.queues.at(peer).publish(_NAME, body, timeout_s=WAIT_S),
         "captured": lambda body: client.publish_reliably(topic, body),
     }
 
@@ -138,7 +100,7 @@ async def _form_realm(clients: list[Client]) -> None:
     for client in clients[1:]:
         await client.join_realm(Realm.from_invite(invite).realm)
     for client in clients:
-        await _until("the admission of all", partial(knows_all, client))
+        await until("the admission of all", partial(knows_all, client))
 
 
 async def _knows_captures(client: Client) -> bool:
@@ -153,7 +115,7 @@ async def _let_traffic_flow(traffic: list[_Traffic], readers: list[DurableReader
     async def has_flowed() -> bool:
         return all(len(each) >= count for each, count in zip(lists, wanted, strict=True))
 
-    await _until("traffic of each kind from each node, and to each durable subscriber", has_flowed)
+    await until("traffic of each kind from each node, and to each durable subscriber", has_flowed)
 
 
 async def _fill_backlogs(clients: list[Client], peers: list[PeerId]) -> None:
@@ -168,12 +130,17 @@ async def _check_backlog(sender: Client, receiver: Client) -> None:
         arrived.append(notification.body)
 
     receiver.on_notify(_LATE)(take)
-    await sender.outbox.flush(timeout_s=_WAIT_S)
+    await sender.outbox.flush(timeout_s=WAIT_S)
     if arrived != _BACKLOG:
         raise WorkerError(f"a backlog of {len(_BACKLOG)} messages arrived as {len(arrived)}, or in another order")
 
 
-async def upgrade(_run: Run) -> list[Result]:
+async def upgrade(run: Run) -> list[Result]:
+    """Upgrade equal members under traffic, and then fleets with backlogs. Raises WorkerError."""
+    return [*await _upgrade_equals(), *await upgrade_fleets(run)]
+
+
+async def _upgrade_equals() -> list[Result]:
     """upgrade/longest-call: the longest wait of an idempotent request, against the longest restart of a daemon.
 
     Each daemon has a durable subscriber that reads throughout. One more stops under the previous release and resumes
@@ -188,25 +155,25 @@ async def upgrade(_run: Run) -> list[Result]:
     async with AsyncExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-upgrade-")))
         previous = export_commit(PREVIOUS_RELEASE, root / "release")
-        daemons = [_Daemon(root / str(number)) for number in range(DAEMONS)]
+        daemons = [UpgradedDaemon(root / str(number)) for number in range(DAEMONS)]
         clients: list[Client] = []
         for daemon in daemons:
             stack.push_async_callback(daemon.kill)
             await daemon.start(previous)
-            opened = Client.open(data_dir=daemon.data_dir, call_reconnect_s=_WAIT_S)
+            opened = Client.open(data_dir=daemon.data_dir, call_reconnect_s=WAIT_S)
             clients.append(await stack.enter_async_context(opened))
         for client in clients:
-            await _until("the start of a daemon", client.healthy)
+            await until("the start of a daemon", client.healthy)
         await _form_realm(clients)
         peers = [await client.peer_id() for client in clients]
         for client in clients:
             await _serve(client, arrived)
         for client in clients:
-            await _until("the offer of the service", client.offered_services)
+            await until("the offer of the service", client.offered_services)
         for number in _CAPTURING:
             await clients[number].queues.of("fleet").create(_HISTORY, {"capture": PATTERN})
         for client in clients:
-            await _until("the announcement of both captures", partial(_knows_captures, client))
+            await until("the announcement of both captures", partial(_knows_captures, client))
         await _fill_backlogs(clients, peers)
         readers = [DurableReader(client, f"reader-{number}") for number, client in enumerate(clients)]
         paused, late = DurableReader(clients[2], "paused"), DurableReader(clients[4], "late")
@@ -234,16 +201,16 @@ async def upgrade(_run: Run) -> list[Result]:
                     began_s = trio.current_time()
                     await daemon.stop()
                     await daemon.start(THIS_TREE)
-                    await _until("the start of an upgraded daemon", client.healthy)
+                    await until("the start of an upgraded daemon", client.healthy)
                     restarts_s.append(trio.current_time() - began_s)
                     await _let_traffic_flow(traffic, readers)
                 consumers.start_soon(paused.run)
                 consumers.start_soon(late.run)
                 await _let_traffic_flow(traffic, everyone)
                 stop.set()
-            with trio.move_on_after(_WAIT_S):
+            with trio.move_on_after(WAIT_S):
                 while missing():  # noqa: ASYNC110 - many tasks take messages
-                    await trio.sleep(_PAUSE_S)
+                    await trio.sleep(PAUSE_S)
             consumers.cancel_scope.cancel()
         for number, client in enumerate(clients):
             await _check_backlog(client, clients[number - 1])
