@@ -73,7 +73,7 @@ def test_the_position_outlasts_a_crash_a_delete_a_vacuum_and_the_log(tmp_path):
     assert table.position == "after 2"
     append(table, 3)
     assert offsets_in(tmp_path) == [1, 3]
-    (position,) = tmp_path.glob("_dep2p/*")
+    (position,) = (each for each in tmp_path.glob("_dep2p/*") if each.read_text() == "after 3")
     position.unlink()
     with pytest.raises(ConfigError, match="where its job stopped"):
         opened(tmp_path)
@@ -122,6 +122,60 @@ def test_a_foreign_place_and_unshared_files_are_refused(tmp_path):
     polars.from_arrow(batch_of(1)).write_delta(tmp_path / "foreign")
     with pytest.raises(ConfigError, match="another program"):
         opened(tmp_path / "foreign")
+
+
+def test_tidying_deletes_only_the_tables_own_files(tmp_path):
+    append(table := opened(tmp_path), 1)
+    append(opened(tmp_path / "alarms"), 2)
+    (tmp_path / "notes.txt").write_text("mine")
+    (orphan,) = written(table, 3)
+    before = set(tmp_path.rglob("*"))
+    for each in before:
+        os.utime(each, (0, 0))
+    table.tidy(())
+    assert before - set(tmp_path.rglob("*")) == {tmp_path / orphan.name}
+
+
+def test_a_backup_of_a_growing_table_has_its_position(tmp_path, monkeypatch):
+    monkeypatch.setattr(table_module, "_POSITIONS_KEPT", 1)
+    table = opened(lake := tmp_path / "lake")
+    append(table, 1)
+    append(table, 2)
+    shutil.copytree(lake / "_delta_log", tmp_path / "copy/_delta_log")
+    append(table, 3)
+    table.tidy(())
+    shutil.copytree(lake, tmp_path / "copy", ignore=shutil.ignore_patterns("_delta_log"), dirs_exist_ok=True)
+    assert (opened(tmp_path / "copy").position, offsets_in(tmp_path / "copy")) == ("after 2", [1, 2])
+    assert {each.read_text() for each in lake.glob("_dep2p/*")} == {"after 2", "after 3"}
+
+
+def test_a_damaged_file_stops_neither_the_job_nor_the_merging_of_other_dates(tmp_path, caplog):
+    table = opened(tmp_path)
+    for offset in range(6):
+        append(table, offset, day=offset // 3)
+    next(tmp_path.glob("date=2026-02-01/*")).write_bytes(b"damaged")
+    table.tidy(())
+    assert "could not merge the files of 2026-02-01" in caplog.text
+    assert len(DeltaTable(tmp_path).file_uris()) == 1 + 3
+
+
+def test_no_commit_breaks_a_constraint_or_another_partitioning(tmp_path):
+    append(table := opened(tmp_path), 1)
+    DeltaTable(tmp_path).alter.add_constraint({"early": "date < '2026-02-01'"})
+    with pytest.raises(ConfigError, match="drop that constraint"):
+        append(table, 2, day=1)
+    DeltaTable(tmp_path).alter.drop_constraint("early")
+    layout = {"schema_mode": "overwrite", "partition_by": ["topic"]}
+    polars.read_delta(str(tmp_path)).write_delta(tmp_path, mode="overwrite", delta_write_options=layout)
+    with pytest.raises(ConfigError, match="no longer partitioned"):
+        append(table, 2)
+    assert offsets_in(tmp_path) == [1]
+
+
+def test_a_place_that_delta_would_misread_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="%20"):
+        opened(tmp_path / "the%20lake")
+    assert not list(tmp_path.glob("the*"))
 
 
 def test_a_table_lives_in_a_bucket(bucket):

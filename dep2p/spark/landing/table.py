@@ -6,6 +6,7 @@ rows. That version is one number, so the position itself is a file, written befo
 """
 
 import logging
+import re
 import secrets
 import time
 from collections import Counter
@@ -18,6 +19,7 @@ from deltalake.exceptions import CommitFailedError, DeltaError
 from deltalake.transaction import AddAction, RemoveAction
 
 from dep2p.errors import ConfigError
+from dep2p.errors.outside_text import one_line
 from dep2p.spark.landing.files import BOUNDED_COLUMNS, WrittenFile
 from dep2p.traces.places import Place, delta_options, open_place
 
@@ -27,6 +29,10 @@ _APP_ID: Final = "dep2p queue land"
 _LOG: Final = "_delta_log"
 _POSITIONS: Final = "_dep2p"
 """VACUUM leaves a folder alone whose name begins with an underscore."""
+_POSITION_FILE: Final = re.compile(rf"{_POSITIONS}/position-(\d+)\.json")
+_POSITIONS_KEPT: Final = 1_000
+"""A backup of a growing table copies the log first, and so needs an earlier position."""
+_DATA_FILE: Final = re.compile(r"(_change_data/)?date=[\d-]+/[^/]+\.parquet")
 _PROPERTIES: Final = {
     "delta.deletedFileRetentionDuration": "interval 1 days",
     "delta.logRetentionDuration": "interval 7 days",
@@ -44,6 +50,8 @@ class ReadingsTable:
 
     def __init__(self, url: str) -> None:
         self.place: Place = open_place(url)
+        if escape := re.search("%[0-9A-Fa-f]{2}", str(self.place)):
+            raise ConfigError(f"Delta would read {escape[0]} in {self.place} as an escape: give a place without it")
         self.position: str | None = None
         """The offset of the source after the last batch, in JSON."""
         self._options = delta_options(str(self.place))
@@ -105,8 +113,6 @@ class ReadingsTable:
                 ],
                 transaction,
             )
-            if self._transaction is not None:
-                self.place.remove(_position_file(self._transaction))
             self._transaction, self.position = transaction, position
             self._table.update_incremental()
         return int(self._table.version())
@@ -119,6 +125,16 @@ class ReadingsTable:
                 "file system that all machines share, or in a bucket"
             )
 
+    def _require_writable(self, table: DeltaTable) -> None:
+        """Delta takes our files unread, so it would not notice that they break a rule which a user has added."""
+        metadata = table.metadata()
+        if metadata.partition_columns != ["date"]:
+            raise ConfigError(f"the table {self.place} is no longer partitioned by date alone: restore it to that")
+        if rules := [name for name in metadata.configuration if name.startswith("delta.constraints.")]:
+            raise ConfigError(
+                f"the table {self.place} has {rules[0]}, and this job keeps every message: drop that constraint"
+            )
+
     def _commit(self, actions: list[AddAction | RemoveAction], transaction: int) -> None:
         """Each attempt claims the version after the one that it has checked, so only one job can commit a position."""
         table = self._table
@@ -128,6 +144,7 @@ class ReadingsTable:
             table.update_incremental()
             if table.transaction_version(_APP_ID) != self._transaction:
                 raise ConfigError(f"another job is writing to the table {self.place}: run one job for each table")
+            self._require_writable(table)
             try:
                 table.create_write_transaction(
                     actions, "append", table.schema(), ["date"], commit_properties=properties
@@ -138,23 +155,34 @@ class ReadingsTable:
                     raise
 
     def tidy(self, growing: Collection[str]) -> None:
-        """Merge small files, and delete replaced ones. The ``growing`` dates wait until they have many files."""
+        """Merge small files, and delete replaced ones. The ``growing`` dates wait until they have many files.
+
+        A failure is only logged: if the job ended, the queue's retention would pass it.
+        """
         assert self._table is not None
+        for date in self._fragmented_dates(self._table, growing):
+            with _logging_failure(f"merge the files of {date}"):
+                self._table.optimize.compact([("date", "=", date)], _TARGET_BYTES, max_concurrent_tasks=1)
+        if time.monotonic() >= self._vacuum_s:
+            self._vacuum_s = time.monotonic() + _VACUUM_EVERY_S
+            with _logging_failure("delete replaced files"):
+                # VACUUM itself would delete all that the log does not name, even another table in a folder of this one.
+                unused = self._table.vacuum(dry_run=True, full=True)
+                self.place.remove(*filter(_DATA_FILE.fullmatch, unused), *self._old_positions())
+
+    def _fragmented_dates(self, table: DeltaTable, growing: Collection[str]) -> list[str]:
         with self._explained():
-            listed = self._table.get_add_actions(flatten=True)
-            if not listed.num_rows:
-                return
-            dates, sizes = (listed.column(name).to_pylist() for name in ("partition.date", "size_bytes"))
-            small = Counter(str(date) for date, size in zip(dates, sizes, strict=True) if size < _SMALL_BYTES)
-            due = [date for date, count in small.items() if count > (_SMALL_FILES_MAX if date in growing else 2)]
-            try:
-                if due:
-                    self._table.optimize.compact([("date", "in", due)], _TARGET_BYTES, max_concurrent_tasks=1)
-                if time.monotonic() >= self._vacuum_s:
-                    self._table.vacuum(dry_run=False, full=True)
-                    self._vacuum_s = time.monotonic() + _VACUUM_EVERY_S
-            except CommitFailedError:
-                _logger.warning("another program has changed the table, so its files are merged after the next batch")
+            listed = table.get_add_actions(flatten=True)
+        if not listed.num_rows:
+            return []
+        dates, sizes = (listed.column(name).to_pylist() for name in ("partition.date", "size_bytes"))
+        small = Counter(str(date) for date, size in zip(dates, sizes, strict=True) if size < _SMALL_BYTES)
+        return [date for date, count in small.items() if count > (_SMALL_FILES_MAX if date in growing else 2)]
+
+    def _old_positions(self) -> list[str]:
+        stored = [int(found[1]) for name in self.place.sizes(_POSITIONS) if (found := _POSITION_FILE.fullmatch(name))]
+        earlier = sorted(each for each in stored if each < (self._transaction or 0))
+        return [_position_file(each) for each in earlier[:-_POSITIONS_KEPT]]
 
     @contextmanager
     def _explained(self) -> Generator[None]:
@@ -162,6 +190,14 @@ class ReadingsTable:
             yield
         except DeltaError as error:
             raise OSError(str(error)) from None
+
+
+@contextmanager
+def _logging_failure(task: str) -> Generator[None]:
+    try:
+        yield
+    except (DeltaError, OSError) as error:
+        _logger.warning("could not %s, and will try again later: %s", task, one_line(str(error)))
 
 
 def _position_file(transaction: int) -> str:
