@@ -94,7 +94,7 @@ class QueueConnection:
     def publish(self, ops: Sequence[ReliablePublishOp], *, retain: bool) -> None:
         """Publish to topics in order; return when the daemon's outbox or a keeper has all the messages.
 
-        A retry begins at the first message that failed. It may repeat later ones, but the last one stays the last.
+        A retry begins at each topic's first message that failed. It may repeat later ones, but the last stays the last.
         """
         waiting = deque(ops)
         while waiting:
@@ -108,14 +108,21 @@ class QueueConnection:
             errors = [await self._publish_by_route(waiting[0], retain)]
         else:
             errors = await self._transport.perform_all(list(waiting))
-        for position, error in enumerate(errors):
+        failures: dict[str, Exception] = {}
+        again: list[ReliablePublishOp] = []
+        for error in errors:
+            op = waiting.popleft()
             if isinstance(error, NoPeersSubscribedError):
-                self._warn_of_unread(waiting[0].topic)
+                self._warn_of_unread(op.topic)
             elif error is not None:
-                if position and isinstance(error, Dep2pError) and code_of(error) in NOT_NOW:
-                    return  # after progress, the time for retries starts again
-                raise error
-            waiting.popleft()
+                failures.setdefault(op.topic, error)
+            if op.topic in failures:
+                again.append(op)
+        waiting.extendleft(reversed(again))
+        has_progressed = len(again) < len(errors)  # then the time for retries starts again
+        for failure in failures.values():
+            if not (has_progressed and isinstance(failure, Dep2pError) and code_of(failure) in NOT_NOW):
+                raise failure
 
     async def _publish_by_route(self, op: ReliablePublishOp, retain: bool) -> Exception | None:
         call = PublishCall(data=base64_text(op.body), realm=op.realm, headers=op.headers)

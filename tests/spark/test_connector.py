@@ -23,12 +23,14 @@ from dep2p import Realm, SealedNames
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
 from dep2p.client.link.blocking_shell import BlockingLink
+from dep2p.client.transport import Transport
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.api.resources.stages import StageFiles
 from dep2p.daemon.backup.directory import state_files
 from dep2p.errors import (
     AccessDeniedError,
     ConfigError,
+    DeliveryQueueFullError,
     MessageTooLargeError,
     QueueFullError,
     QueueMessageNotFoundError,
@@ -511,6 +513,21 @@ def test_a_link_that_breaks_within_a_batch_loses_no_row(hub, monkeypatch):
         write(hub.options(WriteOptions, None, topic="broken.a"), [("", each) for each in range(20)])
     hub.client.publish_reliably("broken.a", b"20").wait()
     assert numbers(hub.read("broken"))[-21:] == list(range(21))
+
+
+def test_a_topic_that_must_wait_repeats_no_row_of_another(hub, monkeypatch):
+    perform_all = Transport.perform_all
+
+    async def refusing_the_first(transport, ops):
+        monkeypatch.setattr(Transport, "perform_all", perform_all)
+        return [DeliveryQueueFullError("the outbox is full"), *await perform_all(transport, ops[1:])]
+
+    hub.queues.create("doors", {"capture": "doors.>"})
+    monkeypatch.setattr(Transport, "perform_all", refusing_the_first)
+    write(hub.options(WriteOptions, None, topicColumn="topic"), [("doors.a", 1), ("doors.b", 2), ("doors.a", 3)])
+    hub.client.publish_reliably("doors.a", b"4").wait()
+    got = numbers(hub.read("doors"))
+    assert got.count(2) == 1 and got[-3:] == [1, 3, 4]
 
 
 def test_rows_and_retained_values_expire_after_their_time_to_live(hub, cli):
