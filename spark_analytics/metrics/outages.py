@@ -3,7 +3,8 @@
 A node also loses its last connection when its only neighbour has an outage. That outage is then the *cause* of both.
 """
 
-from collections import Counter
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from itertools import pairwise
@@ -40,6 +41,34 @@ class _Outage:
     cause: int = 0
 
 
+class _Timeline:
+    """The outages of a node, in the order of their beginnings. A flapping link has thousands in a month."""
+
+    def __init__(self) -> None:
+        self._outages: list[_Outage] = []
+        self._latest_ends: list[int] = []
+
+    def append(self, outage: _Outage) -> None:
+        self._outages.append(outage)
+        self._latest_ends.append(max([outage.end, *self._latest_ends[-1:]]))
+
+    def near(self, t: int) -> list[_Outage]:
+        """Return at least those that are close enough to a time to explain what happens then."""
+        margin_us = max(_NOTICE_US, SETUP_US, CLOSING_US)
+        first = bisect_left(self._latest_ends, t - margin_us)
+        return self._outages[first : bisect_right(self._outages, t + margin_us, key=lambda each: each.begin)]
+
+    def back_t(self, end: int) -> int:
+        """Return when the node was up for long enough to be dialed, after an outage with this end."""
+        for index in range(bisect_left(self._latest_ends, end), len(self._outages)):
+            later = self._outages[index]
+            if later.begin > end + _NOTICE_US:
+                break
+            if later.kind != CUT_OFF and later.is_over:
+                end = max(end, later.end)
+        return end
+
+
 class _Place(NamedTuple):
     """A node's place in the network. Its ``gateway`` is its first peer, which is usually its hub or relay."""
 
@@ -58,12 +87,15 @@ def outages_of(changes: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame
     found = [*_downs(runs), *_cut_offs(links, runs, observed)]
     found += [_Outage(row.node_id, STALLED, row.begin, row.end, True) for row in pauses.itertuples() if row.is_reported]
     found.sort(key=lambda each: (each.node_id, each.begin, each.kind))
-    of_node: dict[int, list[_Outage]] = {}
+    of_node, taken = defaultdict[int, _Timeline](_Timeline), set[int]()
     for each in found:
         # In seconds, because each new fit of the clocks moves the time a little, and stored figures have these ids.
         parts = np.array([[each.node_id], [each.begin // 1_000_000], [(CUT_OFF, DOWN, STALLED).index(each.kind)]])
         each.outage = int(mixed(*parts)[0])
-        of_node.setdefault(each.node_id, []).append(each)
+        while each.outage in taken:  # a link may break twice in a second
+            each.outage += 1
+        taken.add(each.outage)
+        of_node[each.node_id].append(each)
     places = _places(links)
     for each in found:
         root = each
@@ -112,11 +144,11 @@ def _cut_offs(links: pd.DataFrame, runs: pd.DataFrame, observed: pd.DataFrame) -
             yield _Outage(node, CUT_OFF, alone_t, span.last_t, span.last_t < node_end[node], last_peer[node])
 
 
-def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], places: dict[int, _Place]) -> _Outage | None:
+def _cause_of(outage: _Outage, of_node: defaultdict[int, _Timeline], places: dict[int, _Place]) -> _Outage | None:
     """Of two nodes that have lost each other, the more central one is the cause: it has lost all its neighbours."""
     if outage.kind != CUT_OFF:
         return None
-    for own in of_node[outage.node_id]:
+    for own in of_node[outage.node_id].near(outage.begin):
         # After a power cut, the neighbours dial again only when they notice that the old connection is dead.
         is_aftermath = own.begin <= outage.begin <= own.end + SETUP_US and outage.end <= own.end + _NOTICE_US
         if own.kind != CUT_OFF and is_aftermath:
@@ -124,22 +156,13 @@ def _cause_of(outage: _Outage, of_node: dict[int, list[_Outage]], places: dict[i
     place = places[outage.node_id]
     for peer in (outage.peer_id, place.gateway):  # a relayed connection may outlast that to its relay
         is_peer_central = places.get(peer, _Place()).is_more_central(place)
-        for other in of_node.get(peer, ()):
+        for other in of_node[peer].near(outage.begin):
             lead_us = _NOTICE_US if other.kind == CUT_OFF else CLOSING_US
             begins_within = other.begin - lead_us <= outage.begin <= other.end + CLOSING_US
             may_be_cause = is_peer_central or (other.kind != CUT_OFF and peer == outage.peer_id)
-            if begins_within and may_be_cause and outage.end <= _back_t(other, of_node[peer]) + _REDIAL_US:
+            if begins_within and may_be_cause and outage.end <= of_node[peer].back_t(other.end) + _REDIAL_US:
                 return other
     return None
-
-
-def _back_t(outage: _Outage, of_its_node: list[_Outage]) -> int:
-    """Return when a node was up again for long enough to be dialed."""
-    end = outage.end
-    for later in of_its_node:
-        if later.kind != CUT_OFF and later.begin <= end + _NOTICE_US and later.is_over:
-            end = max(end, later.end)
-    return end
 
 
 def outage_spans(outages: pd.DataFrame) -> OutageSpans:
