@@ -39,6 +39,8 @@ def test_commands_and_programs_reach_a_member_through_the_local_daemon(tmp_path,
         checked = desk.run(*NORTH, "check", "--realm", "team", "--json", "--timeout", "30", expect=None)
         assert [each["peer"] for each in json.loads(checked.stdout)["members"]] == [desk.peer_id]
         asyncio.run(echo_through("north"))
+        north.run("queue", "create", "readings")
+        assert "has no job" in desk.run(*NORTH, "queue", "forget-job", "readings", "lake", expect=None).stderr
 
         listener = desk.background(*NORTH, "listen", "notes", "--count", "1")
         desk.run(*NORTH, "stop")

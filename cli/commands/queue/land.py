@@ -20,6 +20,7 @@ from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
     from dep2p.client import Client
+    from dep2p.client.transport import Transport
     from dep2p.spark.landing.job import LandedBatch
 
 _BATCH_ROWS: Final = 1_000_000
@@ -120,8 +121,8 @@ def _landing_errors(place: str) -> Generator[None]:
         raise CliError(text.replace("a new checkpoint", "a new table"), "D7004", tries=tries) from None
 
 
-def _connection_options(run: Invocation, at: QueueTarget, queue: str) -> dict[str, object]:
-    """Return the connector's options for a queue that exists. Executors have neither our environment nor contexts."""
+def _broker_of(run: Invocation, at: QueueTarget, queue: str) -> dict[str, str]:
+    """Return the realm and the peer of a queue that exists, as far as calls need them."""
     from dep2p.protocols.queues.hosts import chosen_host
 
     async def find_host(client: "Client") -> str | None:
@@ -132,10 +133,16 @@ def _connection_options(run: Invocation, at: QueueTarget, queue: str) -> dict[st
             return found.host
         return None
 
+    broker = {"realm": at.realm, "peer": run.with_calls(find_host)}
+    return {name: value for name, value in broker.items() if value is not None}
+
+
+def _connection_options(run: Invocation, at: QueueTarget, queue: str) -> dict[str, object]:
+    """Return the connector's options for a queue that exists. Executors have neither our environment nor contexts."""
     target = run.target()
     if target.member is not None:
         raise CliError("Spark cannot use the context of a member", "D1001", tries=("name that member with --peer",))
-    options = {"queue": queue, "realm": at.realm, "peer": run.with_calls(find_host)}
+    options: dict[str, str | None] = {"queue": queue, **_broker_of(run, at, queue)}
     if target.socket is not None:
         options["socket"] = os.path.abspath(target.socket)
     else:
@@ -152,18 +159,21 @@ def forget_job(
     at: QueueTarget,
 ) -> None:
     """Stop watching a Spark job that has ended for good. Its table or checkpoint is not touched."""
+    from dep2p.client.queues.calls import BrokerCalls
     from dep2p.protocols.queues.admin import DescribeQueue
     from dep2p.protocols.queues.operations.offsets import FindOffsets
-    from dep2p.spark.connection import QueueConnection
-    from dep2p.spark.options import BatchReadOptions, parse_options
 
-    options = parse_options(BatchReadOptions, _connection_options(run, at, queue))
-    with contextlib.closing(QueueConnection(options, is_first=True)) as connection:
-        found = connection.ask(DescribeQueue(queue=queue))
+    broker = _broker_of(run, at, queue)
+
+    async def forget(transport: "Transport") -> None:
+        calls = BrokerCalls(transport, broker)
+        found = await calls.operate(DescribeQueue(queue=queue))
         if name not in (names := [each.name for each in found.readers]):
             raise CliError(f"the queue {queue} has no job {name!r}: it has {', '.join(names) or 'none'}", "D1001")
         for partition in range(found.options.partitions):
-            connection.ask(FindOffsets(queue=queue, partition=partition, reader=name, forget_reader=True))
+            await calls.operate(FindOffsets(queue=queue, partition=partition, reader=name, forget_reader=True))
+
+    run.with_transport(forget)
     if run.json:
         run.emit({"queue": queue, "job": name})
     else:
