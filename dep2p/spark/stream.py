@@ -11,9 +11,10 @@ from msgspec.structs import replace
 
 from dep2p.api.control.encoding import fields_of
 from dep2p.errors import ConfigError, QueueMessageNotFoundError
+from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.operations.offsets import ReadMark
 from dep2p.spark.copies import CaptureCopy, CaptureProgress
-from dep2p.spark.options import LATEST, StreamReadOptions
+from dep2p.spark.options import EARLIEST, LATEST, StreamReadOptions
 from dep2p.spark.planning import LogSlice, ReadPlanner
 
 _IDLE_S: Final = 0.1
@@ -86,6 +87,20 @@ class QueueStream:
 
     def next_offset(self, start: Mapping[str, object], rows_max: int | None) -> Mapping[str, object]:
         """Return the end of the batch that begins at ``start``, or ``start`` itself if nothing is new."""
+        try:
+            return self._end_of_batch(start, rows_max)
+        except QueueMessageNotFoundError:
+            self._make_known()
+            raise
+
+    def _make_known(self) -> None:
+        """A queue that was created again does not know the job that it stops, so `dep2p check` would not show it."""
+        if self.options.group_id:
+            jobs = self._planner.connection.ask(DescribeQueue(queue=self.options.queue)).readers
+            if all(job.name != self.options.group_id for job in jobs):
+                self._report(self._planner.locate(EARLIEST))
+
+    def _end_of_batch(self, start: Mapping[str, object], rows_max: int | None) -> Mapping[str, object]:
         before, copy = _parsed(start), self._copy()
         first, progress = before.marks or self._origin, before.capture
         if progress and (entry := copy.entry(first[0], progress)):

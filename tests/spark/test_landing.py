@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, Schema
 
-from dep2p.errors import ConfigError
+from dep2p.errors import ConfigError, QueueMessageNotFoundError
 from dep2p.protocols.queues.job_positions import decode_jobs
 from dep2p.spark.landing import table as table_module
 from dep2p.spark.landing.files import WrittenFile, write_files
@@ -223,6 +223,38 @@ def test_a_job_shows_as_stopped_and_then_as_overtaken_until_it_is_forgotten(hub,
     assert "it has lake" in cli("queue", "forget-job", "watched", "pond", "--realm", "team").err
     assert cli("queue", "forget-job", "watched", "lake", "--realm", "team").code == 0
     until_check("lake on watched", False)
+
+
+def test_a_job_that_a_new_queue_of_the_same_name_stops_is_watched_there(hub):
+    hub.queues.create("renewed")
+    start = hub.stream("renewed", groupId="pond").next_offset(INITIAL_OFFSET, None)
+    hub.queues.delete("renewed")
+    hub.queues.create("renewed")
+    hub.put("renewed", [1, 2])
+    with pytest.raises(QueueMessageNotFoundError, match="created again"):
+        hub.stream("renewed", groupId="pond").next_offset(start, None)
+    assert [(job.name, job.lag) for job in hub.queues.info("renewed").readers] == [("pond", 2)]
+
+
+def parsed(spark, schema, *bodies):
+    values = ", ".join(f"(X'{each.hex()}')" for each in bodies)
+    messages = spark.sql(f"SELECT col1 AS value, now() AS publishedAt FROM VALUES {values}")
+    return table_rows(messages, schema).select("reading", "error").collect()
+
+
+@needs_limits
+def test_a_time_in_milliseconds_is_malformed_and_a_binary_body_is_not(spark):
+    rows = parsed(spark, "at timestamp", b"{}", b'{"at": 1767000000}', b'{"at": 1767000000000}')
+    assert [row.error for row in rows] == [None, None, "the field at is no time in ISO 8601 or Unix seconds"]
+    assert parsed(spark, "binary", b"\xff") == [(b"\xff", None)]
+
+
+@needs_limits
+@pytest.mark.parametrize("schema", ["unit varchar(5)", "a int, a int", "map<int,int>"])
+def test_a_schema_that_json_cannot_have_is_refused_without_a_stack(spark, schema, caplog):
+    with pytest.raises(ConfigError, match="cannot parse bodies"):
+        parsed(spark, schema, b"{}")
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
 
 
 def test_the_jobs_that_release_0_5_has_stored_are_read():

@@ -2,30 +2,54 @@
 
 from typing import Final
 
-from pyspark.errors import ParseException
+from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sql
-from pyspark.sql.types import ArrayType, DataType, MapType, StructType
+from pyspark.sql.types import ArrayType, BinaryType, DataType, MapType, StructType, TimestampType
 
 from dep2p.errors import ConfigError
 
 _CORRUPT: Final = "_corrupt_record"
 """The field in which ``from_json`` returns a text that does not fit."""
+_YEAR_MAX: Final = 9_999
+"""Spark reads a number as Unix seconds, so milliseconds give a year that other engines cannot read."""
 
 
 def table_rows(messages: DataFrame, schema: str) -> DataFrame:
-    """Add the columns ``date``, ``reading`` and ``error``. Raises ConfigError for a schema that is no type of Spark."""
-    kind, text, parsed = _parsed_type(schema), sql.col("value").cast("string"), sql.col("parsed")
+    """Add the columns ``date``, ``reading`` and ``error``. Raises ConfigError for a schema that Spark cannot use."""
+    from pyspark.logger import PySparkLogger  # Spark 3.5 lacks it, and must get as far as the check of its version
+
+    kind = _parsed_type(schema)
+    # PySpark would also log the error, with Java's whole stack.
+    logger = PySparkLogger.getLogger("DataFrameQueryContextLogger")
+    was_disabled, logger.disabled = logger.disabled, True
+    try:
+        return _with_readings(messages, kind)
+    except AnalysisException as error:
+        raise ConfigError(
+            f"Spark cannot parse bodies by the schema {schema!r:.200} ({error.getCondition()}): name each field once, "
+            "and use string for texts and for the keys of maps"
+        ) from None
+    finally:
+        logger.disabled = was_disabled
+
+
+def _with_readings(messages: DataFrame, kind: DataType) -> DataFrame:
+    text, parsed = sql.col("value").cast("string"), sql.col("parsed")
     if isinstance(kind, StructType):
         messages = messages.withColumn("parsed", sql.from_json(text, StructType([*kind]).add(_CORRUPT, "string")))
         reading = parsed.dropFields(_CORRUPT)
         misfit = sql.when(parsed.isNull() | parsed[_CORRUPT].isNotNull(), _why_no_fit(text, parsed, kind))
+        for name in (field.name for field in kind if isinstance(field.dataType, TimestampType)):
+            is_out_of_range = ~sql.year(parsed[name]).between(1, _YEAR_MAX)
+            misfit = misfit.when(is_out_of_range, f"the field {name} is no time in ISO 8601 or Unix seconds")
     else:
         is_json = isinstance(kind, ArrayType | MapType)
         messages = messages.withColumn("parsed", sql.from_json(text, kind) if is_json else text.try_cast(kind))
         reading = parsed
         misfit = sql.when(parsed.isNull(), f"the body is not of the type {kind.simpleString()}")
-    error = sql.when(sql.is_valid_utf8(text), misfit).otherwise("the body is not UTF-8")
+    is_readable = sql.lit(True) if isinstance(kind, BinaryType) else sql.is_valid_utf8(text)
+    error = sql.when(is_readable, misfit).otherwise("the body is not UTF-8")
     return (
         messages.withColumn("error", error)
         .withColumn("reading", sql.when(sql.col("error").isNull(), reading))
