@@ -59,6 +59,7 @@ from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON, CopyPurpos
 from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
+from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.storage.delivery_store import InboxRow, OutboxRow, SendWindowRow
 from dep2p.types import PeerId
 
@@ -541,7 +542,7 @@ class MessageLog:
             message.reason = EXPIRED_WHILE_OFF
         if message.lane == UNASKED_LANE:
             self.unaddressed.lost(message)
-        elif _makes_gap(message) and not message.was_refused:
+        elif _makes_gap(message) and (not message.was_refused or self._lacked_right(message)):
             self.context.gaps.add(message.peer, self.context.gaps.key_of(message))
         lost = LostMessage(
             peer=message.peer,
@@ -572,6 +573,10 @@ class MessageLog:
                 one_line(message.reason),
             )
         return lost
+
+    def _lacked_right(self, message: Receipt) -> bool:
+        """Whether a receiver has refused a message because this node could not publish it, so no program saw it."""
+        return denial_text(self._host.peer_id, RightKind.PUBLISH) in message.reason
 
     async def before_link(self, connection: Connection) -> None:
         """Learn which of a reader's losses are true, before a new epoch makes it forget."""

@@ -176,9 +176,11 @@ class TopicReceiver:
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
         """Tell subscriptions, once, how many messages of each topic a sender has given up. See `ArrivalReader`."""
         sender, _lane = split_key(key)
+        counts = {GapSubject.parse(each): count for each, count in gaps.items()}
+        if all(self._rights.lacks(sender, RightKind.PUBLISH, each.topic) for each in counts):
+            return False  # they come again, perhaps when their sender has the right again
         is_repeat = gaps_id in (self._told_gaps.get(key), self._told_gaps.get(sender))
         self._told_gaps[key] = gaps_id
-        counts = {GapSubject.parse(each): count for each, count in gaps.items()}
         if is_repeat:
             return not any(one.has_unread_gap() for each in counts for one in self._programs.concerned_by(each))
         for subject, count in counts.items():

@@ -9,7 +9,6 @@ from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
 NOT_PASSED = {
-    "rights": "a subscriber gets no gap for what a publisher's lost right has denied",
     "short-memories": "a node repeats a message whose id it has forgotten",
 }
 """`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
