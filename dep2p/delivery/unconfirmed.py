@@ -33,6 +33,8 @@ _NOTE: Final = "unconfirmed "
 _SPANS_MAX: Final = 64
 _PAUSE: Final = Backoff(first_s=1.0, max_s=30.0)
 _ROUNDS_MAX: Final = 16
+_CARRIER_ROUNDS: Final = 3
+"""How long a gap waits for a message of a backlog to carry it. Those of a stuck program have all left already."""
 
 
 class _Span(Struct, array_like=True):
@@ -100,7 +102,8 @@ class UnconfirmedLosses:
                     return
                 with suppress(Dep2pError):
                     connection = await self._gate.connect(peer, timeout_s=self._gate.dial_timeout_s)
-                    if await self.ask(connection, is_last=count == _ROUNDS_MAX):
+                    is_answered = await self.ask(connection, is_last=count == _ROUNDS_MAX)
+                    if is_answered and (count > _CARRIER_ROUNDS or self._log.is_caught_up(peer)):
                         await self._tell_gaps(connection)
         finally:
             self._pursued.remove(peer)
@@ -108,7 +111,7 @@ class UnconfirmedLosses:
 
     async def _tell_gaps(self, connection: Connection) -> None:
         peer, gaps = connection.peer, self._context.gaps
-        if not (gaps.is_awaited(peer) and self._log.is_caught_up(peer)):
+        if not gaps.is_awaited(peer):
             return
         report = gaps.report(peer, int(self._context.rng.random() * NUMBER_MAX))
         if report is not None and report.carrier is None:

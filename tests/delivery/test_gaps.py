@@ -8,7 +8,7 @@ import trio
 from dep2p import Lagged
 from dep2p.errors import StoreError
 from tests.daemon.mqtt.world import Site
-from tests.delivery.test_log import in_a_fleet, numbers, publish_as_batch, read
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
 @in_a_fleet
@@ -73,3 +73,17 @@ async def test_publishes_that_were_refused_leave_no_gap_in_the_history(fleet):
         for name in ("a.>", "a.0"):
             async with fleet.hub.subscribe(name, since_s=600) as history:
                 assert await read(history) == [b"before", b"after"]
+
+
+@in_a_fleet
+async def test_a_stuck_neighbour_holds_up_no_gap(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages, reader.subscribe("stuck"):
+        await trio.sleep(5)
+        await fleet.hub.publish_reliably("stuck", b"x", ttl_s=WEEK_S)
+        await trio.sleep(5)
+        await lose_three(fleet, reader)
+        assert await read(messages, 120) == [Lagged(3)]
+        await lose_three(fleet, reader)
+        await trio.sleep(60)
+        await fleet.hub.publish_reliably("a", b"next")
+        assert await read(messages, 120) == [Lagged(3), b"next"]
