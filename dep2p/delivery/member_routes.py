@@ -118,7 +118,13 @@ class MemberRoutes:
 
     def is_sending(self, lane: PeerSender) -> bool | None:
         """See `LaneUploads`. A reader that is not connected now will not meet this run."""
-        is_direct = self._gate.verified_connection(lane.peer) is not None and lane not in self._through_hub
+        if self._mesh is not None and self._mesh.is_sending(lane):
+            return True
+        is_meshed = self._mesh is not None and self._mesh.carries(lane)
+        # A frozen reader keeps its connection for a while, but opens no link.
+        may_be_frozen = self._has_third_member and lane.link is None and not is_meshed
+        is_connected = self._gate.verified_connection(lane.peer) is not None
+        is_direct = is_connected and not may_be_frozen and lane not in self._through_hub
         if is_direct or not self._may_hand_on(lane):
             return False
         parcels = self._handover_of(lane).parcels

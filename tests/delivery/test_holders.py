@@ -103,3 +103,34 @@ async def test_what_arrived_in_time_is_no_loss_for_an_author_that_returns_late(f
     async with fleet.running("author") as author:
         await trio.sleep(60)
         assert not author.delivery().outbox() + author.delivery().lost()
+
+
+@in_a_fleet
+async def test_another_member_takes_over_from_a_holder_that_dies(fleet):
+    async with fleet.running("other") as other:
+        await fleet.leave_subscribed("reader", "a")
+        async with fleet.running("author") as author:
+            await author.publish_reliably("a", b"0", ttl_s=WEEK_S)
+            await trio.sleep(30)
+            (holder,) = [each for each in (other, fleet.hub) if each.delivery().outbox()]
+            holder.host.kill()
+            await author.publish_reliably("a", b"1", ttl_s=WEEK_S)
+            await trio.sleep(90)
+            author.host.kill()
+        survivor = other if holder is fleet.hub else fleet.hub
+        assert survivor.delivery().outbox()
+        async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
+            assert await read(messages, 120) == numbers(2)
+
+
+@in_a_fleet
+async def test_an_author_that_stops_hands_on_what_a_frozen_reader_has_not_taken(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
+        async with fleet.running("author") as author:
+            await trio.sleep(10)
+            for each in (author, fleet.hub):
+                fleet.network.partition(reader.peer_id, each.peer_id)
+            await author.publish_reliably("a", b"0", ttl_s=WEEK_S)
+            assert author.host.connections(reader.peer_id)
+        fleet.network.heal()
+        assert await read(messages, 120) == numbers(1)

@@ -7,6 +7,8 @@ from unittest.mock import patch
 import trio
 
 from dep2p import GossipParams
+from tests.daemon.mqtt.test_sites import publish_all
+from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 SMALL_MESH = GossipParams(d=3, d_lo=2, d_hi=4, d_out=1, d_score=2)
@@ -112,3 +114,30 @@ async def test_a_program_that_restarts_within_a_batch_gets_the_rest_once(fleet):
             await author.publish_reliably("a.0", b"20", ttl_s=WEEK_S)
             assert got + await read(messages, 10) == numbers(21)
         assert await read_all(subscriptions) == [numbers(21)] * 5
+
+
+@in_a_fleet
+async def test_a_client_keeps_its_order_across_qos_levels_and_retained_messages(fleet):
+    async with small_crowd(fleet, "a.>") as (author, readers, subscriptions):
+        async with Site(author).running() as here, Site(readers[1]).running() as there:
+            session, device = await there.subscriber("a/#"), await here.connect()
+            await trio.sleep(5)
+            await publish_all(device, "a/b", 1, numbers(40))
+            while await device.read(4):
+                pass
+            for index, body in enumerate(numbers(52)[40:]):
+                await device.publish("a/b", body, index % 3, retain=index % 2 == 0)
+            assert await session.payloads(wait_s=10) == numbers(52)
+            assert await read_all(subscriptions) == [numbers(52)] * 5
+            assert not stalls(author)
+
+
+@in_a_fleet
+async def test_an_author_that_stops_sends_what_it_has_gathered(fleet):
+    async with small_crowd(fleet, "a.>") as (author, _, subscriptions):
+        await author.publish_reliably("a.0", b"x")
+        await read_all(subscriptions, 1)
+        async with fleet.running("brief", pubsub_params=SMALL_MESH) as brief:
+            for body in numbers(30):
+                await brief.publish_reliably("a.0", body)
+        assert await read_all(subscriptions) == [numbers(30)] * 5

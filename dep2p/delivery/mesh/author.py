@@ -79,6 +79,7 @@ class MeshAuthor:
         self._unsent_bytes = 0
         self._in_flight: list[_Message] = []
         """The last message of each such parcel."""
+        self._sent_s = -math.inf
         self._sleeper = Sleeper()
         relay.on_cursor = self._on_cursor
         self._context.start(self._send_all)
@@ -122,6 +123,11 @@ class MeshAuthor:
         """Whether the oldest message of a lane is left to the mesh."""
         state = self._state(lane)
         return state is not None and (first := state.first) is not None and first.number in state.numbers
+
+    def is_sending(self, lane: PeerSender) -> bool:
+        """Whether a lane relies on the mesh while a parcel is about to leave, or is just leaving."""
+        now = trio.current_time()
+        return self.carries(lane) and (now < self._sent_s + _GATHER_S or self._next_due_s() <= now + _GATHER_S)
 
     def paged_in(self, lane: PeerSender) -> None:
         """See `LaneUploads`."""
@@ -199,6 +205,7 @@ class MeshAuthor:
                 self._leave(state)
             return
         self._in_flight.append(batch[-1])
+        self._sent_s = trio.current_time()
         for state, first in firsts.items():
             if state.lane.core.settled + 1 >= first.number:
                 state.progress_s = trio.current_time()

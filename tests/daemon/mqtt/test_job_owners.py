@@ -140,3 +140,15 @@ async def test_a_site_is_not_chosen_for_a_topic_that_it_keeps_local(autojump_clo
             worker = await site.subscriber("$share/g/#")
             await publish_natively(node, JOBS[:10])
             assert sorted(await worker.payloads(wait_s=10)) == JOBS[:10]
+
+
+async def test_a_job_that_has_expired_at_a_lost_site_reaches_no_other_worker(autojump_clock):
+    network = MemoryNetwork()
+    async with open_sites(3, network=network) as (here, lost, other):
+        await lost.subscriber("$share/g/a")
+        writer = await here.connect()
+        await writer.publish("a", b"old", 1, properties=b"\x02" + (5).to_bytes(4))
+        await writer.publish("a", b"new", 1)
+        await trio.sleep(1)
+        isolate(network, lost, [here, other])
+        assert await (await other.subscriber("$share/g/a")).payloads(wait_s=60) == [b"new"]
