@@ -30,6 +30,13 @@ def test_its_commands_are_those_of_the_walk() -> None:
     assert shown and all(command in walked for command in shown)
 
 
+def test_each_page_waits_for_a_daemon_that_it_starts_in_the_background() -> None:
+    text = README + "".join(page.read_text("utf-8") for page in ROOT.glob("docs/*/*.md"))
+    next_commands = re.findall(r"dep2p .*daemon.* &\s+(.*)", text)
+    assert next_commands
+    assert [each for each in next_commands if "status --wait" not in each] == []
+
+
 def test_its_links_lead_somewhere() -> None:
     for target in re.findall(r"\]\(([^)#]+)\)", README):
         assert (ROOT / target).exists(), target
@@ -63,8 +70,9 @@ def walk(ann: Person, bob: Person, when_founded: Callable[[], None] = lambda: No
     Path("video.mkv").write_bytes(os.urandom(100_000))
     Path("work.sh").write_text("#!/bin/sh\ncat >worked.txt\n")
     Path("work.sh").chmod(0o755)
-    start, new, invite, reply = commands(anns)
+    start, wait, new, invite, reply = commands(anns)
     assert start == ["dep2p", "daemon", "&"]
+    ann.run(*wait[1:])
     ann.run(*new[1:])
     when_founded()
     secret = ann.run(*invite[1:]).stdout
