@@ -45,7 +45,7 @@ def reference() -> str:
             lines += ["", "```sh"]
             for example in page["EXAMPLES"]:
                 line, _, remark = example.partition("\n")
-                lines.append(f"{line.strip()}   # {remark.strip()}")
+                lines.append(f"{line.strip()}   # {remark.strip()}" if remark.strip() else line.strip())
             lines.append("```")
     return "\n".join(lines) + "\n"
 
