@@ -28,6 +28,7 @@ from dep2p.daemon.http.server import HttpServer
 from dep2p.daemon.lock import hold_lock, prepare_data_dir
 from dep2p.daemon.logs import LogSink, MemberNames, close_log, open_log
 from dep2p.daemon.problems import Problem
+from dep2p.daemon.realm_files import RealmFiles
 from dep2p.daemon.systemd import notify
 from dep2p.errors import Dep2pError
 from dep2p.errors.codes import ERRORS
@@ -186,6 +187,7 @@ class _Daemon:
         config = self._config = await threads.run_sync(with_usable_socket, config)
         identity = await threads.run_sync(open_recorded_node, config)
         trace_json = await threads.run_sync(_trace_file, config.pubsub.trace_json)
+        realm_paths = await threads.run_sync(RealmFiles(config.realms_dir).paths)
         try:
             async with open_controlled_node(
                 config,
@@ -221,12 +223,13 @@ class _Daemon:
                 control.log_lines_dropped = lambda: self._sink.lines_dropped
                 control.recent_log = self._sink.recent
                 self._sink.addFilter(MemberNames(control.node.roster.name_of))
-                await self._serve(control, started_s)
+                await self._serve(control, realm_paths, started_s)
         except ValueError as error:
             raise Problem("D1003", str(error)) from error
 
-    async def _serve(self, control: Control, started_s: float) -> None:
+    async def _serve(self, control: Control, realm_paths: list[Path], started_s: float) -> None:
         from dep2p.daemon.api.app import ControlApp
+        from dep2p.daemon.api.enrolment import join_added_realms
         from dep2p.daemon.control_listeners import ControlListeners
         from dep2p.daemon.controlled_node import watch_health
 
@@ -243,6 +246,7 @@ class _Daemon:
         brokers = [each for each in (control.nsq, control.mqtt) if each is not None]
         listeners, browser_server = ControlListeners(control), HttpServer(control.bounds)
         await listeners.open()
+        await join_added_realms(control, realm_paths)
         servers = (*listeners.servers, browser_server)
         control.connections = lambda: sum(each.connection_count for each in servers)
         control.refused = lambda: sum(each.refused for each in servers)

@@ -25,6 +25,10 @@ class RealmFiles:
         the directory."""
         return self._directory / f"{file_name(name)}.realm"
 
+    def paths(self) -> list[Path]:
+        """Return the realm files, sorted by name."""
+        return sorted(self._directory.glob("*.realm"))
+
     def load_all(self) -> tuple[list[Realm], list[str]]:
         """Return the realms that can be read, and a sentence for each other file: one bad file stops no other realm."""
         if not self._is_kept:
@@ -36,7 +40,7 @@ class RealmFiles:
         except OSError as error:
             problems.append(f"a temporary file with a realm's secret cannot be deleted: {error}")
             _logger.error("cannot delete a temporary file that holds a realm's secret", extra={"reason": str(error)})
-        for path in sorted(self._directory.glob("*.realm")):
+        for path in self.paths():
             try:
                 realm = Realm.from_psk_file(path)
             except RealmFileError as error:
@@ -67,7 +71,7 @@ class RealmFiles:
             await threads.run_sync(self._remove, realm)
 
     def _remove(self, realm: Realm) -> None:
-        for path in sorted(self._directory.glob("*.realm")):
+        for path in self.paths():
             try:
                 if Realm.from_psk_file(path).realm_id == realm.realm_id:
                     path.unlink(missing_ok=True)

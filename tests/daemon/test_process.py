@@ -43,6 +43,27 @@ def test_start_serve_and_stop(data_dir: Path, start: Start) -> None:
     assert not (data_dir / "control.sock").exists()
 
 
+def test_a_realm_that_a_command_stores_during_the_start_is_joined(data_dir: Path) -> None:
+    """The command runs after the daemon has read its realm files, and before it has a socket."""
+    script = """
+import os, signal, subprocess, sys
+from dep2p.daemon import process
+from dep2p.daemon.__main__ import main
+from dep2p.daemon.control_listeners import ControlListeners
+open_listeners = ControlListeners.open
+async def open_late(listeners):
+    subprocess.run([sys.executable, "-m", "dep2p", *sys.argv[1:3], "realm", "new", "team"], check=True)
+    await open_listeners(listeners)
+ControlListeners.open = open_late
+process.tune_gc = lambda: os.kill(os.getpid(), signal.SIGTERM)
+sys.exit(main(sys.argv[1:]))
+"""
+    arguments = ["--data-dir", str(data_dir), "--listen", "/ip4/127.0.0.1/tcp/0"]
+    done = subprocess.run([sys.executable, "-c", script, *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert 'realms=["team"]' in done.stderr
+
+
 def test_the_garbage_collector_is_tuned_when_all_modules_are_loaded(data_dir: Path) -> None:
     """Modules that load later are walked in each full collection: 60 ms in which no request is answered."""
     script = """

@@ -53,6 +53,23 @@ async def join_and_keep(control: Control, realm: Realm, addrs: tuple[str, ...] =
     return realm.realm_id not in joined
 
 
+async def join_added_realms(control: Control, known: list[Path]) -> None:
+    """Join the realms of all files but the ``known`` ones.
+
+    A command that finds no daemon only stores its realm, so a starting daemon looks again once its socket is open.
+    """
+    for path in await threads.run_sync(control.realm_files.paths):
+        if path in known:
+            continue
+        try:
+            realm = await threads.run_sync(Realm.from_psk_file, path)
+            if all(each.realm_id != realm.realm_id for each in control.node.realms()):
+                await join_and_keep(control, realm)
+        except Dep2pError as error:
+            control.problems.append(f"cannot join a realm: {error}")
+            _logger.error("cannot join a realm", extra={"reason": str(error)})
+
+
 async def follow_invite_file(
     control: Control, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
