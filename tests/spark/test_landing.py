@@ -306,6 +306,21 @@ def test_the_command_resumes_from_its_table_and_keeps_malformed_rows(hub, spark,
 
 @needs_limits
 @pytest.mark.long
+def test_a_job_that_ends_before_its_next_trigger_is_not_behind(hub, spark, cli, tmp_path, monkeypatch):
+    def end_the_job(table, dates):
+        raise OSError("ended after the commit")
+
+    monkeypatch.setenv("DEP2P_DATA_DIR", str(hub.folder))
+    monkeypatch.setattr(ReadingsTable, "tidy", end_the_job)
+    hub.queues.create("hourly", {"capture": "hourly"})
+    hub.put("hourly", [1, 2])
+    done = cli("queue", "land", "hourly", str(tmp_path / "lake"), "--realm", "team", "--every", "1h")
+    assert "2 rows" in done.out and "ended after the commit" in done.err
+    assert [each.lag for each in hub.queues.info("hourly").readers] == [0]
+
+
+@needs_limits
+@pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.skipif(not (shutil.which("faketime") and shutil.which("mosquitto_pub")), reason="needs both programs")
 def test_readings_land_once_through_an_outage_and_kills_on_a_cluster():

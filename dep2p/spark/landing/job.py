@@ -7,6 +7,7 @@ with a new checkpoint, so the table is the only state, and each message enters i
 import tempfile
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,10 +18,13 @@ from pyspark.sql import DataFrame, SparkSession
 
 from dep2p.base.files.bounded_files import read_text
 from dep2p.errors import ConfigError
+from dep2p.protocols.queues.operations.offsets import ReadMark
 from dep2p.spark import register
 from dep2p.spark.landing.files import WRITTEN_SCHEMA, WrittenFile, write_files
 from dep2p.spark.landing.rows import table_rows
 from dep2p.spark.landing.table import ReadingsTable
+from dep2p.spark.options import StreamReadOptions, parse_options
+from dep2p.spark.planning import ReadPlanner
 from dep2p.spark.stream import marks_in
 
 _OFFSETS_BYTES_MAX: Final = 256 << 20
@@ -69,6 +73,7 @@ def land(
                 count, malformed = sum(each.rows for each in files), sum(each.malformed for each in files)
                 behind = sum(mark.ahead for mark in marks)
                 on_batch(LandedBatch(version, count, malformed, behind, time.monotonic() - started_s))
+                _report_position(source, marks)
                 table.tidy({each.date for each in files})
         except Exception as error:
             errors.append(error)  # Spark would give it back as the text of a traceback
@@ -83,6 +88,14 @@ def land(
             raise errors[0] if errors else error from None
         finally:
             query.stop()
+
+
+def _report_position(source: Mapping[str, object], marks: list[ReadMark]) -> None:
+    """Tell the queue of a commit. The source would do so only at the next trigger, which may never come."""
+    options = parse_options(StreamReadOptions, source)
+    if options.group_id:
+        with closing(ReadPlanner(options, is_first=False)) as planner:
+            planner.report_position(options.group_id, options.group_timeout_ms, marks)
 
 
 def write_batch(batch: DataFrame, table: ReadingsTable) -> list[WrittenFile]:
