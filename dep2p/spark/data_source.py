@@ -173,7 +173,10 @@ class _SinkWriter:
         if topic and topic not in names:
             raise ConfigError(f"the rows have no column {topic}, which the option topicColumn names: select it")
         if "order" in names and not (options.queue or options.retain):
-            raise ConfigError("the column order is for queues and retained topics: drop it, and sort within partitions")
+            raise ConfigError(
+                "the column order is for queues and retained topics: drop it, and sort within partitions, which a "
+                "stream can do in foreachBatch"
+            )
         types = _SINK_TYPES | {topic: ("string",)}
         for name, column in zip(names, schema, strict=True):
             if name in types and names.count(name) > 1:

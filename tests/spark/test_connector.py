@@ -819,6 +819,27 @@ def test_the_howto_counts_the_backlog_of_an_offline_site(hub, registered, tmp_pa
     assert [json.loads(row["value"])["celsius"] for row in hub.read("revised")] == [20, 1, 21.5]
 
 
+@pytest.mark.long
+def test_the_howto_sends_the_averages_of_a_backlog_in_order(hub, registered, tmp_path):
+    page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()
+    first, _, ending = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    code = first.partition("sink = ")[0] + ending
+    for old, new in {'"readings"': '"beds"', "checkpoints/": f"{tmp_path}/", 'realm="team"': f"**{hub.way}"}.items():
+        code = code.replace(old, new)
+    hub.queues.create("beds", {"capture": "beds.>"})
+    hub.queues.create("display", {"capture": "averages.>"})
+    for minute in range(10):
+        hub.client.publish("beds.a", {"at": f"2026-01-01T00:0{minute}:30Z", "celsius": minute})
+    hub.until_kept("beds", 10)
+    exec(code, names := {"spark": registered})
+    try:
+        names["query"].processAllAvailable()
+    finally:
+        names["query"].stop()
+    hub.until_kept("display", 8)
+    assert [json.loads(row["value"])["celsius"] for row in hub.read("display")] == [*range(8)]
+
+
 def test_an_ending_script_waits_for_the_last_events_of_its_query(registered, monkeypatch):
     from dep2p.spark import late_rows
 
