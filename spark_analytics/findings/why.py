@@ -231,8 +231,20 @@ def steps_of(message: str, found: Analysis) -> list[MessageStep]:
         if row.state == "published" and row.node in captured_as:
             text += f" (published as {captured_as[row.node]})"
         text = f"channel {row.channel}: " * bool(row.channel) + text + f": {row.reason}" * bool(row.reason)
+        is_late = row.state == "received" and row.t - row.first_t > DELAYED_US
+        if is_late and (outage := _outage_between(found, row.peer, row.node, row.first_t)):
+            text += f"; late: {outage.text}"
         steps.append(MessageStep(row.msg, int(row.t), row.node, row.state, text))
     return steps
+
+
+def _outage_between(found: Analysis, sender: str, node: str, t: int) -> MessageLoss | None:
+    """Return the outage that hindered a message which was sent to a node at this time."""
+    publisher, reader = keys_of(pa.array([sender, node])).to_numpy().reshape(2, 1)
+    (cause,) = blamed(found.outage_spans, publisher, reader, np.array([t]))
+    outages = found.tables["outages"]
+    row = next(outages[outages["outage"] == cause].itertuples(), None)
+    return None if row is None else MessageLoss(node, row.kind, outage_text(found, row))
 
 
 def _programs(events: pd.DataFrame, readers: pd.DataFrame, node: str, t: int) -> tuple[str, ...]:
@@ -307,11 +319,7 @@ class _Scene:
 
     def outage(self, node: str) -> MessageLoss | None:
         """Return the outage on which the report blames a delivery to this node."""
-        publisher, reader = keys_of(pa.array([self._publisher or node, node])).to_numpy().reshape(2, 1)
-        (cause,) = blamed(self._found.outage_spans, publisher, reader, np.array([self._t]))
-        outages = self._found.tables["outages"]
-        row = next(outages[outages["outage"] == cause].itertuples(), None)
-        return None if row is None else MessageLoss(node, row.kind, outage_text(self._found, row))
+        return _outage_between(self._found, self._publisher or node, node, self._t)
 
     def loss(self, node: str) -> tuple[str, str]:
         outage = self.outage(node)

@@ -137,6 +137,15 @@ def test_lanes_have_their_own_order_and_why_takes_the_ids_of_the_outbox(tmp_path
     assert [each.state for each in story.steps] == ["created", "sending", "received", "acknowledged"]
 
 
+def test_why_names_the_outage_that_delayed_a_message_of_the_outbox(tmp_path):
+    actors = {"senders": (Actor("s", "mqtt1", 0, "topic0"),), "readers": (Actor("r", "capture", 1, "topic0"),)}
+    steps = Step(1, "send", 0, "s"), Step(3, "partition", 0, lasts_s=60), Step(5, "send", 0, "s")
+    _, report = traced(Plan(0, hubs=2, steps=steps, **actors), tmp_path)
+    for number, is_late in ((1, False), (2, True)):
+        story = why(f"{report.tables['delivery']['peer'][0]}:{CLIENT_LANE * LANE_SPAN + number}", tmp_path)
+        assert ["was cut off" in each.text for each in story.steps if each.state == "received"] == [is_late]
+
+
 def test_a_clock_that_is_wrong_for_less_than_a_minute_is_corrected(tmp_path):
     actors = {"senders": (Actor("s", "publish", 1, "topic0"),), "readers": (Actor("r", "program", 2, "topic0"),)}
     before, during = (Step(at_s, "send", 1, "s", count=3) for at_s in (1, 60))
@@ -185,6 +194,15 @@ def test_the_view_of_deliveries_agrees_on_jobs(jobs, spark, local_engine, tmp_pa
     local_engine.compact([str(jobs[0])], str(tmp_path))
     rows = dataframes.deliveries(spark, tmp_path).select("due", "delivered").collect()
     assert list(map(tuple, rows)) == [(True, True)] * 52
+
+
+def test_a_job_is_not_missing_at_a_site_whose_worker_is_just_returning(tmp_path):
+    senders = (Actor("s", "mqtt1", 0, "topic0"),)
+    readers = tuple(Actor(f"r{machine}", "shared", machine, "topic0") for machine in range(2))
+    sends = [Step(10 + index / 20, "send", 0, "s", count=1) for index in range(80)]
+    steps = Step(1, "stop", 1, lasts_s=9), *sends
+    report = _checked(Plan(0, "lan", 2, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report)["s", "lost"] == 0
 
 
 def test_a_job_that_expires_for_its_only_worker_is_lost(tmp_path):

@@ -190,7 +190,8 @@ class RealmPublisher:
         progress = _Progress(batch, client, self._headers_of(batch, client), await self._unwanted(batch))
         for index in self._beyond_gossip(progress):
             audience = await self._route(progress, index)
-            if audience is None and not batch.messages[index].retain:
+            message = batch.messages[index]
+            if audience is None and not message.retain and not self._is_traced_job(message):
                 continue  # gossip takes it with its neighbours
             if progress.sent < index or self.plain.is_busy:
                 await self._gossip_until(progress, index)
@@ -200,6 +201,12 @@ class RealmPublisher:
         await self._gossip_until(progress, len(batch.messages))
         await self._wait_for_disk(batch, progress.appended, progress.unflushed)
         await self._publish_refused_values(batch, progress.appended, client)
+
+    def _is_traced_job(self, message: MqttMessage) -> bool:
+        """Whether the trace needs a message's id, or a site whose worker is returning would seem to miss it."""
+        if self._pubsub.router_trace.log is None or not self._sites:
+            return False
+        return bool(self._dispatch.table.route(message.topic).groups)
 
     def _headers_of(self, batch: Publications, client: str) -> list[MessageHeaders]:
         now, levels = self._clock(), {each.qos for each in batch.messages}
@@ -467,7 +474,8 @@ class RealmPublisher:
         name, message, packet = batch.names[index], batch.messages[index], batch.packets.get(index)
         if audience is None:
             with self.plain.patience.for_bodies([message.payload]):
-                await self._pubsub.publish(name, message.payload, on_no_peers="ok", origin=self, headers=headers)
+                sent = await self._pubsub.publish(name, message.payload, on_no_peers="ok", origin=self, headers=headers)
+            trace_jobs(self._pubsub.router_trace, self._dispatch, message, sent.id)
             return
         if packet is not None and self.ids.has(packet, message):
             if not message.retain:
