@@ -3,6 +3,9 @@
 Invariant: a capture in the directory has been given every waiting message that is due at any capture of its topic.
 Either it was known when the message was accepted, or it got a backfill when it became known. So a message whose capture
 has ended can go if and only if the directory has another one.
+
+This runs at each author, over its own log. What the old capture had confirmed is no longer there: a new capture gets
+that history only from another copy (dep2p/pubsub/capture/repair.py).
 """
 
 import math
