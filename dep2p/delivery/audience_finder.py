@@ -1,4 +1,9 @@
-"""Answers "who wants this message" from the directory of readers, without asking anybody."""
+"""Answers "who wants this message" from the directory of readers, without asking anybody.
+
+Invariant: unless the publisher names its readers, an audience that is found out of touch is provisional, so a copy
+waits for readers that are learnt later. Nothing here awaits, so the readers, that mark and the version are all of one
+moment.
+"""
 
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
@@ -188,7 +193,8 @@ class AudienceFinder:
 
 def _is_reading(row: ReaderRow) -> bool:
     has_session = row.kind is ReaderKind.SHARE and row.state is RowState.RETURNING
-    return (row.state is RowState.OPEN or has_session) and (row.kind in ORDERED_KINDS or row.is_worker)
+    is_subscribed = row.state is RowState.OPEN or has_session
+    return is_subscribed and (row.kind in ORDERED_KINDS or row.is_worker)
 
 
 def _explains_subscription(row: ReaderRow) -> bool:

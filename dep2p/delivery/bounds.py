@@ -90,7 +90,8 @@ class LogBounds:
         pressure = used / self._capacity_bytes  # of the limit, or of the disk if that ends sooner
         is_awaited, is_dispensable = entry.is_awaited(lane), entry.is_dispensable(lane)
         has_set_limits = self._limits_all_items or self._limits_all_bytes
-        if is_awaited or entry.is_expendable or (has_set_limits and entry.may_skip(lane)):
+        is_always_limited = is_awaited or entry.is_expendable
+        if is_always_limited or (has_set_limits and entry.may_skip(lane)):
             is_full = self.is_full(lane, entry.name, entry.size_bytes, math.inf if entry.is_long_lived else entry.ttl_s)
         else:
             is_full = self._is_out_of_numbers(lane)

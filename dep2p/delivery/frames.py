@@ -64,12 +64,11 @@ class FrameWriter:
         """Encode messages as one frame if they are alike and consecutive; otherwise return None."""
         first = messages[0]
         bodies = [message.body for message in messages]
-        if (
-            len({message.head for message in messages}) == 1
-            and max(map(len, bodies)) < self._small_bytes
-            and fits_batch(first.head, bodies)
-            and [message.number for message in messages] == list(range(first.number, first.number + len(messages)))
-        ):
+        share_head = len({message.head for message in messages}) == 1
+        fit_one_frame = share_head and max(map(len, bodies)) < self._small_bytes and fits_batch(first.head, bodies)
+        if not fit_one_frame:
+            return None
+        if [message.number for message in messages] == list(range(first.number, first.number + len(messages))):
             return encode_batch(first.number, first.head, bodies)
         return None
 
@@ -94,7 +93,8 @@ def _parts(messages: list[Receipt]) -> Iterator[list[Receipt]]:
     start = size = 0
     for at, each in enumerate(messages):
         size += len(each.body)
-        if at > start and (size > _RECORDS_BYTES or at - start >= RECORDS_MAX or each.number < messages[at - 1].number):
+        is_full = size > _RECORDS_BYTES or at - start >= RECORDS_MAX
+        if at > start and (is_full or each.number < messages[at - 1].number):
             yield messages[start:at]
             start, size = at, len(each.body)
     yield messages[start:]

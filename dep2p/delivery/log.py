@@ -317,15 +317,18 @@ class MessageLog:
         """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""
         lane, new = entry.lane, entry.receipt
         context, core, size = self.context, lane.core, new.size_bytes
-        if (
-            context.nursery is None
-            or context.is_draining
-            or lane.tail.items
+        is_closed = context.nursery is None or context.is_draining
+        if is_closed:
+            return False
+        is_lane_long = (
+            lane.tail.items
             or lane.items >= context.limits.delivery_queue_items_max
             or lane.size_bytes + size > context.limits.delivery_queue_bytes_max
-            or self._journal.store.used_bytes + size > self.bounds.unchecked_bytes
-            or core.next_number > NUMBER_MAX
-        ):
+        )
+        if is_lane_long:
+            return False
+        needs_space_check = self._journal.store.used_bytes + size > self.bounds.unchecked_bytes
+        if needs_space_check or core.next_number > NUMBER_MAX:
             return False
         number = new.number = core.reserve()
         lane.count(1, size)
@@ -345,7 +348,10 @@ class MessageLog:
     def attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
         """See `Attempt`."""
         full = self._try_to_append(entry, first_of)
-        if full is not None and entry.is_from_client and (full.lane == UNASKED_LANE or self.is_gone(full)):
+        if full is None:
+            return None
+        would_wait_in_vain = entry.is_from_client and (full.lane == UNASKED_LANE or self.is_gone(full))
+        if would_wait_in_vain:
             entry.error = self._refusal(full)
             return None
         return full

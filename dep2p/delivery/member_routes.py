@@ -104,9 +104,9 @@ class MemberRoutes:
             return
         if self._has_third_member and lane in self._through_hub:
             self._handover_of(lane).parcels.route(lane)
-        elif (
-            lane.link is None and lane.peer not in self._own_leaves and self._is_away(lane) and self._may_hand_on(lane)
-        ):
+            return
+        is_out_of_reach = lane.link is None and lane.peer not in self._own_leaves and self._is_away(lane)
+        if is_out_of_reach and self._may_hand_on(lane):
             self._handover_of(lane).parcels.offer(lane)
 
     def paged_in(self, lane: PeerSender) -> None:

@@ -1,4 +1,8 @@
-"""Remembers what this node's programs read, so that their messages wait for them across a restart."""
+"""Remembers what this node's programs read, so that their messages wait for them across a restart.
+
+Invariant: an open subscription never also counts as ended, returning or overdue, because opening it removes it from all
+three. So no deadline gives up on a program that is subscribed.
+"""
 
 import math
 from collections.abc import Callable

@@ -129,9 +129,10 @@ class ProgramFeed:
     def is_awaited(self, arrival: Arrival) -> bool:
         """Whether a program that is not subscribed now should get the message all the same."""
         topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
-        return self.filters.is_returning(topic) or (
-            (was_returned or arrival.is_for_programs) and self.filters.was_read(topic)
-        )
+        if self.filters.is_returning(topic):
+            return True
+        is_owed_to_program = was_returned or arrival.is_for_programs
+        return is_owed_to_program and self.filters.was_read(topic)
 
     def forget(self, arrival: Arrival) -> None:
         """Wait no longer for a program."""

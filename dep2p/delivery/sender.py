@@ -1,4 +1,9 @@
-"""The sending end of reliable delivery: one lane of the log, and the link that carries it."""
+"""The sending end of reliable delivery: one lane of the log, and the link that carries it.
+
+Invariant: a lane has at most one task that opens links, and one that pages in its tail, because `_is_kept` and
+`_is_paging` are set in the step that starts each. A new message joins the tail while that has any, so it overtakes none
+that is only on disk.
+"""
 
 import logging
 from collections import Counter, deque
@@ -368,7 +373,8 @@ class PeerSender:
         if len(unsettled) + items > self._window_items + self.waiting_for_programs:
             if len(unsettled) + items > self._window_items + _WAITING_ITEMS_MAX or not self._may_pass_program():
                 return False
-        has_own = not unsettled or ((self.link is not None or self.is_forwarded) and self.size_bytes < _WINDOW_BYTES)
+        is_served = self.link is not None or self.is_forwarded
+        has_own = not unsettled or (is_served and self.size_bytes < _WINDOW_BYTES)
         return has_own or context.resident_bytes <= context.limits.delivery_queue_bytes_max
 
     def _may_pass_program(self) -> bool:
@@ -460,7 +466,8 @@ class PeerSender:
     @property
     def is_idle(self) -> bool:
         """Whether nothing waits, and there is no link."""
-        return self.core.is_settled and self.link is None and not self._is_kept and not self.came and not self.pins
+        has_finished_sending = self.core.is_settled and self.link is None and not self._is_kept
+        return has_finished_sending and not self.came and not self.pins
 
     def peer_came(self) -> None:
         """Try at once: the peer can be reached now."""

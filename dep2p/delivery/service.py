@@ -394,9 +394,10 @@ class ReliableDelivery:
 
     async def _store(self, entry: SingleEntry, wait: bool, is_optional: bool) -> None:
         admission = self.context.admission
+        may_wait = wait and not is_optional
         if not admission.lines and self._log.append_direct(entry):
             await entry.caller.wait()
-        elif wait and not is_optional and entry.lane in admission.lines and len(entry.receipt.body) < self._small_bytes:
+        elif may_wait and entry.lane in admission.lines and len(entry.receipt.body) < self._small_bytes:
             await admission.sleep(entry.lane, partial(self._attempt, entry), entry.caller)
         else:
             await self.accept(entry.receipt, wait=wait, is_optional=is_optional)

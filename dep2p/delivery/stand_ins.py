@@ -1,4 +1,8 @@
-"""Receipts for messages that may move to other lanes: the publisher holds one that ends as the moved messages do."""
+"""Receipts for messages that may move to other lanes: the publisher holds one that ends as the moved messages do.
+
+Invariant: a stand-in ends at most once, and its state is final. `_end` checks that, and empties `parts`, so the later
+results of those parts are ignored.
+"""
 
 from collections.abc import Sequence
 from functools import partial

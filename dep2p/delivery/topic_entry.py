@@ -1,4 +1,9 @@
-"""New published messages on their way into the log."""
+"""New published messages on their way into the log.
+
+Invariant: `TopicEntry.write` returns one receipt for each message and lane, message by message, because `_copies`
+follows the order of `lanes`: readers, workers, passed captures, unknown readers. `published` relies on that to find
+each message's receipts.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -113,13 +118,14 @@ class TopicEntry(LogEntry):
         )
 
     def may_skip(self, lane: PeerSender) -> bool:
-        parts, audience, topic = self._parts, self.audience, self.name
-        has_left = lane.is_waiting_for_program(topic) and not (
-            lane.peer in audience.capturing
-            or parts.finder.is_subscribed(lane.peer, topic)
-            or (lane.peer == parts.own and parts.pubsub.joined.has_subscription(topic))
-        )
-        return parts.lanes.may_skip(audience, lane, topic if has_left else "")
+        has_left = lane.is_waiting_for_program(self.name) and not self._is_still_read_by(lane.peer)
+        return self._parts.lanes.may_skip(self.audience, lane, self.name if has_left else "")
+
+    def _is_still_read_by(self, peer: PeerId) -> bool:
+        parts, topic = self._parts, self.name
+        if peer in self.audience.capturing or parts.finder.is_subscribed(peer, topic):
+            return True
+        return peer == parts.own and parts.pubsub.joined.has_subscription(topic)
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         if self.refusals:

@@ -219,7 +219,8 @@ class TopicReceiver:
         is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
         is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
         has_id = message.seqno != bytes(8)  # a job that a site has passed on has none
-        if has_id and (is_kept or is_read or self._is_kept_for_programs(arrival)):
+        has_reader_now = is_kept or is_read
+        if has_id and (has_reader_now or self._is_kept_for_programs(arrival)):
             if self._traced_as.setdefault(message.id, arrival.job_of) == arrival.job_of:
                 self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
 
@@ -236,18 +237,18 @@ class TopicReceiver:
             return str(error)
         return ""
 
+    def _is_read_here(self, arrival: Arrival) -> bool:
+        """Whether a program or the MQTT broker needs the content."""
+        topic = arrival.message.topic
+        return arrival.is_shared_job or self._pubsub.joined.has_subscription(topic) or self.is_broker_expected(topic)
+
     async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
         """Remove the seal and ask the validators; return the reason of a rejection."""
         message, payload = arrival.message, arrival.message.data
         try:
             if is_sealed(payload):
                 arrival.payload = None  # a capture keeps it sealed
-                if (
-                    is_judged
-                    or arrival.is_shared_job
-                    or self._pubsub.joined.has_subscription(message.topic)
-                    or self.is_broker_expected(message.topic)
-                ):
+                if is_judged or self._is_read_here(arrival):
                     payload = arrival.payload = await self._context.open_sealed("topic", message.topic, payload)
             if is_judged:
                 await self._pubsub.validators.judge_own(message.topic, payload, arrival.author, message.headers)

@@ -1,4 +1,8 @@
-"""Whether this node is in touch with its realm, so that it knows who reads a topic now."""
+"""Whether this node is in touch with its realm, so that it knows who reads a topic now.
+
+Invariant: a wait that times out never makes the readers count as known, because `is_complete` does not depend on
+`learn`. The timeout only spares later publishes the same wait.
+"""
 
 import math
 from collections.abc import Callable

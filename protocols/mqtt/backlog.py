@@ -266,7 +266,8 @@ class MqttBacklog:
             heapq.heappush(
                 self._expiries, EntryExpiry(entry.message.expires_at_s, self.last, _own_bytes(entry, shared))
             )
-        may_leave = is_absent and self.partition and not (entry.share or self._space.journal.is_full)
+        is_stored_for_later = is_absent and self.partition
+        may_leave = is_stored_for_later and not (entry.share or self._space.journal.is_full)
         if may_leave and self.size_bytes + entry.size_bytes > RESIDENT_BYTES:
             self._count_unread(1, _own_bytes(entry, shared))
         else:

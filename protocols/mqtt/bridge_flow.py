@@ -45,6 +45,12 @@ class BridgeEnding(Enum):
     BAD_MESSAGE = auto()
 
 
+class _PublishIdentity(Struct, frozen=True):
+    packet_id: int
+    topic_crc: int
+    size_bytes: int
+
+
 class BridgePublish(Struct, eq=False):
     """A PUBLISH for the other broker. At QoS 0, its packet id is 0."""
 
@@ -61,15 +67,15 @@ class BridgePublish(Struct, eq=False):
         return 0 if self.packet_id else len(self.data) + len(self.topic) + _OBJECT_BYTES
 
     @property
-    def identity(self) -> tuple[int, int, int]:
+    def identity(self) -> _PublishIdentity:
         """What stays the same when it is sent again."""
-        return self.packet_id, crc32(self.topic), len(self.data)
+        return _PublishIdentity(self.packet_id, crc32(self.topic), len(self.data))
 
 
 class _Suspect(Struct):
     """The first unacknowledged message of connections that have failed."""
 
-    identity: tuple[int, int, int]
+    identity: _PublishIdentity
     failures: int = 0
     failed_witnesses: list[bytes] = []
     """Their topics."""
@@ -159,7 +165,10 @@ class BridgeFlow:
     def _needs_witness(self, publish: BridgePublish) -> bool:
         """Every other connection tries the suspect itself, in case all the others are the bad ones."""
         suspect = self._history.suspect
-        if suspect is None or suspect.verdict or self._is_witnessed or suspect.identity != publish.identity:
+        if suspect is None:
+            return False
+        has_enough_evidence = suspect.verdict or self._is_witnessed
+        if has_enough_evidence or suspect.identity != publish.identity:
             return False
         return suspect.failures >= _FAILURES_BEFORE_WITNESS and suspect.failures % 2 == 1
 

@@ -380,7 +380,9 @@ class MqttBroker:
         """Undo the retained wills that another site published for clients that are still connected."""
         for session in self.sessions.values():
             status, will = session.status, session.record.will
-            if session.outlet and status and will and is_replaced(self._table.route(status.topic).name, will):
+            if not session.outlet:
+                continue
+            if status and will and is_replaced(self._table.route(status.topic).name, will):
                 self.dispatch.publish_for_client(status, now)
 
     def prompt_births(self, site: MqttSite, now: float) -> None:
@@ -391,7 +393,10 @@ class MqttBroker:
         error = MqttError(ReasonCode.UNSPECIFIED_ERROR, "another site has published the will: connect again")
         for session in list(self.sessions.values()):
             record, will = session.record, session.record.will
-            if session.outlet is None or will is None or will.message.retain or session.status:
+            if session.outlet is None or will is None:
+                continue
+            is_retained_state = will.message.retain or session.status
+            if is_retained_state:
                 continue
             topic = will.message.topic
             would_lose = not record.expiry_s and any(each.qos for each in record.filters.values())

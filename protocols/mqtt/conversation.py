@@ -300,7 +300,8 @@ class MqttConversation:
             route = self._dispatch.table.route(message.topic)
             if route is not self._allowed:
                 self._require_publish(session.rights, route)
-            if journal.is_full and message.qos and route.needs_disk and not _is_received(session, packet):
+            lacks_disk_space = journal.is_full and message.qos and route.needs_disk
+            if lacks_disk_space and not _is_received(session, packet):
                 raise MqttError(ReasonCode.QUOTA_EXCEEDED, "the daemon's disk is full: send the message again later")
         except MqttError as error:
             reason = self._refuse_publish(session, message, route, error)
@@ -334,7 +335,8 @@ class MqttConversation:
         # MQTT 3.1.1 has no negative acknowledgement, and a positive one would hide the loss.
         is_final = bool(message.origin) and error.reason is not ReasonCode.QUOTA_EXCEEDED
         is_final |= _acl_denies(session.rights, route)
-        if error.reason in _FATAL or (message.qos and not self._can_refuse and not is_final):
+        would_hide_loss = message.qos and not self._can_refuse and not is_final
+        if error.reason in _FATAL or would_hide_loss:
             raise error
         self._refused("publishes_refused", error)
         return error.reason

@@ -186,7 +186,9 @@ class MqttDecoder:
         flags, keep_alive_s = reader.number(1), reader.number(2)
         has_will, will_qos, will_retain = flags & 0x04, flags >> 3 & 3, bool(flags & 0x20)
         has_password, has_user = flags & 0x40, flags & 0x80
-        if flags & 1 or will_qos == 3 or (not has_will and (will_qos or will_retain)):
+        has_reserved_flag = flags & 1
+        has_stray_will_flags = not has_will and (will_qos or will_retain)
+        if has_reserved_flag or will_qos == 3 or has_stray_will_flags:
             raise malformed("the flags of CONNECT are not valid")
         if has_password and not has_user and not self.is_v5:
             raise malformed("MQTT 3.1.1 needs a user name beside the password: any name will do")

@@ -94,7 +94,8 @@ class Failover:
         for client_id, stamped in update.clients.items():
             if is_trusted:
                 self._note_place(site, scope, client_id, stamped)
-            if site.peer in self.peers or (ends_users and scope == self.scope and _is_user(stamped[0])):
+            shares_users = ends_users and scope == self.scope
+            if site.peer in self.peers or (shares_users and _is_user(stamped[0])):
                 self._end_older(client_id, *stamped, now)
         for client_id, stamped in update.moved.items():
             if ends_users and _is_user(stamped[0]):

@@ -52,7 +52,10 @@ class JobElection:
             informed = [each for each in sites if gets_it(each.peer)]
             key = group.text, job.job_id  # a will has the same one in each outage of its site
             is_new = self.copies.renew(*key) if job.will_id else not self._is_known(*key)
-            if not is_new or (not group.sessions and (informed or not sites)):
+            if not is_new:
+                continue
+            has_no_part = not group.sessions and (informed or not sites)
+            if has_no_part:
                 continue
             peer = self._site_in_turn(group, sites if is_late or not group.sessions else informed, message_id, is_late)
             copy = JobCopy(peer, group.text, job, message_id)

@@ -105,7 +105,8 @@ class BrokerJournal:
 
     def commit_trims(self) -> None:
         """Ask for a commit if trims or deferred records are waiting for one, or messages for space."""
-        if self._batch.trims or self._cuts or self._deferred or self.is_full:
+        awaits_commit = self._batch.trims or self._cuts or self._deferred
+        if awaits_commit or self.is_full:
             self._is_retry_due = self.is_full
             self._has_due_trims = True
             self.on_change()
@@ -117,7 +118,8 @@ class BrokerJournal:
     @property
     def has_changes(self) -> bool:
         """Whether there is something to commit."""
-        return bool(self._records) or self.ticket > self._taken or self._has_due_trims or self._failed is not None
+        has_new_writes = bool(self._records) or self.ticket > self._taken
+        return has_new_writes or self._has_due_trims or self._failed is not None
 
     def take_changes(self, *, with_publishes: bool = True) -> StoreBatch:
         """Return the next batch. While the disk is full, it has messages only after `commit_trims`."""

@@ -129,7 +129,8 @@ class StoredBroker:
                 found.expiries.append(EntryExpiry(entry.message.expires_at_s, seq, entry.size_bytes))
             if partition:
                 found.shared[seq] = partition
-            if is_whole or seq <= progress.sent or entry.share or size <= RESIDENT_BYTES:
+            must_be_resident = is_whole or seq <= progress.sent or entry.share
+            if must_be_resident or size <= RESIDENT_BYTES:
                 found.entries[seq] = entry
             else:
                 found.unread += 1

@@ -163,14 +163,18 @@ class MqttSite:
     @property
     def awaits_interest(self) -> bool:
         """Whether it has yet to hear from this site itself what the clients here subscribe to."""
-        return self.lacks_interest and (self.follows_room or self.is_hub_bypassed or not self.is_indirect)
+        if not self.lacks_interest:
+            return False
+        return self.follows_room or self.is_hub_bypassed or not self.is_indirect
 
     @property
     def has_news(self) -> bool:
         """Whether an update is due."""
         lacks_state = self.awaits_interest or self.lacks_wills or self.lacks_sites or self.lacks_room
         lacks_clients = self.lacks_clients or self.lacks_moved
-        return bool(lacks_state or lacks_clients or self.questions or self.backlog.entries or self.record.was_lost)
+        if lacks_state or lacks_clients:
+            return True
+        return bool(self.questions or self.backlog.entries or self.record.was_lost)
 
     @property
     def has_unshared(self) -> bool:

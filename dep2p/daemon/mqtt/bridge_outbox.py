@@ -1,4 +1,8 @@
-"""The waiting and refused messages of the bridges, as `dep2p outbox` shows and changes them."""
+"""The waiting and refused messages of the bridges, as `dep2p outbox` shows and changes them.
+
+Invariant: a crash during a replay may repeat a message, but cannot lose it, because the set-aside copy is removed only
+after the new entry of the backlog is committed.
+"""
 
 from collections.abc import Iterator, Mapping
 from itertools import islice

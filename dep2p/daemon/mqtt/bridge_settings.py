@@ -62,7 +62,8 @@ class BridgeSettings:
             self._check_topic(topic)
         if config.publishes_per_s < 0:
             raise ConfigError(f"{self._where}: publishes_per_s must be 0 (no limit) or more.")
-        if not config.tls and (config.ca_file or config.cert_file or config.alpn):
+        has_tls_settings = config.ca_file or config.cert_file or config.alpn
+        if has_tls_settings and not config.tls:
             raise ConfigError(f"{self._where}: TLS is off, but it has certificates or alpn. Remove one or the other.")
         if not config.alpn.isascii() or len(config.alpn) > 255:
             raise ConfigError(f'{self._where}: alpn must be a short name in ASCII, such as "mqtt".')

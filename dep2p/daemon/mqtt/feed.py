@@ -166,7 +166,8 @@ class RealmFeed:
                 self._pubsub.leave(sink.state)
         finally:
             widened = self._sinks.keys() - exact
-            has_changed = self.names() != before or ((widened or self._widened) and exact != self._wanted)
+            is_or_was_widened = widened or self._widened
+            has_changed = self.names() != before or (is_or_was_widened and exact != self._wanted)
             self._wanted, self._widened = exact, widened
             only_shared = _apart_from(self._sinks, self._unshared)
             if has_changed or only_shared != self._only_shared:

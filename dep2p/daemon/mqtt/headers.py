@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
@@ -110,23 +111,33 @@ def mqtt_topic(name: str) -> bytes:
 
 def mqtt_message(name: str, body: bytes, headers: MessageHeaders, published_at_s: float) -> MqttMessage:
     """Return a message of the realm as MQTT clients get it. One of a native program has QoS 1."""
-    qos, retain, properties, expiry_s, origin = _mqtt_fields(headers)
-    is_removal = retain and not body  # its expiry of 0 is meant for keepers
-    expires_at_s = None if expiry_s is None or is_removal else published_at_s + expiry_s
-    return MqttMessage(mqtt_topic(name), body, qos, retain, properties, expires_at_s, origin=origin)
+    fields = _mqtt_fields(headers)
+    is_removal = fields.retain and not body  # its expiry of 0 is meant for keepers
+    expires_at_s = None if fields.expiry_s is None or is_removal else published_at_s + fields.expiry_s
+    return MqttMessage(
+        mqtt_topic(name), body, fields.qos, fields.retain, fields.properties, expires_at_s, origin=fields.origin
+    )
+
+
+class _HeaderFields(Struct, frozen=True):
+    qos: int
+    retain: bool
+    properties: bytes
+    expiry_s: float | None
+    origin: str
 
 
 @lru_cache(maxsize=256)
-def _mqtt_fields(headers: MessageHeaders) -> tuple[int, bool, bytes, float | None, str]:
+def _mqtt_fields(headers: MessageHeaders) -> _HeaderFields:
     qos, expiry_ms = headers.own.get(OwnHeader.MQTT_QOS), headers.own.get(OwnHeader.EXPIRY_MS)
     exact, client = headers.own.get(OwnHeader.MQTT_PROPERTIES), headers.own.get(OwnHeader.MQTT_CLIENT)
     parts = [exact] if isinstance(exact, bytes) else [_property_of(*each) for each in headers.items()]
-    return (
-        qos if type(qos) is int and 0 <= qos <= 2 else 1,
-        OwnHeader.RETAIN in headers.own,
-        _if_valid(b"".join(map(_if_valid, parts))),
-        expiry_ms / 1_000 if isinstance(expiry_ms, int) else None,
-        client if isinstance(client, str) and client.startswith(ORIGIN_PREFIX) else "",
+    return _HeaderFields(
+        qos=qos if type(qos) is int and 0 <= qos <= 2 else 1,
+        retain=OwnHeader.RETAIN in headers.own,
+        properties=_if_valid(b"".join(map(_if_valid, parts))),
+        expiry_s=expiry_ms / 1_000 if isinstance(expiry_ms, int) else None,
+        origin=client if isinstance(client, str) and client.startswith(ORIGIN_PREFIX) else "",
     )
 
 

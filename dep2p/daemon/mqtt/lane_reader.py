@@ -145,7 +145,8 @@ class LaneReader:
         expected = self._dispatch.jobs.expected(now)
         for arrival in arrivals:
             native = arrival.message
-            if expected and arrival.record is not None and not arrival.is_from_client and arrival.groups.is_open:
+            may_await_workers = expected and arrival.record is not None and not arrival.is_from_client
+            if may_await_workers and arrival.groups.is_open:
                 self._keep_for_workers(arrival, expected, now)
             if arrival.age_s and self._traced.moved and not _was_taken(self._federation.cursors, arrival):
                 self._traced.arrived(native.id, native.topic, now - arrival.age_s)
@@ -196,11 +197,8 @@ class LaneReader:
         headers, author = arrival.message.headers, arrival.author
         if arrival.is_from_client:
             return author == self._own or is_in_update(headers, self._own) or leaves_out(headers, author, self._own)
-        return (
-            arrival.record is None
-            and comes_by_link(headers)
-            and (author == self._own or author in self._federation.sites)
-        )
+        is_marked_for_link = arrival.record is None and comes_by_link(headers)
+        return is_marked_for_link and (author == self._own or author in self._federation.sites)
 
     def _pass(self, arrival: Arrival) -> None:
         if (window := arrival.source.window) is not None:
@@ -293,7 +291,8 @@ class LaneReader:
         size = message_bytes(message)
         for target in route.targets:
             session, backlog = target.session, target.session.backlog
-            if target.qos and session.outlet is not None and backlog.count and not backlog.has_room(size):
+            can_make_room = target.qos and session.outlet is not None and backlog.count
+            if can_make_room and not backlog.has_room(size):
                 if self._stuck.get(session) != backlog.finished:
                     return session
         return None

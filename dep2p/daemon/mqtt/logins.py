@@ -97,7 +97,8 @@ class MqttLogins:
         self.scope: str = USER_PREFIX if listener is None else _scope_of(site, listener)
         """What precedes a user's name in its login."""
         self.mount: str = "" if listener is None else listener.prefix
-        self.is_used: bool = bool(listener or config.password_file or config.acl_file or config.allow_anonymous)
+        has_login_settings = config.password_file or config.acl_file or config.allow_anonymous
+        self.is_used: bool = bool(listener or has_login_settings)
         """Whether a client without a token counts as a user, and not as the daemon's owner."""
 
     async def watch(self, on_change: Callable[[], None], counts: Counter[str]) -> None:

@@ -1,4 +1,8 @@
-"""Publishes the messages of MQTT clients in the realm, and sets their retained values."""
+"""Publishes the messages of MQTT clients in the realm, and sets their retained values.
+
+Invariant: when `RealmPublisher.publish` returns, each message of QoS 1 or 2 that entered the log is committed, or is
+among the batch's failures. Every such entry is noted in `_Progress.appended`, and the call waits for all of those.
+"""
 
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -418,10 +422,8 @@ class RealmPublisher:
                 route = self._dispatch.table.route(message.topic)
                 if not self._sites_of(message) and (route.sites or self._declining(name, message)):
                     audience = await self._audience(name, message)
-                    if not (audience.is_provisional or audience.capturing or audience.groups) and {
-                        *audience.readers,
-                        *audience.present,
-                    } <= {self._own}:
+                    may_be_kept = audience.is_provisional or audience.capturing or audience.groups
+                    if not may_be_kept and {*audience.readers, *audience.present} <= {self._own}:
                         found.add(name)
         return found
 

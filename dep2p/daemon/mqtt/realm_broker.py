@@ -135,7 +135,8 @@ class RealmBroker:
         has_backlog = any(
             site.is_up and self.publisher.backlog_of(peer)[0] for peer, site in self.broker.federation.sites.items()
         )
-        return self.publisher.is_busy or self.publisher.plain.is_busy or self._links.is_busy or has_backlog
+        is_publishing = self.publisher.is_busy or self.publisher.plain.is_busy
+        return is_publishing or self._links.is_busy or has_backlog
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Raises StoreError if the store cannot be opened."""
@@ -280,7 +281,8 @@ class RealmBroker:
                 is_site = author == self.own or author in sites
                 is_native = not is_site or OwnHeader.MQTT_QOS not in headers.own
                 is_skipped = comes_by_link(headers) if is_site else leaves_out(headers, author, self.own)
-            if (is_skipped or is_native) and each.topic not in read and len(self._unconfirmed) < _UNCONFIRMED_MAX:
+            needs_confirmation = (is_skipped or is_native) and each.topic not in read
+            if needs_confirmation and len(self._unconfirmed) < _UNCONFIRMED_MAX:
                 self._unconfirmed.append(each.id)
             if is_skipped:
                 continue
@@ -289,7 +291,8 @@ class RealmBroker:
                 route = dispatch.table.route(message.topic)
             except MqttError:  # this node allows longer names than MQTT clients can use
                 continue
-            if gossip.overtaken and not (is_native or message.retain) and gossip.is_overtaken(each):
+            may_be_overtaken = gossip.overtaken and not (is_native or message.retain)
+            if may_be_overtaken and gossip.is_overtaken(each):
                 self.broker.space.counts["messages_dropped_overtaken"] += 1
             elif not route.is_local:
                 self._traced.passing_on(each.id)

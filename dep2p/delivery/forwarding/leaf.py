@@ -43,7 +43,8 @@ class LeafUploads:
 
     def _state(self, lane: PeerSender) -> UploadedLane:
         is_new, state = not self.parcels.has(lane), self.parcels.state(lane)
-        if is_new and lane.link is None and (first := state.first) is not None and first.is_restored:
+        is_untried = is_new and lane.link is None
+        if is_untried and (first := state.first) is not None and first.is_restored:
             lane.pause_expiry(STALL_S)
         return state
 
@@ -62,7 +63,8 @@ class LeafUploads:
         """See `LaneUploads`."""
         is_refused = any(self._state(each).direct_until_s > -math.inf for each in self._log.lanes_of(peer))
         is_connected = self._membership.verified_connection(peer) is not None
-        return not (is_refused or is_connected or self.parcels.is_failing) and self.holder() is not None
+        bypasses_hub = is_refused or is_connected or self.parcels.is_failing
+        return not bypasses_hub and self.holder() is not None
 
     def added(self, lane: PeerSender) -> None:
         """See `LaneUploads`."""

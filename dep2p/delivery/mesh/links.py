@@ -1,4 +1,8 @@
-"""The streams between mesh neighbours. Each carries messages one way, and may lose any of them."""
+"""The streams between mesh neighbours. Each carries messages one way, and may lose any of them.
+
+Invariant: a slow neighbour never blocks a sender, and its queue exceeds `_UNSENT_BYTES_MAX` by at most one message,
+because `send` drops and counts the rest. That is safe, since the author's lane still has them.
+"""
 
 from collections import Counter, deque
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""The reader's part: takes the mesh's parcels in the order of their lanes, as if a holder had sent them."""
+"""The reader's part: takes the mesh's parcels in the order of their lanes, as if a holder had sent them.
+
+Invariant: each lane of an author has at most one task, so its parcels are never handled side by side. A task starts
+only with a new source, and only that task removes the source, as it ends.
+"""
 
 from collections.abc import Callable
 from functools import partial

@@ -114,7 +114,8 @@ class KnownReaders:
 
     def _on_change(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         self._context.note(_NOTE + member, None if new == UNLISTED else msgpack.encode(new))
-        if new.rows and not old.rows and member != self.own and not self._topology.is_leaf:
+        has_first_readers = new.rows and not old.rows
+        if has_first_readers and member != self.own and not self._topology.is_leaf:
             self._membership.save_soon()  # after a restart, messages are kept only for known members
         for each in self.subscribers:
             each(member, old, new)

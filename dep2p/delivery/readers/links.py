@@ -1,4 +1,8 @@
-"""The streams on which this node exchanges tables of readers with its neighbours."""
+"""The streams on which this node exchanges tables of readers with its neighbours.
+
+Invariant: this node keeps at most one link of its own to each peer, because the peer enters `_opened` in the step that
+starts its task, and leaves only when that task ends.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress

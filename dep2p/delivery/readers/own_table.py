@@ -1,4 +1,8 @@
-"""Keeps this node's own table of readers up to date with its subscriptions and captures."""
+"""Keeps this node's own table of readers up to date with its subscriptions and captures.
+
+Invariant: the subscriptions that a shutdown closes stay in the table, so publishers go on keeping their messages.
+`freeze` declares them as the next run will, and `run` declares nothing after that.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Final
