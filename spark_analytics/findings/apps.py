@@ -127,3 +127,8 @@ def _backlogs(found: Analysis) -> list[Finding]:
             text = f"the backlog of {found.backlog_label(name)} at {found.label(node)} {grew}"
             result.append(Finding("look", "backlog", text, node, evidence={"name": name, "items": int(items.iloc[-1])}))
     return result
+
+
+def count_lost_publishes(found: Analysis) -> int:
+    """Count the lost reliable messages that had a topic. Its figures tell which of them arrived all the same."""
+    return sum(int(row.lost) for row in found.tables["delivery_names"].itertuples() if isinstance(row.topic, str))

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dep2p.spark_analytics.findings.apps import of_apps
+from dep2p.spark_analytics.findings.apps import count_lost_publishes, of_apps
 from dep2p.spark_analytics.findings.attacks import of_attacks
 from dep2p.spark_analytics.findings.loss_periods import with_loss_periods
 from dep2p.spark_analytics.findings.model import Finding
@@ -24,13 +24,8 @@ _LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-le
 def findings(found: Analysis, figures: Figures) -> list[Finding]:
     """Findings about an analysis: sentences with their evidence."""
     others = [*of_pubsub(found, figures), *of_apps(found, figures), *of_trace(found, figures)]
-    others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, _lost_publishes(found))
+    others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, count_lost_publishes(found))
     return sorted([*of_attacks(found), *others], key=lambda item: _ORDER[item.level])
-
-
-def _lost_publishes(found: Analysis) -> int:
-    """Count the lost reliable messages that had a topic. Its figures tell which of them arrived all the same."""
-    return sum(int(row.lost) for row in found.tables["delivery_names"].itertuples() if isinstance(row.topic, str))
 
 
 def _by_losses(items: list[Finding], figures: Figures, lost_publishes: int) -> list[Finding]:
