@@ -101,16 +101,19 @@ def changes(effects: list[TableEffect]) -> list[tuple[str, PeerId]]:
     return [(effect.kind, effect.peer) for effect in effects if isinstance(effect, MemberChanged)]
 
 
-def messages(effects: list[TableEffect]) -> list[tuple[int, object]]:
-    """The messages about records. Those about hubs have their own tests."""
-    sent = [
+def all_messages(effects: list[TableEffect]) -> list[tuple[int, object]]:
+    return [
         (effect.link, decode_members(frame))
         for effect in effects
         if isinstance(effect, SendFrames)
         for encoded in effect.frames
         for frame in FrameDecoder(300_000).feed(encoded)
     ]
-    return [(link, message) for link, message in sent if not isinstance(message, HubMessage)]
+
+
+def messages(effects: list[TableEffect]) -> list[tuple[int, object]]:
+    """The messages about records. Those about hubs have their own tests."""
+    return [(link, message) for link, message in all_messages(effects) if not isinstance(message, HubMessage)]
 
 
 def give(target: MemberTable, *envelopes: bytes, link: int = 1, now: float = 0.0) -> list[TableEffect]:

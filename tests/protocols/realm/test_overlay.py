@@ -13,7 +13,7 @@ from dep2p.protocols.realm.messages import decode_members
 from dep2p.protocols.realm.own_record import OwnRecord
 from dep2p.protocols.realm.record_store import RecordStore
 from dep2p.protocols.wire.frame import FrameDecoder
-from tests.protocols.realm.test_member_table import ADDR, KEYS, OWN, WALL_S, A, messages
+from tests.protocols.realm.test_member_table import ADDR, KEYS, OWN, WALL_S, A, all_messages
 
 
 def table(identity, *marks):
@@ -25,7 +25,7 @@ def table(identity, *marks):
 
 
 def deliver(effects, sender, receiver):
-    for link, message in messages(effects):
+    for link, message in all_messages(effects):
         deliver(receiver.handle(events.MessageReceived(link, message), 0.0), receiver, sender)
 
 
