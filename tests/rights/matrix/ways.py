@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 import trio
 
-from dep2p import AccessDeniedError, Dep2pError, Node, Realm, ServiceNotFoundError
+from dep2p import AccessDeniedError, Dep2pError, Lagged, Node, Realm, ServiceNotFoundError
 from dep2p.api.control.link import AnyOp, RouteOp
 from dep2p.api.control.monitor import TableName
 from dep2p.daemon.api.app import ControlApp, all_routes
@@ -646,7 +646,10 @@ class MemberWay:
             await trio.sleep(WAIT_S)
             await send()
             with trio.move_on_after(WAIT_S):
-                return (await anext(messages)).sender
+                heard = await anext(messages)
+                if isinstance(heard, Lagged):  # for what was denied under earlier rights
+                    heard = await anext(messages)
+                return heard.sender
         return None
 
     async def publish(self):
