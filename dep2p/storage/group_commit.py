@@ -132,8 +132,13 @@ class GroupCommit(Generic[B]):
             self.is_kicked = True
             self._sleeper.wake()
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Write until cancelled; `aclose` writes the rest. Raises NotOwnerError when another node owns the store."""
+        """Write until cancelled; `aclose` writes the rest. Raises NotOwnerError when another node owns the store.
+
+        Ctrl-C goes to the program's main task instead. Here it would drop a batch that was taken from its owner, or
+        leave one to the thread while the store closes.
+        """
         task_status.started()
         failures = 0
         while True:

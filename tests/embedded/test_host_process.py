@@ -12,8 +12,11 @@ import pytest
 import sniffio
 import trio
 
-from dep2p import Node
+from dep2p import Identity, Node, Realm
+from dep2p.client import Client
 from dep2p.embedded import guest
+from dep2p.storage.calls import StoreCalls
+from dep2p.testing import MemoryNetwork
 from tests.embedded.test_embedded_client import in_memory
 
 
@@ -109,6 +112,36 @@ def test_nodes_open_and_close_in_any_order_and_in_any_thread():
         assert len(set(await asyncio.gather(in_thread, *(use(3**power) for power in range(7))))) == 8
 
     asyncio.run(main())
+
+
+def test_ctrl_c_within_a_commit_lets_that_commit_end(tmp_path, monkeypatch):
+    commit = StoreCalls.commit
+
+    async def interrupted_commit(calls, *arguments):
+        if "queues" in calls.health.location:
+            monkeypatch.undo()
+            signal.raise_signal(signal.SIGINT)
+        await commit(calls, *arguments)
+
+    def opened():
+        host = MemoryNetwork().host(identity)
+        return Client.embedded(realm, data_dir=tmp_path, host=host, identity=identity)
+
+    async def create():
+        async with opened() as client:
+            await client.queues.create("first")
+            monkeypatch.setattr(StoreCalls, "commit", interrupted_commit)
+            await client.queues.create("second")
+            await trio.sleep_forever()
+
+    async def names():
+        async with opened() as client:
+            return [each.name for each in await client.queues.listing()]
+
+    realm, identity = Realm.generate("team"), Identity.generate()
+    with pytest.raises(KeyboardInterrupt):
+        trio.run(create)
+    assert trio.run(names) == ["first", "second"]
 
 
 PROGRAM = """
