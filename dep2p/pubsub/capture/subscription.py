@@ -1,12 +1,15 @@
 """A subscription that reads from capturing members, as its program holds it."""
 
-from typing import Protocol, Self
+from typing import Final, Protocol, Self
 
 import trio
 
 from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, OnFull, TopicMessage
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import RouterTrace
+
+_READ_AHEAD_ITEMS: Final = 2_048
+"""Two pages of history keep a fast program busy. More would only take memory, since the capture has the rest."""
 
 
 class Feeder(Protocol):
@@ -66,7 +69,7 @@ class HistorySubscription(Subscription):
         them."""
         self._feeder = feeder
         self._buffer_owner = _Owner(feeder)
-        super().__init__(self._buffer_owner, buffer_items, buffer_bytes, "pause")
+        super().__init__(self._buffer_owner, min(buffer_items, _READ_AHEAD_ITEMS), buffer_bytes, "pause")
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()

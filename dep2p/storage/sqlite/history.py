@@ -312,5 +312,5 @@ def _size_of(rows: Sequence[MessageRow]) -> int:
 def _checked_block(rows: list[MessageRow], method: str) -> Segment:
     """Return the row of a block. It is read back first, because it replaces the only copy of its messages."""
     block = MessageBlock(encode_block(rows, "zstd" if method == "auto" else method))
-    assert list(block.rows(rows[0].partition, block.seqs)) == rows
+    assert all(read == row for read, row in zip(block.rows(rows[0].partition, block.seqs), rows, strict=True))
     return block_row(rows[0].partition, block, _size_of(rows))

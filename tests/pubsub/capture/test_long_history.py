@@ -124,6 +124,21 @@ async def test_a_start_a_rare_topic_and_last_values_do_not_read_the_history(auto
         assert await read(hub) == await stored(hub) == numbered(0, 301)
 
 
+async def test_a_slow_reader_leaves_its_backlog_on_disk(autojump_clock, hubs, reads, monkeypatch):
+    monkeypatch.setattr("dep2p.pubsub.capture.subscription._READ_AHEAD_ITEMS", 8)
+    monkeypatch.setattr("dep2p.pubsub.capture.history._PAGE_ITEMS", 4)
+    async with hubs.run() as hub:
+        await add_copy(hub)
+        await send(hub, numbered(0, 60))
+    async with hubs.run() as hub:
+        await trio.sleep(3)
+        reads.clear()
+        async with hub.subscribe("sensors.>", since_s=3_600) as messages:
+            await trio.sleep(3)
+            assert 8 <= len(reads) < 30
+            assert gaps_marked(await all_of(messages, 12)) == numbered(0, 60)
+
+
 async def test_a_repeat_is_dropped_after_its_message_was_removed(autojump_clock, hubs):
     async with hubs.run() as hub:
         await add_copy(hub)
