@@ -119,9 +119,11 @@ class LineSplitter:
 
     def feed(self, piece: bytes) -> deque[bytes]:
         """Take a piece; return the lines that are complete now. Raises ``ValueError`` when one is over the bound."""
-        self._buffer += piece
-        *lines, rest = self._buffer.split(b"\n")
-        if len(rest) > self._line_bytes_max:
+        *lines, rest = piece.split(b"\n")  # the buffer has no end of a line, so each byte is searched only once
+        if lines:
+            lines[0] = b"".join((self._buffer, lines[0]))
+            self._buffer.clear()
+        self._buffer += rest
+        if len(self._buffer) > self._line_bytes_max:
             raise ValueError(f"a line is longer than {self._line_bytes_max} bytes")
-        self._buffer = rest
         return deque(bytes(line) for line in lines if line)
