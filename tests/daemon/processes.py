@@ -51,7 +51,9 @@ class DaemonProcess:
 
     def http(self) -> httpx.Client:
         """A client of its socket; to be closed."""
-        return httpx.Client(transport=httpx.HTTPTransport(uds=str(self.socket)), base_url="http://dep2p", timeout=30)
+        return httpx.Client(
+            transport=httpx.HTTPTransport(uds=str(self.socket), verify=False), base_url="http://dep2p", timeout=30
+        )
 
     def get(self, path: str) -> dict[str, Any]:
         """One GET."""

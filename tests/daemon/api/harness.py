@@ -100,7 +100,9 @@ def serving(
                         server.serve, AllowedOrigins(ControlApp(control, TOKEN), config.control.origins), [tcp]
                     )
                     http = httpx.Client(
-                        transport=httpx.HTTPTransport(uds=str(config.socket_path)), base_url="http://dep2p", timeout=10
+                        transport=httpx.HTTPTransport(uds=str(config.socket_path), verify=False),
+                        base_url="http://dep2p",
+                        timeout=10,
                     )
                     stop = trio.Event()
                     port = int(tcp.socket.getsockname()[1])
