@@ -219,10 +219,11 @@ class RouterShell:
         if self.readers is not None:
             self.readers.review()
 
-    def hubs_changed(self) -> None:
-        """Act on a report or a role, or the loss of a neighbour. Called by the receiver and the links."""
+    def hubs_changed(self, *, is_only_question: bool = False) -> None:
+        """Act on a report, a role or a watch, or the loss of a neighbour. Called by the receiver and the links."""
         self.hubs.changed()
-        self.interest.on_change()
+        if not is_only_question:
+            self.interest.on_change()
         self.topics_changed()
 
     def neighbour_lost(self, queue: PeerQueue) -> None:

@@ -60,7 +60,7 @@ class ReceiverOwner(Protocol):
 
     def malformed(self, peer: PeerId, detail: str) -> None: ...
 
-    def hubs_changed(self) -> None: ...
+    def hubs_changed(self, *, is_only_question: bool = False) -> None: ...
 
     @property
     def interest(self) -> RealmInterest: ...
@@ -142,7 +142,7 @@ class RpcReceiver:
                 self._owner.perform(self._router.receive(peer, rpc, now), now)
                 if rpc.role is not None or (rpc.paused is not None and peer in self._router.hubs()):
                     self._links.pause(peer, rpc.paused or ())
-                self._owner.hubs_changed()
+                self._owner.hubs_changed(is_only_question=rpc.role is None and rpc.paused is None and not rpc.reports)
             return work
         if is_old and (rpc.subscriptions or rpc.graft or rpc.prune):
             # The new stream has said what holds now; messages are as good as ever.
