@@ -322,17 +322,24 @@ class PubSub:
 
     async def _prepare(self, topic: str, wait: bool, on_no_peers: OnNoPeers, origin: object | None) -> None:
         """Find the subscribers of a topic, and wait for those of this node that pause publishers."""
-        if wait and self.hubs.is_starting:
+        if wait:
+            await self.find_subscribers(topic, on_no_peers)
+        elif self.hubs.is_leaf:
+            self.hubs.watch(topic)
+        if wait and self._holds:
+            await self._wait_for_local_readers(topic, origin)
+
+    async def find_subscribers(self, topic: str, on_no_peers: OnNoPeers) -> None:
+        """Wait for the connections and answers that a publish needs. Called by the MQTT broker too."""
+        if self.hubs.is_starting:
             self.hubs.watch(topic)
             await self.hubs.wait_while_starting()
             with trio.move_on_at(ROOM_DEADLINE.get()):  # without an answer, the hub gets the message anyway
                 await self.hubs.learn(topic)
-        if self.hubs.is_leaf and self.hubs.watch(topic) and wait and on_no_peers != "ok":
+        if self.hubs.is_leaf and self.hubs.watch(topic) and on_no_peers != "ok":
             await self.hubs.learn(topic)
-        if wait and self.readers is not None and self.readers.must_connect:
+        if self.readers is not None and self.readers.must_connect:
             await self.readers.connect(topic)
-        if wait and self._holds:
-            await self._wait_for_local_readers(topic, origin)
 
     async def publish_batch(
         self,

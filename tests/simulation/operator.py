@@ -229,5 +229,10 @@ class Operator:
         self._history.note(number, "losses", detail=dict(reports))
 
     async def _accept_losses(self, client, _number):
+        captures = [each for each in self._plan.readers if each.kind == "capture"]
+        captured = {each.channel for each in captures if each in self._plan.lasting_readers}
+        for each in captures:
+            if each.machine not in self._members and each.channel not in captured:  # as `check` advises
+                await client.outbox.drop(peer=self._fleet.peers[each.machine])
         await client.outbox.forget_lost()
         await client._transport.ask("DELETE", "/v1/losses", DataLosses)  # `dep2p losses --acknowledge`

@@ -66,8 +66,11 @@ class ClientOrder:
 
     def must_follow(self, client: str, subscribers: Callable[[], Collection[PeerId]]) -> bool:
         """Whether a message in gossip could overtake an earlier one. Hubs may reach ``subscribers`` that seem down."""
-        lanes = [*self._waiting_lanes(client), *self._waiting_lanes("")] if self._last else ()
-        return any(self._is_reachable(lane.peer) or lane.peer in subscribers() for lane in lanes)
+        return any(self._is_reachable(lane.peer) or lane.peer in subscribers() for lane in self.lanes_ahead(client))
+
+    def lanes_ahead(self, client: str) -> list[PeerSender]:
+        """Return the lanes in which a message of this client, or any will, still waits."""
+        return [*self._waiting_lanes(client), *self._waiting_lanes("")] if self._last else []
 
     def _waiting_lanes(self, client: str) -> dict[PeerSender, int]:
         if waiting := {

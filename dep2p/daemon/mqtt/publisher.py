@@ -192,6 +192,7 @@ class RealmPublisher:
     async def _publish(self, batch: Publications, client: str) -> None:
         """Send messages in order, by the log or by gossip, and return when those that must be are on disk."""
         progress = _Progress(batch, client, self._headers_of(batch, client), await self._unwanted(batch))
+        await self._meet_returning_readers(batch, client)
         for index in self._beyond_gossip(progress):
             audience = await self._route(progress, index)
             message = batch.messages[index]
@@ -205,6 +206,17 @@ class RealmPublisher:
         await self._gossip_until(progress, len(batch.messages))
         await self._wait_for_disk(batch, progress.appended, progress.unflushed)
         await self._publish_refused_values(batch, progress.appended, client)
+
+    async def _meet_returning_readers(self, batch: Publications, client: str) -> None:
+        """Wait for subscribers before the way of QoS 0 is chosen.
+
+        Gossip would wait for them after that choice, and then overtake the backlog of one that had seemed absent.
+        """
+        names = [name for name, message in zip(batch.names, batch.messages, strict=True) if not message.qos]
+        if names and any(not self._is_reachable(lane.peer) for lane in self._order.lanes_ahead(client)):
+            with self.plain.patience.for_bodies(()):
+                for name in dict.fromkeys(names):
+                    await self._pubsub.find_subscribers(name, "ok")
 
     def _is_traced_job(self, message: MqttMessage) -> bool:
         """Whether the trace needs a message's id, or a site whose worker is returning would seem to miss it."""
