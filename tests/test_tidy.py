@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from generators import homes
+from tests.syntax import imports_of, statements_in, tree_of
 
 ROOT = Path(__file__).resolve().parents[1]
 CORES = ("protocols", "gossipsub")
@@ -24,12 +25,6 @@ def python_files(*folders: str) -> list[Path]:
     return sorted(path for name in folders for path in (ROOT / name).rglob("*.py") if not installed & {*path.parts})
 
 
-def tree_of(path, wanted):
-    """The file's syntax tree, or an empty one if its text lacks the pattern. Parsing every file takes seconds."""
-    text = path.read_text()
-    return ast.parse(text if re.search(wanted, text) else "")
-
-
 _IS_OPTION = re.compile(r"Annotated\[|\w+(?:Option|Argument)$|Invocation$|QueueTarget$")
 
 
@@ -37,13 +32,15 @@ def test_only_commands_and_the_opening_of_a_node_have_eight_parameters() -> None
     """ruff holds the rest. Its exceptions are whole files, in which other functions must not hide."""
     found: list[str] = []
     for path in python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in statements_in(ast.parse(path.read_text())):
             if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
             arguments = [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
             given = [each for each in arguments if each.arg not in ("self", "cls")]
+            if len(given) < 8:
+                continue
             is_command = all(each.annotation and _IS_OPTION.match(ast.unparse(each.annotation)) for each in given)
-            if len(given) >= 8 and not is_command:
+            if not is_command:
                 found.append(f"{path.relative_to(ROOT)} {node.name}")
     assert found == ["dep2p/node/node.py open"], "give it a parameter object"
 
@@ -136,6 +133,7 @@ def test_nothing_is_raised_in_a_handler_of_exception_groups() -> None:
     assert not found, "use unwrap_single, or raise after the block"
 
 
+_FROM = re.compile(r"from (?:dep2p|tests|bench)")
 _IMPORT = re.compile(r"from ((?:dep2p|tests|bench)[\w.]*) import (\w[\w, ]*)")
 
 
@@ -144,6 +142,9 @@ def test_code_in_texts_imports_names_that_exist() -> None:
     wanted: dict[tuple[str, str], str] = {}
     for path in python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples", "tests"):
         if path.name == "test_later_files.py":  # its program runs on an earlier release
+            continue
+        statements = [each for each in imports_of(path) if _FROM.match(ast.unparse(each))]
+        if len(_FROM.findall(path.read_text())) == len(statements):  # so none is in a text
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
@@ -163,7 +164,7 @@ def test_code_in_texts_imports_names_that_exist() -> None:
 def imported(path: Path) -> set[str]:
     """The top-level packages that a file imports, at whatever depth."""
     found: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in imports_of(path):
         if isinstance(node, ast.Import):
             found |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:

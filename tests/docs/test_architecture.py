@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+from tests.syntax import imports_of
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/ARCHITECTURE.md").read_text()
 CORES = ("protocols", "gossipsub", "cli", "spark_analytics")
@@ -35,7 +37,7 @@ def imports_between_packages() -> dict[tuple[str, str], str]:
     roots = {path.parent.name: path.parent for path in (ROOT / "dep2p").glob("*/__init__.py")}
     for name, folder in roots.items():
         for path in folder.resolve().rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
+            for node in imports_of(path):
                 modules = [node.module or ""] if isinstance(node, ast.ImportFrom) else []
                 modules += [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
                 for module in modules:

@@ -13,6 +13,7 @@ import pytest
 from dep2p.errors import ErrorCode, error_from_wire
 from dep2p.errors.outside_text import environment, file_name, one_line, printable, styled, styled_line
 from dep2p.traces.files import SUFFIX, FileName, parse_file_name
+from tests.syntax import tree_of
 
 ROOT = Path(__file__).resolve().parents[2]
 HOSTILE = [
@@ -108,11 +109,11 @@ _MAY_LOG = {
 }
 
 
-def _trees(*folders: str) -> Iterator[tuple[str, ast.Module]]:
+def _trees(*folders: str, having: str = "") -> Iterator[tuple[str, ast.Module]]:
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
             if not path.is_symlink() and path.resolve().is_relative_to(ROOT / folder):
-                yield str(path.relative_to(ROOT)), ast.parse(path.read_text())
+                yield str(path.relative_to(ROOT)), tree_of(path, having)
 
 
 def _last_name(node: ast.expr) -> str:
@@ -184,13 +185,13 @@ def test_commands_write_through_the_one_place() -> None:
 
 
 def test_environments_of_programs_are_made_in_the_one_place() -> None:
-    for path, tree in _trees("cli", "dep2p"):
+    for path, tree in _trees("cli", "dep2p", having="environ|env="):
         found = list(_raw_environments(tree))
         assert not found, f"{path}:{found}: use dep2p.errors.outside_text.environment"
 
 
 def test_logs_write_texts_of_others_with_escapes() -> None:
-    for path, tree in _trees("dep2p", "cli", "protocols", "gossipsub"):
+    for path, tree in _trees("dep2p", "cli", "protocols", "gossipsub", having="logger"):
         for line, name in _raw_log_arguments(tree):
             assert (path, name) in _MAY_LOG, f"{path}:{line}: write {name} by %r, or give it to one_line"
 
@@ -226,7 +227,7 @@ _PATHS_CHECKED = {
 
 
 def test_components_of_paths_are_made_in_the_one_place() -> None:
-    for path, tree in _trees("dep2p", "cli", "spark_analytics"):
+    for path, tree in _trees("dep2p", "cli", "spark_analytics", having=" / "):
         for line, found in _raw_paths(tree):
             assert found in _PATHS_CHECKED, f"{path}:{line}: {found}: use dep2p.errors.outside_text.file_name"
 

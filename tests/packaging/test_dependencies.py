@@ -10,6 +10,8 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.syntax import imports_of
+
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 REQUIRED = {canonicalize_name(each.name): each for each in map(Requirement, PROJECT["dependencies"])}
@@ -27,7 +29,7 @@ def imported():
     found = {}
     for folder in ("dep2p", "protocols", "gossipsub", "cli", "spark_analytics"):
         for path in (ROOT / folder).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
+            for node in imports_of(path):
                 if isinstance(node, ast.Import):
                     found.update({alias.name.partition(".")[0]: path for alias in node.names})
                 elif isinstance(node, ast.ImportFrom) and not node.level:
