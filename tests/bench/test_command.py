@@ -87,6 +87,7 @@ def test_the_last_line_is_the_object_of_the_contract(name: str) -> None:
             assert all(result[key] > 0 for key in _FIGURES)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_side_that_cannot_run_is_an_error_with_its_reason() -> None:
     done = run_bench("notify", "--json", "--tiny", "--ours", "nothing")

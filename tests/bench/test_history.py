@@ -87,6 +87,7 @@ def test_without_fresh_epochs_a_restored_sender_loses_new_messages(monkeypatch):
     assert any(each.startswith("lost after the last fault: reliable") for each in check(run_seed(18, 1)).violations)
 
 
+@pytest.mark.long
 def test_keys_flow_soon_after_the_correction_of_a_clock_by_which_every_certificate_had_expired(monkeypatch):
     async def start_a_month_ahead(scenario, node, fault):
         driver = scenario._driver

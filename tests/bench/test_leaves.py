@@ -2,9 +2,12 @@
 
 import gc
 
+import pytest
+
 from bench.leaves import leaf_costs
 
 
+@pytest.mark.long
 def test_a_leaf_pays_the_same_in_a_larger_fleet_and_the_realm_pays_linearly():
     small, large = leaf_costs(6), leaf_costs(24)
     assert gc.get_freeze_count(), "the collected tests stay frozen, or a later collection stalls some test for seconds"

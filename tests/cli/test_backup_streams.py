@@ -195,6 +195,7 @@ def test_a_restore_keeps_the_old_files_and_does_not_claim_to_be_final(cli, home)
     assert "--yes" in refused.err and "undone" not in refused.err
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_restore_waits_for_a_draining_daemon_and_refuses_a_running_one(tmp_path):
     backup = str(tmp_path / "b.tar")

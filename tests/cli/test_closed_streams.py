@@ -22,6 +22,7 @@ def shell(line: str, home: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long_except("status <&- >&- 2>&--3")
 @pytest.mark.parametrize(
     ("words", "code"),
     [

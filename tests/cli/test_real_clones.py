@@ -12,6 +12,7 @@ from tests.cli.test_real_daemons import Person, wait_for
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
+@pytest.mark.long
 def test_a_clone_is_named_renewed_and_at_last_forgotten(cli, tmp_path_factory):
     def run(person, line, stdin=""):
         done = cli("--data-dir", str(person.directory), *line.split(), stdin=stdin.encode())

@@ -169,6 +169,7 @@ def test_status_doctor_peers_and_ping(people: tuple[Person, Person]) -> None:
     assert f"error: {ann.peer_id} is this node itself" in ann.run("peer", "ping", "self", expect=2).stderr
 
 
+@pytest.mark.long
 def test_a_join_that_reaches_no_member_says_whom_it_has_tried_and_why(tmp_path: Path) -> None:
     with Person(tmp_path, "ann") as ann, Person(tmp_path, "bob") as bob:
         ann.start()
@@ -297,8 +298,8 @@ def test_files_go_both_ways_with_matching_checksums(people: tuple[Person, Person
         assert [path.name for path in inbox.iterdir()] == [f"{receiver.directory.name}.bin"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("who", ["sender", "receiver", "receiver killed"])
-@pytest.mark.long_except("receiver killed")
 def test_an_interrupted_file_goes_on_where_it_stopped(people: tuple[Person, Person], tmp_path: Path, who: str) -> None:
     ann, bob = people
     source, inbox = tmp_path / "video.mkv", tmp_path / "inbox"

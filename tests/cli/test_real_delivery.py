@@ -294,6 +294,7 @@ def test_a_lost_line_is_reported_while_the_input_is_still_open(people: tuple[Per
     assert "1 not confirmed" in publishing.communicate()[1] and publishing.returncode == 1
 
 
+@pytest.mark.long
 def test_reliable_lines_go_on_across_a_restart_of_the_daemon(people: tuple[Person, Person]) -> None:
     ann, bob = people
     _both_up(ann, bob)

@@ -9,6 +9,7 @@ from tests.cli.test_real_daemons import Person
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
+@pytest.mark.long
 def test_an_export_has_the_new_due_time_and_a_cut_one_imports_nothing(tmp_path):
     with Person(tmp_path, "ann") as ann:
         ann.start()

@@ -83,6 +83,7 @@ def test_a_realm_is_founded_gains_a_laptop_loses_it_and_changes_its_authority(
             assert "Traceback" not in (person.directory / "daemon.log").read_text()
 
 
+@pytest.mark.long
 def test_a_device_is_named_and_replaced_and_the_last_admin_stays(cli, tmp_path_factory):
     def run(person, line, stdin="", *, fails=""):
         done = cli("--data-dir", str(person.directory), *line.split(), stdin=stdin.encode())

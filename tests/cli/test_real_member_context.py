@@ -52,6 +52,7 @@ def test_commands_and_programs_reach_a_member_through_the_local_daemon(tmp_path,
         assert "peer_name=north" in (desk.directory / "daemon.log").read_text()
 
 
+@pytest.mark.long
 def test_a_members_name_counts_only_in_the_chosen_realm(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     with Person(tmp_path, "desk") as desk, Person(tmp_path, "north") as north:

@@ -94,6 +94,7 @@ def test_top_in_a_terminal_draws_and_gives_the_screen_back(daemon: DaemonProcess
             os.close(ours)
 
 
+@pytest.mark.long
 def test_top_sorts_filters_asks_before_it_acts_and_outlives_its_daemon(daemon: DaemonProcess) -> None:
     async def walk() -> None:
         async with Client.open(daemon.socket) as client:

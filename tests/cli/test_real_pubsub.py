@@ -171,6 +171,7 @@ def test_a_message_waits_for_its_first_subscriber(people: Three) -> None:
     assert bob.run("subscribe", "later", "-n", "1").stdout == "patience\n"
 
 
+@pytest.mark.long
 def test_kill_9_of_a_daemon_ends_its_readers_and_after_its_restart_messages_come_again(people: Three) -> None:
     ann, bob, cleo = people
     steady = bob.background("subscribe", "news", "-n", "4", "--raw")

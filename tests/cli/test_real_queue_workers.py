@@ -82,6 +82,7 @@ def test_a_stopped_consumer_is_ended_and_goes_on_when_it_runs_again(ann: Person)
     child.kill()
 
 
+@pytest.mark.long
 def test_put_says_that_it_waits_and_stores_each_message_once_over_kill_9(ann: Person) -> None:
     ann.run("queue", "create", "small", "--max-messages", "1500")
     words = [*DEP2P, "queue", "put", "small", "{{n}}", "--count", "2500"]

@@ -34,6 +34,7 @@ def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Two]:
         yield ann, bob
 
 
+@pytest.mark.long
 def test_what_a_command_does_not_do_comes_again_and_then_is_a_dead_letter(people: Two, tmp_path: Path) -> None:
     ann, _ = people
     ann.run("queue", "create", "work", "--max-attempts", "2")

@@ -103,8 +103,8 @@ COMMANDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS)
-@pytest.mark.long_except("queue consume --exec")
 def test_a_command_goes_on_and_says_so(people: tuple[Person, Person], name: str) -> None:
     ann, _bob = people
     plan = COMMANDS[name]

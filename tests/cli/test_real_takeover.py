@@ -15,6 +15,7 @@ from tests.services import servers
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
+@pytest.mark.long
 def test_a_member_that_comes_while_the_first_node_is_away_names_both(tmp_path: Path) -> None:
     with ExitStack() as stack:
         server = servers.postgres()

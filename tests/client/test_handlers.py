@@ -208,6 +208,7 @@ def test_a_stream_handler_serves_a_stream(served: Served, run: Main) -> None:
     run(body)
 
 
+@pytest.mark.long_except("trio-request")
 @pytest.mark.parametrize("kind", ["request", "stream"])
 def test_a_name_that_another_program_has_ends_the_block_with_the_reason(served: Served, run: Main, kind: str) -> None:
     async def body() -> None:

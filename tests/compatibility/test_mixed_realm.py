@@ -56,6 +56,7 @@ def test_each_queue_operation_of_the_previous_release_keeps_its_fields_and_requi
         assert not any(now[operation][name] for name in now[operation].keys() - fields.keys()), operation
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(400)
 async def test_a_daemon_of_0_4_0_is_refused_until_it_is_upgraded_and_then_gets_what_has_waited(tree_of) -> None:

@@ -65,7 +65,7 @@ async def use_everything(client, jobs):
     assert not ids and not await client.queues.of("team").peek(jobs, "workers")
 
 
-@pytest.mark.long_except("0.2.0")
+@pytest.mark.long
 @pytest.mark.parametrize("version", ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.long), "0.4.0"])
 def test_every_kind_of_call_works_before_and_after_the_upgrade_of_the_daemon(version, tree_of, caplog):
     daemons = []

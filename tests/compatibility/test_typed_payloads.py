@@ -47,6 +47,7 @@ async def double(order: Order) -> Order:
     return Order(2 * order.count)
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(400)
 async def test_both_releases_the_command_line_and_http_pass_types_and_codes(tree_of) -> None:

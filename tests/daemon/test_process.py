@@ -312,6 +312,7 @@ def test_open_files_are_raised_to_the_hard_limit(data_dir: Path, start: Start) -
     assert os.getpid() != daemon.pid
 
 
+@pytest.mark.long
 def test_megabytes_through_two_daemons_arrive_intact(data_dir: Path, start: Start) -> None:
     ann, bob = two_members(data_dir, start)
     content = os.urandom(24 * 1024 * 1024)

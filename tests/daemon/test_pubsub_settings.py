@@ -123,6 +123,7 @@ def test_a_trace_that_cannot_be_written_is_reported_before_the_start(data_dir: P
     assert "trace_json: cannot open" in daemon.stderr()
 
 
+@pytest.mark.long_except("strict_no_sign")
 @pytest.mark.real
 @pytest.mark.parametrize("signing", ["strict_sign", "strict_no_sign"])
 def test_daemons_without_a_realm_meet_on_the_public_network(data_dir: Path, start: Start, signing: str) -> None:

@@ -81,6 +81,7 @@ def test_a_daemon_whose_store_was_taken_over_exits(server, daemon):
     assert "taken over by another process" in daemon.stderr()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
 def test_an_eviction_is_reported_until_it_is_acknowledged_and_a_flush_ends_the_daemon(server, daemon, start):
     with redis.Redis.from_url(server.url) as db:

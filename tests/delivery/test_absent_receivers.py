@@ -32,6 +32,7 @@ async def send_until_refused(node, peer, body=b""):
             await node.send(peer, "news", body, reliable=True, wait=False)
 
 
+@pytest.mark.long_except("bytes")
 @pytest.mark.parametrize("absence", ["several", "bytes", "no program", "left with all", "frozen"])
 async def test_absent_receivers_that_fill_the_outbox_leave_room_for_a_present_one(autojump_clock, absence):
     network = MemoryNetwork()
@@ -65,6 +66,7 @@ async def test_absent_receivers_that_fill_the_outbox_leave_room_for_a_present_on
         assert len(got) == 40
 
 
+@pytest.mark.long_except("own program")
 @pytest.mark.parametrize("absence", ["node", "program", "own program"])
 async def test_optional_messages_beyond_the_share_fail_and_can_be_replayed(autojump_clock, absence):
     network = MemoryNetwork()
@@ -163,6 +165,7 @@ async def one_of_two_died(*, captures):
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.long_except("False-False")
 @pytest.mark.parametrize(("captures", "is_named"), [(False, False), (False, True), (True, False)])
 async def test_a_dead_receiver_stops_no_publish_that_can_do_without_it(autojump_clock, captures, is_named):
     async with one_of_two_died(captures=captures) as (publisher, got, living, dead):

@@ -40,7 +40,7 @@ async def dead_capture(fleet, is_leaf=False):
     return old.peer_id
 
 
-@pytest.mark.long_except("False-False", "True-True")
+@pytest.mark.long_except("True-True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 @pytest.mark.parametrize("is_removed_first", [False, True])
 def test_a_new_capture_takes_over_the_backlog_of_a_removed_one(tmp_path, is_leaf, is_removed_first):
@@ -198,6 +198,7 @@ async def test_a_returning_worker_repeats_no_job_of_another(fleet):
         assert is_clean(site)
 
 
+@pytest.mark.long_except("dies")
 @pytest.mark.parametrize("end", ["unsubscribes", "dies"])
 def test_unconfirmed_jobs_move_although_a_subscriber_beside_their_worker_has_read_them(tmp_path, end):
     async def story(fleet):

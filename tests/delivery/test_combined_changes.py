@@ -25,6 +25,7 @@ async def test_a_full_capture_gets_the_backlog_although_its_member_kept_last_val
         assert await history(fleet.hub) == numbers(5), state(site)
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_capture_that_is_made_twice_gets_the_backlog_twice(fleet):
     old = await dead_capture(fleet)
@@ -40,7 +41,7 @@ async def test_a_capture_that_is_made_twice_gets_the_backlog_twice(fleet):
         assert await history(fleet.hub) == numbers(5), state(site)
 
 
-@pytest.mark.long_except("True")
+@pytest.mark.long
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_two_deleted_captures_do_not_stand_in_for_each_other(tmp_path, is_leaf):
     async def story(fleet):
@@ -61,7 +62,7 @@ def test_two_deleted_captures_do_not_stand_in_for_each_other(tmp_path, is_leaf):
     in_a_fleet(story)(tmp_path)
 
 
-@pytest.mark.long_except("True")
+@pytest.mark.long
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_a_site_that_returns_long_after_a_removal_delivers_its_backlog(tmp_path, is_leaf):
     async def story(fleet):

@@ -168,6 +168,7 @@ def _is_recorded(record: InboxRow | None, number: int) -> bool:
     return number <= record.floor or any(low <= number <= high for low, high in record.done)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3_600)
 async def test_a_receiver_that_is_killed_loses_nothing_and_repeats_only_what_was_not_on_disk(tmp_path: Path) -> None:
     rng = random.Random(11)

@@ -115,6 +115,7 @@ async def test_a_reliable_publish_that_came_while_nobody_read_the_topic_reaches_
             await published.wait()
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("away_s", [0.1, 3, 60, 290])
 async def test_an_app_that_starts_within_the_age_gets_its_messages_in_order_when_its_handler_is_there(
     autojump_clock: MockClock, away_s: float

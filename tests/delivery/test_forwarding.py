@@ -28,6 +28,7 @@ async def left_at_device(fleet):
         return device.delivery().outbox() + device.delivery().lost()
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_sleeping_leaf_reaches_a_reader_that_it_never_meets(fleet):
     sent = numbers(1_500)

@@ -166,8 +166,8 @@ async def test_the_numbering_of_another_is_worth_nothing_and_costs_its_owner_not
         assert got == [b"1", b"thief", b"2"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("outbox", ["memory", "disk"])
-@pytest.mark.long_except("disk")
 async def test_a_sender_that_reads_nothing_costs_bounded_memory_and_goes_on_when_it_reads(
     tmp_path: Path, outbox: str
 ) -> None:

@@ -89,6 +89,7 @@ def numbers(count):
     return [b"%d" % each for each in range(count)]
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_long_backlog_waits_on_disk_and_arrives_in_order_after_a_restart(fleet):
     sent = numbers(2_500)
@@ -135,6 +136,7 @@ async def test_concurrent_publishes_share_their_commits(fleet):
             assert sorted(await read(history)) == sorted(numbers(256))
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_stuck_subscription_delays_no_other_of_its_node(fleet):
     async with fleet.running("reader") as reader, reader.subscribe("bulk") as bulk, reader.subscribe("alarm") as alarms:

@@ -83,6 +83,7 @@ def test_nobody_uploads_more_than_a_mesh_does_and_the_receipt_outlasts_the_busie
     run_seeded(main, seed=1)
 
 
+@pytest.mark.long
 def test_only_the_reader_that_has_missed_a_parcel_gets_a_direct_copy():
     async def main():
         async with crowd(16, CountingNetwork()) as (author, got):

@@ -4,6 +4,7 @@ import random
 from contextlib import AsyncExitStack, asynccontextmanager
 from unittest.mock import patch
 
+import pytest
 import trio
 
 from dep2p import GossipParams
@@ -42,6 +43,7 @@ def stalls(author):
     return author.delivery().counters().get("mesh_lanes_stalled", 0)
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_batch_beyond_the_window_reaches_programs_and_a_capture_in_order(fleet):
     await fleet.hub.queues.of("fleet").create("history", {"capture": "a.>"})
@@ -53,6 +55,7 @@ async def test_a_batch_beyond_the_window_reaches_programs_and_a_capture_in_order
             assert await read(history, 5) == sent
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_batch_of_the_largest_bodies_is_divided(fleet):
     """https://github.com/vacp2p/nim-libp2p/pull/1640"""

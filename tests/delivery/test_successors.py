@@ -37,6 +37,7 @@ def test_the_successor_gets_the_backlog_before_new_messages(tmp_path, is_leaf):
     in_a_fleet(story)(tmp_path)
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_a_site_that_was_cut_off_meanwhile_sends_each_message_once(tmp_path, is_leaf):
     async def story(fleet):

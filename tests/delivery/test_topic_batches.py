@@ -51,6 +51,7 @@ def test_messages_for_one_subscription_share_an_entry_and_keep_their_order(tmp_p
     run_seeded(main, seed=1)
 
 
+@pytest.mark.long_except("pattern")
 @pytest.mark.parametrize("topic", ["nobody", "a.*", "", "a." + "x" * 5_000], ids=["unread", "pattern", "empty", "long"])
 def test_a_refused_message_fails_alone_and_no_later_batch_passes_its_neighbours(tmp_path, topic):
     async def main():

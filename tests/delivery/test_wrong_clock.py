@@ -65,6 +65,7 @@ def handled_after(story):
     return got
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("is_set_while_running", [False, True])
 def test_what_was_accepted_under_an_old_date_is_fresh(is_set_while_running):
     async def story(fleet, offsets_s, send):
@@ -91,6 +92,7 @@ def test_time_switched_off_counts_once_the_clock_is_set():
     assert handled_after(story) == [b"fresh", "1 lost", b"stale"]
 
 
+@pytest.mark.long
 def test_all_that_one_boot_in_the_future_expires_can_be_replayed_in_order():
     async def story(fleet, offsets_s, send):
         async with fleet.running("site") as site:

@@ -280,6 +280,7 @@ def test_a_task_that_only_calls_lets_others_run_and_can_be_cancelled(run):
     run(main)
 
 
+@pytest.mark.long_except("asyncio")
 def test_a_cancellation_at_any_step_frees_the_directory(run, tmp_path):
     async def main():
         async def use():

@@ -29,6 +29,7 @@ async def joined(app, http, member):
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 def test_the_app_keeps_its_identity_and_entries_and_answers_members(tmp_path):
     realm, port = Realm.generate("team"), free_port()
     realm.save(tmp_path / "team.realm")

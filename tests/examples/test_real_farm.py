@@ -11,8 +11,8 @@ from tests.examples.programs import Program, wait_for
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", ["program", "daemon", "frozen"])
-@pytest.mark.long_except("program")
 def test_the_job_of_a_lost_worker_goes_to_another(team, tmp_path, lost, request):
     paths = [tmp_path / "a.raw", tmp_path / "b.raw"]
     with (

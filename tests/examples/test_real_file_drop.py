@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 FILE_BYTES = 100_000_000
 
 
+@pytest.mark.long
 def test_a_file_arrives_whole_though_every_part_of_its_way_restarts(team: Team, restarts: int, tmp_path: Path) -> None:
     inbox = tmp_path / "inbox"
 

@@ -45,6 +45,7 @@ def test_readings_of_every_sensor_come_again_after_each_restart(team: Team, rest
         print(f"sensors: {3 * restarts} restarts; both are on the board within {has_both} s")
 
 
+@pytest.mark.long
 def test_a_newcomer_gets_last_values_and_a_command_reaches_a_sensor_that_was_down(team):
     with ExitStack() as stack:
 

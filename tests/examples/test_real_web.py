@@ -60,6 +60,7 @@ async def notes(member: Member) -> list[str]:
         return [each.body.decode() async for each in stored]
 
 
+@pytest.mark.long
 def test_every_note_that_a_browser_saw_stored_is_there_after_restarts(team: Team, restarts: int) -> None:
     port = free_port()
     with ExitStack() as stack:

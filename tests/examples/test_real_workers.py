@@ -18,6 +18,7 @@ def step(number: int) -> tuple[str, str]:
     return f"order{number % ORDERS}", f"step {number // ORDERS}"
 
 
+@pytest.mark.long
 def test_every_step_is_done_in_its_order_while_workers_and_daemons_restart(
     team: Team, restarts: int, tmp_path: Path
 ) -> None:

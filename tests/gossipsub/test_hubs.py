@@ -96,7 +96,7 @@ def test_a_leaf_among_a_thousand_gets_few_bytes_and_costs_its_hub_no_heartbeat()
     assert realm.routers[realm.add(realm.hubs[1])].peers("all") == leaves
 
 
-@pytest.mark.long_except("0", "1")
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(8))
 def test_a_publish_reaches_exactly_the_subscribers_after_any_changes(seed):
     rng, realm, cut = random.Random(seed), Routers(3 + seed % 2), []

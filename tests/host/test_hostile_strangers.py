@@ -37,6 +37,7 @@ def pinged_host(network: MemoryNetwork) -> tuple[MemoryHost, Counters]:
     return host, counters
 
 
+@pytest.mark.long
 async def test_pings_whose_answers_no_one_reads_are_not_kept(autojump_clock: Clock) -> None:
     """A whole window of pings waits in memory behind each answer that cannot be sent."""
     network = MemoryNetwork()

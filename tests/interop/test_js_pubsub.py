@@ -70,7 +70,7 @@ async def exchange(ours: Topic, messages: Subscription, js: JsPeer, number: int 
     assert message.received_from == js.peer
 
 
-@pytest.mark.long_except("1.1.0-js", "1.2.0-we")
+@pytest.mark.long_except("1.2.0-we")
 @pytest.mark.parametrize("who_dials", ["js", "we"])
 @pytest.mark.parametrize("version", ["1.1.0", "1.2.0"])
 async def test_signed_messages_both_ways(version: str, who_dials: str) -> None:
@@ -106,6 +106,7 @@ async def test_a_node_of_ours_that_speaks_1_1_only() -> None:
                 await exchange(ours, messages, js)
 
 
+@pytest.mark.long_except("/meshsub/1.2.0")
 @pytest.mark.parametrize("protocol", [MESHSUB_1_1, MESHSUB_1_2])
 async def test_unsigned_messages_both_ways(protocol: str) -> None:
     options = {"policy": SigningPolicy.STRICT_NO_SIGN, "message_ids": None, "protocols": (protocol,)}
@@ -123,6 +124,7 @@ async def test_unsigned_messages_both_ways(protocol: str) -> None:
                 assert (message.sender, message.seqno) == (None, None)
 
 
+@pytest.mark.long_except("go")
 @pytest.mark.parametrize("ids", ["go", "sha256"])
 async def test_the_message_id_profile_of_a_topic_is_the_networks(ids: str) -> None:
     with trio.fail_after(60):

@@ -106,9 +106,7 @@ async def _stream_left_early(a: Side, b: Side) -> None:
         await stream.send(b"x")
 
 
-@pytest.mark.long_except(
-    "True-_request", "True-_many_notifies", "True-_stream_left_early", "False-_notify", "False-_stream"
-)
+@pytest.mark.long_except("True-_stream_left_early")
 @pytest.mark.parametrize(
     "call", [_request, _large_request, _notify, _many_notifies, _broadcast, _stream, _stream_left_early]
 )

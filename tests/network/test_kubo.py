@@ -82,9 +82,9 @@ def test_each_verifies_the_address_of_the_other(lab: Lab, tmp_path: Path, transp
                 wait_for("our verdict", lambda: status(ours).network.verified == (public_addr(here, transport),))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transport", list(LISTEN))
 @pytest.mark.parametrize("dialer", ["ours", "kubo"])
-@pytest.mark.long_except("ours-quic")
 def test_two_homes_punch_a_hole(lab: Lab, tmp_path: Path, transport: str, dialer: str) -> None:
     internet = Internet(lab, rtt_s=0.04)
     public, here, there = internet.site("relay"), internet.site("ours", "strict"), internet.site("kubo", "strict")

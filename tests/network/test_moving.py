@@ -14,6 +14,7 @@ def answers(requester: LabDaemon, peer: str) -> bool:
     return requester.run("request", peer, "echo", "hello", "-t", "1", is_checked=False).returncode == 0
 
 
+@pytest.mark.long
 def test_a_machine_that_gets_another_address_and_one_whose_cable_was_out_are_back(lab: Lab, tmp_path: Path) -> None:
     switch = lab.switch("office")
     hosts = [lab.host(name, [f"203.0.113.{number}/24"], switch) for number, name in enumerate(("ann", "bob"), 1)]

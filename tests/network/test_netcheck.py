@@ -58,6 +58,7 @@ def join(daemons: Sequence[LabDaemon], *listen: str) -> None:
         each.run("realm", "join", "-", stdin=invite)
 
 
+@pytest.mark.long
 def test_members_behind_symmetric_routers_are_relayed_and_netcheck_says_so(lab: Lab, tmp_path: Path) -> None:
     with daemons_on(tmp_path, *two_homes(lab, "symmetric")) as (p1, p2, ann, bob):
         join((p1, p2, ann, bob), TCP)

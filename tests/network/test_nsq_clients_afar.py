@@ -22,6 +22,7 @@ def installed() -> None:
         (pytest.fail if os.environ.get("CI") else pytest.skip)("run tests/interop/nsq/install.sh")
 
 
+@pytest.mark.long
 def test_clients_that_know_one_lookup_address_reach_a_member_over_tls_and_auth(lab: Lab, tmp_path: Path) -> None:
     switch = lab.switch("lan")
     *servers, afar = (lab.host(name, [f"192.0.2.{at}/24"], switch) for at, name in enumerate(("a", "b", "c"), 1))

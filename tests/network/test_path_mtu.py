@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(90)]
 _ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("listen", "mtu_bytes", "has_errors", "connections"),
     [
@@ -22,7 +23,6 @@ _ROOT = Path(__file__).parents[2]
         ("/ip4/192.0.2.2/udp/4001/quic-v1", 1_280, False, "1"),
     ],
 )
-@pytest.mark.long_except("/ip4/192.0.2.2/tcp/4001-1400-False-2", "/ip4/192.0.2.2/udp/4001/quic-v1-1280-False-1")
 def test_bytes_pass_a_hole_of_mtu(lab: Lab, listen: str, mtu_bytes: int, has_errors: bool, connections: str) -> None:
     switch = lab.switch("s")
     a = lab.host("a", ["192.0.2.1/24", "2001:db8::1/64"], switch)

@@ -61,7 +61,7 @@ def test_each_dependency_of_the_client_has_the_range_of_the_node():
         assert all(">=" in requirement for requirement in each), each
 
 
-@pytest.mark.long_except("win32")
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("platform", ["darwin", "win32"])

@@ -21,6 +21,7 @@ from tests.services.servers import missing
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [
     pytest.mark.real,
+    pytest.mark.long,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not (ROOT / ".git").exists(), reason="a release is made of a checkout"),
 ]

@@ -56,6 +56,7 @@ async def test_a_reliable_publish_waits_for_a_subscriber_that_restarts(autojump_
             await published.wait()
 
 
+@pytest.mark.long_except("the wait is off")
 @pytest.mark.parametrize("why", ["it unsubscribed", "it has been away too long", "the wait is off", "it is back"])
 async def test_a_former_subscriber_is_not_waited_for(autojump_clock, why):
     limits = {"pubsub_absent_subscriber_s": 0} if why == "the wait is off" else {}

@@ -56,6 +56,7 @@ async def test_a_burst_of_a_thousand_loses_nothing_and_keeps_its_order(autojump_
         assert counters["pubsub_writes"] < counters["pubsub_rpcs_written"] / 10  # coalesced
 
 
+@pytest.mark.long
 async def test_among_ten_nodes_a_burst_of_a_thousand_reaches_all(autojump_clock: Clock) -> None:
     async with pubsub_nodes(10) as nodes:
         topics = await joined(nodes)

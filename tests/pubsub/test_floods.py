@@ -71,6 +71,7 @@ async def flood_until_closed(
     return number
 
 
+@pytest.mark.long_except("grafts")
 @pytest.mark.parametrize("make", [subscriptions, grafts])
 async def test_a_stranger_s_control_flood_is_held_to_its_rate_then_ended(
     autojump_clock: Clock, make: Callable[[int], Rpc], caplog: pytest.LogCaptureFixture
@@ -142,6 +143,7 @@ def ihaves(number: int) -> Rpc:
     return Rpc(ihave=(IHave("chat", tuple(b"%d %d" % (number, index) for index in range(100))),))
 
 
+@pytest.mark.long_except("message in each and one RPC with many")
 @pytest.mark.parametrize("kind", ["messages", "ihave", "message in each and one RPC with many"])
 async def test_a_member_s_flood_is_taken_in_turns_with_another_member(autojump_clock: Clock, kind: str) -> None:
     """Another member's message is delivered after a few turns, not after the flood; and the flood loses nothing."""

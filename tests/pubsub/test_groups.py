@@ -138,6 +138,7 @@ async def test_alone_in_its_group_a_program_gets_all_of_its_own_messages(autojum
             assert isinstance(item, TopicMessage) and item.body == b"x"
 
 
+@pytest.mark.long_except("closed")
 @pytest.mark.parametrize("way", ["cut", "closed", "stopped"])
 async def test_the_share_of_a_reader_that_goes_falls_to_the_others(autojump_clock: Clock, way: str) -> None:
     async with pubsub_nodes(4) as nodes, AsyncExitStack() as stack, trio.open_nursery() as nursery:

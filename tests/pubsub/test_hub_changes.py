@@ -104,7 +104,7 @@ async def test_leaves_that_move_to_a_new_hub_lose_no_message(autojump_clock, mon
         assert [len(each) for each in readers] == [250, 250]
 
 
-@pytest.mark.long_except("killed-author", "removed-reader")
+@pytest.mark.long_except("killed-author")
 @pytest.mark.parametrize("side", [0, 1], ids=["author", "reader"])
 @pytest.mark.parametrize("end", ["killed", "removed"])
 async def test_what_is_lost_with_a_hub_is_counted_and_nothing_reliable_is_lost(autojump_clock, end, side):

@@ -252,6 +252,7 @@ async def test_full_members_that_are_not_connected_lose_nothing_with_one_of_thei
             assert await bodies(messages) == [b"x"]
 
 
+@pytest.mark.long
 @in_a_fleet
 async def test_a_new_leaf_lists_its_inviter_whichever_hub_it_dials(fleet):
     async with AsyncExitStack() as stack:

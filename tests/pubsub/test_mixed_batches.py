@@ -159,6 +159,7 @@ async def test_copies_of_a_batch_are_not_opened_and_a_part_of_it_comes_only_once
         assert all(b.pubsub().has_seen(each.id) for each in came)
 
 
+@pytest.mark.long_except("0.0002-False-writes0")
 @pytest.mark.parametrize(
     ("gap_s", "awaits_each", "writes"), [(0.000_2, False, range(120)), (0.002, False, [400]), (0.000_2, True, [400])]
 )

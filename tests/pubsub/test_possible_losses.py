@@ -22,6 +22,7 @@ async def test_leaves_that_used_a_failed_hub_say_so(autojump_clock):
         assert counted(leaves, "hubs_lost_in_use") == [1, 1, 0]
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("has_stopped", [False, True])
 async def test_a_reader_that_was_cut_off_says_if_it_cannot_ask_the_author(autojump_clock, tmp_path, has_stopped):
     async with open_site() as site:

@@ -122,6 +122,7 @@ async def test_a_series_is_forwarded(autojump_clock: Clock) -> None:
         assert whole(nodes[1])
 
 
+@pytest.mark.long_except("2000")
 @pytest.mark.parametrize("buffer_items", [100, 2_000])
 async def test_a_series_does_not_outrun_a_prompt_reader(autojump_clock: Clock, buffer_items: int) -> None:
     async with public_pair() as (a, b):

@@ -58,6 +58,7 @@ async def test_a_leaf_keeps_messages_until_the_certificate_behind_them_arrives(a
         assert got == list(range(10))
 
 
+@pytest.mark.long_except("leaf of another hub")
 @pytest.mark.parametrize("author", ["leaf of the same hub", "leaf of another hub", "full member"])
 async def test_a_slow_device_delays_no_other_and_gets_everything_in_order(autojump_clock, author):
     async with open_site() as site:
@@ -203,6 +204,7 @@ async def use_distributed_queue(server, device):
     await use_queue(server, device, [server.peer_id])
 
 
+@pytest.mark.long_except("use_distributed_queue")
 @pytest.mark.parametrize("use", [read_history, use_retained, use_queue, use_distributed_queue])
 async def test_stored_messages_cross_64_kbit_with_a_round_trip_of_three_seconds(autojump_clock, tmp_path, use):
     async with open_site() as site:

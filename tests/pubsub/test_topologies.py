@@ -55,7 +55,7 @@ async def publish(authors, numbers):
         await trio.sleep(2)
 
 
-@pytest.mark.long_except("11")
+@pytest.mark.long
 @pytest.mark.timeout(1_000)
 @pytest.mark.parametrize("count", [11, 18, *(pytest.param(each, marks=pytest.mark.long) for each in (40, 200))])
 async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_has_none(
@@ -93,6 +93,7 @@ async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_ha
             assert sum(len(each.host.connections()) for each in others) <= 6 * count
 
 
+@pytest.mark.long
 async def test_hubs_feed_each_of_two_meshes_that_cannot_reach_each_other(autojump_clock):
     async with open_site() as site:
         nodes = await realm_of(site, 16)
@@ -119,7 +120,7 @@ SHAPES = {
 }
 
 
-@pytest.mark.long_except("chain of 4", "sites joined by (1, 4)")
+@pytest.mark.long_except("chain of 4")
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_plain_and_reliable_messages_and_requests_cross_a_connected_realm(autojump_clock, shape):
     async with open_site() as site:

@@ -87,6 +87,7 @@ async def test_batches_overtake_no_single_message_and_soon_pass_whole_again(auto
         assert nodes[1].counters()["pubsub_batches_taken_whole"] >= 20
 
 
+@pytest.mark.long_except("200")
 @pytest.mark.parametrize("buffer_items", [100, 200, 2_000])
 async def test_batches_do_not_outrun_a_prompt_reader(autojump_clock: Clock, buffer_items: int) -> None:
     async with pubsub_nodes(2) as nodes:
@@ -163,7 +164,7 @@ async def test_a_message_over_the_limit_takes_no_other_of_its_batch_along(autoju
         assert nodes[1].counters()["pubsub_rpcs_malformed"] == 1
 
 
-@pytest.mark.long_except("none", "author dies")
+@pytest.mark.long_except("none")
 @pytest.mark.parametrize("fault", ["none", "silent link", "closed link", "author dies"])
 async def test_neighbours_of_an_author_forward_its_bursts_only_to_one_that_misses_them(autojump_clock, fault):
     async with open_site() as site:

@@ -53,6 +53,7 @@ async def found(queues: Queues, **conditions: str) -> list[int]:
         return sorted([int(each.body) async for each in messages])
 
 
+@pytest.mark.long_except("member")
 @everywhere
 async def test_a_channel_goes_to_and_begins_at_any_position(autojump_clock: trio.testing.MockClock, where: str) -> None:
     async with jobs(where) as queues:

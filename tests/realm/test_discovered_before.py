@@ -148,6 +148,7 @@ async def test_a_living_peer_named_before_the_dead_ones_is_dialed(autojump_clock
             await network.dialed.wait()
 
 
+@pytest.mark.long
 async def test_names_that_are_not_repeated_are_dialed_no_more(autojump_clock: Clock) -> None:
     network = _Network("living")
     for number in range(100):

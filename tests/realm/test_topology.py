@@ -51,6 +51,7 @@ def all_up(members):
     return all(one.state(other) == "up" for one in members for other in members if one is not other)
 
 
+@pytest.mark.long
 async def test_equal_members_meet_at_two_hubs_and_survive_the_loss_of_both(autojump_clock):
     async with realm_nodes() as nodes:
         members = await chain(nodes, 13)

@@ -74,6 +74,7 @@ def is_even(counts: list[int]) -> bool:
     return all(abs(count - share) <= share / 5 for count in counts)
 
 
+@pytest.mark.long
 async def test_a_member_that_is_killed_under_traffic_fails_no_idempotent_request_and_the_load_is_even() -> None:
     with daemons(4) as (near, *far):
         workers = [Worker(daemon) for daemon in far]

@@ -140,6 +140,7 @@ async def test_a_client_does_not_begin_the_jobs_that_timed_out_in_its_queue(auto
         assert counts == {"begun": 2, "finished": 2}
 
 
+@pytest.mark.long
 async def test_one_caller_uses_all_twenty_workers(autojump_clock):
     async with open_nodes(21) as (caller, *workers):
 

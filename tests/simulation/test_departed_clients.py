@@ -6,6 +6,7 @@ from tests.simulation.plan import DAY_S, Actor, Step
 from tests.simulation.test_simulation import history_of
 
 
+@pytest.mark.long_except("capture")
 @pytest.mark.parametrize("other", [None, "program", "capture"])
 def test_no_message_waits_for_a_client_that_has_left_a_stopped_site(other):
     readers = [Actor("r", "mqtt2", 1, "topic", 0, is_roaming=True)]

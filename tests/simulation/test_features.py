@@ -9,7 +9,7 @@ from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.plan_files import read_plan, write_plan
 from tests.simulation.virtual import simulate
 
-IN_MAKE_TEST = {"restore", "replace", "move-capture", "groups", "bridge", "old-members"}
+IN_MAKE_TEST = {"restore", "replace", "move-capture", "groups", "bridge"}
 """A seed costs seconds, so `make test-long` has those of the other features."""
 
 

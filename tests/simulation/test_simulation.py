@@ -52,7 +52,7 @@ def test_a_large_topology_keeps_the_contract(topology):
     assert breaches_of(simulate(plan_of(2, topologies=[topology]))) == []
 
 
-@pytest.mark.long_except("program-nat", "mqtt1-leaves")
+@pytest.mark.long_except("mqtt1-leaves")
 @pytest.mark.parametrize("topology", ["nat", "leaves"])
 @pytest.mark.parametrize("reader", ["program", "capture", "mqtt1"])
 def test_a_site_keeps_messages_for_readers_whose_certificates_it_has_seen_expire(topology, reader):
@@ -84,6 +84,7 @@ def test_a_leaf_gets_a_value_that_another_leaf_has_set_while_it_was_cut_off():
     assert breaches_of(history) == []
 
 
+@pytest.mark.long_except("mqtt1-1")
 @pytest.mark.parametrize(("sender", "wait_s"), [("publish", 4), ("mqtt1", 1)])
 def test_a_leaf_waits_only_once_for_a_silent_hub(sender, wait_s):
     senders = (Actor("s", sender, 1, "topic"),)
@@ -105,6 +106,7 @@ def test_subscribers_agree_with_a_value_whose_message_a_full_disk_has_refused():
     assert breaches_of(history) == []
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("is_known", [False, True])
 def test_a_subscriber_hears_once_of_what_expired_at_a_leaf_without_a_hub(is_known):
     senders, readers = (Actor("s", "publish", 1, "topic", ttl_s=10),), (Actor("r", "program", 2, "topic"),)
@@ -168,6 +170,7 @@ def test_the_pinned_plans_have_every_topology_fault_sender_and_reader():
     } == set()
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_new_process_with_another_hash_seed_prints_the_same_digest():
     command = [sys.executable, "-m", "tests.simulation", "--seed", "3"]
@@ -206,6 +209,7 @@ def history_of(sender, readers, *steps, **shape):
     return history
 
 
+@pytest.mark.long_except("mqtt1")
 @pytest.mark.parametrize("kind", ["mqtt1", "publish"])
 def test_a_full_sessions_drop_fails_the_receipt_and_is_remembered_after_a_kill(kind):
     steps = Step(0, "crash", 0, "r", 10), Step(1, "send", 0, "s", count=4, amount=900_000), Step(5, "kill", 0)
@@ -433,9 +437,9 @@ def test_shrinking_keeps_only_the_steps_that_matter():
     assert set(shrink(plan, lambda each: needed <= set(each.steps), 100).steps) == needed
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(400)
-@pytest.mark.long_except("kill")
 @pytest.mark.parametrize(
     "fault", [Step(0.03, "kill", 1), Step(0.03, "partition", 1, "", 40)], ids=lambda step: step.kind
 )

@@ -33,6 +33,7 @@ def test_no_one_has_a_message_before_the_one_that_it_came_from(traces: Path) -> 
     assert [copy for copy in copies if had[copy[0], copy[2]] > copy[3]] == []
 
 
+@pytest.mark.long
 def test_duckdb_finds_the_same_and_no_clock_is_corrected(traces: Path, tmp_path: Path) -> None:
 
     pytest.importorskip("duckdb")

@@ -60,6 +60,7 @@ def test_floods_are_named_above_the_limits_and_not_at_them(tmp_path: Path) -> No
     assert {(item.kind, item.subject) for item in analyze(tmp_path).findings} == {(act, act) for act in allowed}
 
 
+@pytest.mark.long_except("the link broke")
 @pytest.mark.parametrize(
     "excuse", [None, "ids are not traced", "the link broke", "its neighbour lacks them", "it was in the mesh"]
 )

@@ -181,6 +181,7 @@ def test_a_loss_fails_the_plan_the_replay_and_the_task_unless_it_is_accepted(hub
     assert lenient.slices(start, end) == [] and step(lenient, end)[1] == [3, 4] and cause in caplog.text
 
 
+@pytest.mark.long
 def test_skipped_offsets_are_no_loss_but_a_removal_before_a_crash_and_a_restore_are(hub):
     hub.queues.create("aging", {"capture": "aging", "retention_items": 2})
     stream, backup = hub.stream("aging"), hub.folder.with_name("backup")
@@ -230,6 +231,7 @@ def test_last_values_are_read_only_if_losses_are_accepted(hub):
     assert numbers(hub.read("last", failOnDataLoss="FALSE")) == [1]
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("has_order", [False, True])
 def test_a_batch_that_is_cut_off_and_comes_again_in_other_tasks_is_published_once(hub, has_order):
     options = small_queue(hub, name := f"cut{has_order}")
@@ -428,6 +430,7 @@ def test_spark_replays_a_batch_from_another_copy_after_its_own_has_died(register
         assert sorted(numbers(two.read("out"))) == list(range(210))
 
 
+@pytest.mark.long
 def test_a_stream_moves_between_copies_without_loss_or_repeats_also_within_a_batch():
     with ExitStack() as stack:
         one = Hub(stack)

@@ -69,6 +69,7 @@ def assert_same(one: TraceReport, other: TraceReport) -> None:
     assert one.figures == other.figures and one.findings == other.findings
 
 
+@pytest.mark.long
 def test_splits_and_partitions_change_nothing(traces: Path, whole: TraceReport) -> None:
     assert_same(whole, analyze(traces, engine=LocalEngine(split_bytes=1, partitions=11)))
 
@@ -86,6 +87,7 @@ def test_spark_finds_the_same_in_few_jobs(
     assert 0 < len(context.statusTracker().getJobIdsForGroup(group)) <= (6 if merged_here_max > 1 else 8)
 
 
+@pytest.mark.long
 def test_samples_are_bounded_and_the_same_however_they_are_merged(
     traces: Path, whole: TraceReport, monkeypatch: pytest.MonkeyPatch
 ) -> None:

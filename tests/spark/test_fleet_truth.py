@@ -33,6 +33,7 @@ def test_a_healthy_fleet_has_no_finding_and_nothing_is_due_at_its_hub(tmp_path):
     assert {(each["deliveries"], each["latency_ms"]["n"]) for each in report.figures["topics"]} == {(24, 24)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sender", "fault", "lost"),
     [("mqtt0", Step(1, "stop", 1, lasts_s=20), 3), ("publish", Step(1, "full-disk", 0, lasts_s=20), 0)],
@@ -50,6 +51,7 @@ def test_an_outage_loses_only_what_was_accepted(tmp_path, sender, fault, lost):
     )
 
 
+@pytest.mark.long
 def test_what_a_hub_forwards_while_the_leaf_sleeps_past_its_expiry_is_not_lost(tmp_path):
     senders, readers = (Actor("s", "publish", 1, "topic0", ttl_s=25),), (Actor("r", "capture", 2, "topic0"),)
     steps = Step(1, "send", 1, "s", count=1), Step(3, "stop", 2, lasts_s=15)
@@ -117,6 +119,7 @@ def test_nothing_is_due_at_a_removed_member_even_after_its_restart(tmp_path, rea
     assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 9}
 
 
+@pytest.mark.long
 def test_what_waited_in_a_session_that_its_client_has_left_is_lost(tmp_path):
     senders, readers = (Actor("s", "mqtt1", 0, "topic0"),), (Actor("r", "mqtt2", 1, "topic0", peer=2, is_roaming=True),)
     before, away = (Step(at_s, "send", 0, "s", count=9, amount=4_000) for at_s in (1, 7))  # some are only on disk
@@ -137,6 +140,7 @@ def test_lanes_have_their_own_order_and_why_takes_the_ids_of_the_outbox(tmp_path
     assert [each.state for each in story.steps] == ["created", "sending", "received", "acknowledged"]
 
 
+@pytest.mark.long
 def test_why_names_the_outage_that_delayed_a_message_of_the_outbox(tmp_path):
     actors = {"senders": (Actor("s", "mqtt1", 0, "topic0"),), "readers": (Actor("r", "capture", 1, "topic0"),)}
     steps = Step(1, "send", 0, "s"), Step(3, "partition", 0, lasts_s=60), Step(5, "send", 0, "s")
@@ -156,6 +160,7 @@ def test_a_clock_that_is_wrong_for_less_than_a_minute_is_corrected(tmp_path):
     assert [each.kind for each in report.findings if each.level != "note"] == ["clock"]
 
 
+@pytest.mark.long_except("absence-True")
 @pytest.mark.parametrize(("fault", "is_stall"), [("clock", False), ("absence", True)])
 def test_a_clock_that_is_set_forward_is_no_stall_but_a_sleep_is(tmp_path, fault, is_stall):
     actors = {"senders": (Actor("s", "publish", 0, "topic0"),), "readers": (Actor("r", "program", 1, "topic0"),)}
@@ -182,6 +187,7 @@ def jobs(request, tmp_path_factory):
     return folder, _checked(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), folder)
 
 
+@pytest.mark.long
 def test_a_job_is_not_missing_at_the_workers_that_did_not_get_it(jobs):
     folder, report = jobs
     assert reported_counts(report) == {("a", "delivered"): 26, ("b", "delivered"): 26}
@@ -219,6 +225,7 @@ def test_what_is_on_its_way_to_a_client_that_moves_is_lost_although_its_node_has
     assert reported_counts(_checked(plan, tmp_path))["s", "lost"] == 4
 
 
+@pytest.mark.long
 def test_what_expires_for_a_capture_and_is_fetched_later_is_no_loss_and_does_not_outrank_its_cause(tmp_path):
     senders = Actor("s", "publish", 0, "topic0", ttl_s=10), Actor("plain", "mqtt0", 0, "topic1")
     readers = Actor("a", "capture", 1, "topic0"), Actor("b", "capture", 2, "topic0"), Actor("c", "program", 2, "topic1")
@@ -227,6 +234,7 @@ def test_what_expires_for_a_capture_and_is_fetched_later_is_no_loss_and_does_not
     assert (report.figures["delivery"]["lost"], report.findings[0].evidence["lost"]) == (5, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "faults",
     [(Step(1, "partition", 0, lasts_s=80),), (Step(1, "power-cut", 0, lasts_s=40), Step(41, "stop", 0, lasts_s=150))],
@@ -260,6 +268,7 @@ def test_a_captured_reading_is_followed_through_a_full_member_that_held_it(tmp_p
     assert holds[:4] == [(author, "held"), (holder, "held"), (reader, "captured"), (holder, "acknowledged")]
 
 
+@pytest.mark.long
 def test_a_captured_reading_is_followed_through_the_mesh(tmp_path):
     readers = (
         Actor("r", "capture", 1, "topic0"),
@@ -306,6 +315,7 @@ def expired(tmp_path_factory):
     return folder, *traced(Plan(0, hubs=2, steps=steps, **actors), folder)
 
 
+@pytest.mark.long
 def test_what_expires_for_a_node_that_is_down_is_missing(expired):
     folder, history, report = expired
     assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 1, ("s", "lost"): 3}

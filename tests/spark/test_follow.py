@@ -41,6 +41,7 @@ def figures_of(out: Path) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.long_except("local")
 def test_following_gives_what_the_batch_gives_and_goes_on_where_it_was(engine: Any, tmp_path: Path) -> None:
     simulate(Scenario(nodes=12, publishers=2, messages=10, degree=6, loss=0.02), trace_dir=tmp_path / "traces")
     files = trace_files([tmp_path / "traces"])
@@ -171,6 +172,7 @@ def test_a_batch_that_failed_is_written_at_the_next_start(tmp_path: Path, monkey
     assert once(LocalEngine(), traces, tmp_path / "out").figures == analyze(traces).figures
 
 
+@pytest.mark.long
 def test_a_lost_checkpoint_is_rebuilt_from_the_table(tmp_path: Path) -> None:
     late = write_sample(traces := tmp_path / "traces")[0]
     aside = late.rename(tmp_path / "aside")
@@ -181,6 +183,7 @@ def test_a_lost_checkpoint_is_rebuilt_from_the_table(tmp_path: Path) -> None:
     assert pq.read_table(out / "silver").num_rows == analyze(traces).figures["events"]
 
 
+@pytest.mark.long
 def test_small_batches_are_merged_while_the_report_stays_right(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "FINISHED_FILES_MAX", 0)
     monkeypatch.setattr(compaction, "FILES_MAX", 0)
@@ -203,6 +206,7 @@ def test_small_batches_are_merged_while_the_report_stays_right(tmp_path: Path, m
     assert last.figures == analyze(traces).figures
 
 
+@pytest.mark.long
 def test_expired_dates_leave_the_table_and_are_not_read_again(tmp_path: Path) -> None:
     days = {
         f"a-{day + 1}-0.ndjson.zst": [{"v": 1, "kind": "dropped", "node": "a", "seq": 0, "t": t, "count": 1}]
@@ -214,6 +218,7 @@ def test_expired_dates_leave_the_table_and_are_not_read_again(tmp_path: Path) ->
         assert figures_of(tmp_path)["events"] == events
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_buckets_are_read_without_jars_and_get_the_report(spark_engine: Any, bucket: str, tmp_path: Path) -> None:
     store, (first, *others) = open_place(bucket), write_sample(tmp_path / "traces")

@@ -27,6 +27,7 @@ def test_networks_are_simulated(cli: Cli, tmp_path: Path, monkeypatch: pytest.Mo
     page.finish()
 
 
+@pytest.mark.long
 def test_traces_are_recorded_and_questioned(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     reports = dict.fromkeys(("report-before", "report-after", "runs-main", "runs-branch"), "report")

@@ -37,6 +37,7 @@ def without_spark(*words: object, file_bytes_max: int = resource.RLIM_INFINITY) 
     return subprocess.run([sys.executable, "-B", "-c", code, "trace", *map(str, words)], capture_output=True, text=True)
 
 
+@pytest.mark.long
 def test_small_traces_need_no_spark_and_a_full_disk_keeps_the_earlier_report(asked: AnalysisRequest) -> None:
     words = ("analyze", *asked.places, "--out", asked.out)
     done = without_spark(*words, "--json", "--fail-on", "latency_p99_ms>20")

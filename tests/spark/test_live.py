@@ -87,6 +87,7 @@ async def _sampled(directory: Path, shares: tuple[float, ...]) -> None:
             await node.tracer.stop("enough")
 
 
+@pytest.mark.long_except("shares0-sampled")
 @pytest.mark.parametrize(("shares", "word"), [((0.5, 0.5), "sampled"), ((1.0, 0.5), "mixed-samples")])
 def test_a_report_of_a_sample_says_so(tmp_path: Path, shares: tuple[float, ...], word: str) -> None:
     trio.run(lambda: _sampled(tmp_path / "traces", shares))

@@ -108,8 +108,8 @@ def test_any_field_of_any_kind_may_be_wrong(truth: dict[str, float], value: obje
     assert max(found.values()) <= max(truth.values())
 
 
+@pytest.mark.long_except("-1")
 @pytest.mark.parametrize("place", [0, 1, 40, -2, -1])
-@pytest.mark.long_except("0", "40", "-1")
 def test_a_wrong_time_is_named_at_any_place_of_a_file(place: int, tmp_path: Path) -> None:
     for number, t in enumerate((5, START_US + 86_400_000_000)):
         events = [event for number in range(4) for event in _round(number) if event["node"] == "a"]

@@ -30,6 +30,7 @@ def events_of(files: Files, **fields: object) -> list[dict[str, Any]]:
     return [event for events in files.values() for event in events if fields.items() <= event.items()]
 
 
+@pytest.mark.long_except("since 2 s, until 4.005 s-(5, 15, 15, 2.0)")
 @pytest.mark.parametrize(
     ("selection", "expected"),
     [

@@ -76,7 +76,7 @@ def _crash_images(out, images):
         yield
 
 
-@pytest.mark.long_except("commit-linux", "migration-linux")
+@pytest.mark.long_except("commit-linux")
 @pytest.mark.parametrize("system", ["linux", pytest.param("plain", marks=pytest.mark.long)])
 @pytest.mark.parametrize("change", ["commit", "compaction", "retention", "migration"])
 def test_a_crash_at_any_step_loses_and_repeats_nothing(ann, change, system, tmp_path, monkeypatch):

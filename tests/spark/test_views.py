@@ -74,6 +74,7 @@ def mixed(tmp_path_factory):
     return base / "table", report
 
 
+@pytest.mark.long
 def test_plain_sql_gives_the_figures_of_the_report(session, mixed):
     table, report = mixed
     dataframes.create_views(session, table)

@@ -168,7 +168,7 @@ class Walk:
             assert len(taker.got) == min(40, len(self.open[name]))
 
 
-@pytest.mark.long_except("0-memory", "25-sqlite")
+@pytest.mark.long_except("25-sqlite")
 @in_all
 @pytest.mark.parametrize("retention_items", [0, 25])
 def test_counts_and_content_agree_with_a_model_over_seeks_failures_and_crashes(

@@ -79,6 +79,7 @@ async def drain(engine: QueueEngine, count: int, disk: Path | None) -> list[byte
     return got
 
 
+@pytest.mark.long_except("another")
 @pytest.mark.parametrize("filler", ["itself", "another"])
 async def test_all_but_publishing_works_with_no_byte_free(disk: Path, filler: str) -> None:
     async with running_engine(SqliteStore(disk / "q")) as engine:

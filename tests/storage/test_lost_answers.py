@@ -123,8 +123,8 @@ def test_away_before_anything_was_sent_it_has_failed(proxy: CuttingProxy, monkey
     store.close()
 
 
+@pytest.mark.long_except("postgres-True")
 @pytest.mark.parametrize("is_written", [True, False])
-@pytest.mark.long_except("postgres-True", "redis-False", "mariadb-True")
 def test_a_publisher_is_reported_that_it_is_not_known_and_nothing_is_lost_or_doubled(
     proxy: CuttingProxy, is_written: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,6 +40,7 @@ async def _handle(consumer: ExclusiveConsumer, done: dict[str, list[int]], count
                 count -= 1
 
 
+@pytest.mark.long_except("redis")
 @pytest.mark.parametrize("kind", DURABLE)
 async def test_order_locks_and_epochs_outlive_the_broker(
     kind: str, tmp_path: Path, running_servers: Callable[[str], servers.Server]

@@ -71,6 +71,7 @@ sys.stdin.read()
         wait_for("the end of the service", lambda: "orphan" not in client.offered_services())
 
 
+@pytest.mark.long_except("import multiprocessing; multiprocessing.get_context('fork').Process(target=publish).start()")
 @pytest.mark.parametrize(
     "ending",
     [

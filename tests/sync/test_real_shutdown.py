@@ -66,7 +66,7 @@ def running(program, *arguments):
             process.kill()
 
 
-@pytest.mark.long_except("threads-block", "threads-ctrl_c", "threads-serve_sigterm")
+@pytest.mark.long_except("threads-serve_sigterm")
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("patch", ["", pytest.param(GEVENT, marks=pytest.mark.long)], ids=["threads", "gevent"])
 def test_a_worker_finishes_its_request_and_its_job(ending, patch, client, data_dir, me):
@@ -84,6 +84,7 @@ def test_a_worker_finishes_its_request_and_its_job(ending, patch, client, data_d
             job.finish()
 
 
+@pytest.mark.long_except("threads")
 @pytest.mark.parametrize("patch", ["", GEVENT], ids=["threads", "gevent"])
 def test_sigterm_ends_an_idle_program_after_its_buffered_messages(patch, client, data_dir):
     program = "client.publish_buffered(name, b'last'); print(flush=True); client.wait_closed()"
@@ -101,6 +102,7 @@ BUSY_MAIN_THREADS = {
 }
 
 
+@pytest.mark.long_except("sleep")
 @pytest.mark.parametrize("busy", BUSY_MAIN_THREADS)
 def test_sigterm_drains_and_kills_though_the_main_thread_never_handles_it(busy, client, data_dir, me):
     program = "import sqlite3; start(); threading.Timer(0.2, os.kill, [os.getpid(), signal.SIGTERM]).start(); "

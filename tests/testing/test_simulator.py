@@ -46,8 +46,8 @@ def run_in_process(seed: int, hash_seed: str, attack: str) -> dict[str, object]:
     return dict(json.loads(done.stdout))
 
 
+@pytest.mark.long_except("covert-flash")
 @pytest.mark.parametrize("attack", list(ATTACKS))
-@pytest.mark.long_except("covert-flash", "message-spam")
 def test_one_seed_is_one_run_under_any_hash_seed(attack: str) -> None:
     first, second = run_in_process(7, "1", attack), run_in_process(7, "4242", attack)
     assert first == second

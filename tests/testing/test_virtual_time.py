@@ -77,6 +77,7 @@ def test_no_shell_goes_around_a_seam_or_replaces_one():
     assert found == {"base/seams/threads.py", "testing/virtual_time.py"}
 
 
+@pytest.mark.long_except("1-True")
 @pytest.mark.parametrize("is_leaf", [True, False])
 @pytest.mark.parametrize("pause_s", [1, 7_200])
 def test_a_client_that_has_stopped_is_an_absent_reader_as_on_a_real_network(tmp_path, is_leaf, pause_s):

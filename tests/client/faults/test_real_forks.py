@@ -32,6 +32,7 @@ anyio.run(main, backend=sys.argv[2])
 """
 
 
+@pytest.mark.long_except("asyncio")
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_a_handler_ends_with_its_process_while_children_live_on(backend):
     with (

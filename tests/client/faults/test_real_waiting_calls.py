@@ -314,7 +314,7 @@ def test_a_program_that_blocks_its_event_loop_keeps_its_link_and_its_answers(sce
     assert program.do(partial(anext, messages)).body == b"x" and not scene.changes
 
 
-@pytest.mark.long_except("asyncio-2")
+@pytest.mark.long_except("blocking-1")
 @seeded("asyncio-2", "trio-0", "blocking-1")
 def test_a_full_link_holds_up_only_the_calls_that_filled_it(scene):
     program, timeout_s = scene.program, scene.random.uniform(1, 5)

@@ -49,7 +49,7 @@ def end_worker(socket, library, how, signals):
             worker.kill()
 
 
-@pytest.mark.long_except("asyncio-serve-signals0-0", "asyncio-interrupt-signals3--2", "trio-handler exits-signals5-3")
+@pytest.mark.long_except("asyncio-interrupt-signals3--2")
 @pytest.mark.parametrize(
     ("how", "signals", "status"),
     [

@@ -23,8 +23,8 @@ def ann(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Person]:
         yield person
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
-@pytest.mark.long_except("asyncio")
 def test_a_strict_producer_and_a_fifo_consumer_lose_and_reorder_nothing_over_restarts(
     ann: Person, backend: str
 ) -> None:

@@ -282,6 +282,7 @@ def test_a_slow_upload_gets_signs_of_life():
         assert link.next().req_id == HEARTBEAT_ID
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.real
 @pytest.mark.skipif(sys.platform != "linux", reason="needs socket filters")
 @pytest.mark.parametrize("has_data_in_flight", [False, True])

@@ -192,6 +192,7 @@ def test_the_topics_of_a_thousand_devices_form_a_tree(scene: Scene, page: Page) 
         expect(page.get_by_role("table", name="Messages")).to_contain_text("fleet.device-5.temp")
 
 
+@pytest.mark.long
 def test_top_shows_the_same_realm(scene: Scene, browser: Browser) -> None:
     with start_blocking_portal() as portal:  # Playwright has this thread's event loop
         screens = portal.call(screens_of_top, scene, ("members", "peers", "topics", "queues"))
@@ -409,6 +410,7 @@ def test_the_page_says_that_its_daemon_is_dead_and_goes_on_after_the_restart(sce
     until(lambda: scene.state_of("bob") == "up", "ann is back in the realm")
 
 
+@pytest.mark.long
 def test_mqtt_clients_and_their_topics_are_shown_in_mqtts_spelling(browser: Browser) -> None:
     port = free_port()
     with (

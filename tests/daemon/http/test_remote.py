@@ -196,6 +196,7 @@ async def test_a_connection_that_never_brings_the_token_ends(tmp_path: Path) -> 
         assert here.requests == []
 
 
+@pytest.mark.long
 async def test_a_thousand_connections_keep_no_program_with_the_token_out(tmp_path: Path) -> None:
     async with world(tmp_path) as here:
         proven = await here.tls()

@@ -99,6 +99,7 @@ async def decisions(open_stream, seed):
     return found
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.long) for each in range(2, 30))])
 async def test_the_same_files_give_the_same_decisions(tmp_path, seed):
     rng, port, passwords, acl = random.Random(seed), free_port(), tmp_path / "passwords", tmp_path / "acl"
@@ -166,6 +167,7 @@ async def test_a_certificate_names_its_user_while_its_authority_is_trusted(tmp_p
         assert (await log_in(secured(stranger), "s")).codes == [0]
 
 
+@pytest.mark.long_except("3.1.1-#")
 @pytest.mark.parametrize(("version", "taken"), [("5", "#"), ("3.1.1", "#")])
 async def test_a_bridge_keeps_messages_through_an_outage_and_a_crash_and_echoes_none(tmp_path, version, taken):
     cloud, own, plain, port = certificate(tmp_path, "cloud"), certificate(tmp_path, "farm"), free_port(), free_port()
@@ -200,6 +202,7 @@ async def test_a_bridge_does_not_trust_an_unknown_certificate(tmp_path, caplog):
             assert not site.server.clients()[0].connected
 
 
+@pytest.mark.long_except("3.1.1")
 @pytest.mark.parametrize("version", ["5", "3.1.1"])
 async def test_a_bridge_logs_in_once_its_password_file_is_right(tmp_path, caplog, version):
     port, secret = free_port(), tmp_path / "secret"

@@ -35,6 +35,7 @@ async def test_a_job_has_one_receipt_which_waits_for_no_client(autojump_clock):
         assert (copies_at(node), node.delivery().lost()) == (0, [])
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("qos", [0, 1, "native"])
 async def test_a_site_gets_only_its_jobs_until_a_client_subscribes_to_all(autojump_clock, qos):
     async with open_sites(3) as (here, busy, idle):
@@ -57,6 +58,7 @@ async def test_a_group_of_programs_never_competes_with_a_shared_subscription(aut
             assert await worker.payloads() == [(await anext(program)).body for _ in range(10)] == JOBS[:10]
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("qos", [1, 2, "native"])
 async def test_only_the_unacknowledged_jobs_of_a_lost_site_move(autojump_clock, qos):
     network = MemoryNetwork()
@@ -72,6 +74,7 @@ async def test_only_the_unacknowledged_jobs_of_a_lost_site_move(autojump_clock, 
         assert copies_at(here.node) == (10 if qos == 2 else 0)
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("qos", [1, "native"])
 async def test_a_leaf_moves_the_jobs_of_a_lost_leaf(autojump_clock, qos):
     network = MemoryNetwork()

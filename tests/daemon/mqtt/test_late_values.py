@@ -113,6 +113,7 @@ async def test_a_missed_value_of_qos_2_is_not_repeated_after_a_restart(autojump_
         assert await watcher.payloads(wait_s=60) == [b"busy"]
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("qos", [0, 1, 2])
 async def test_a_retained_will_reaches_a_subscription_that_its_site_did_not_know(autojump_clock, qos):
     network = MemoryNetwork()
@@ -125,6 +126,7 @@ async def test_a_retained_will_reaches_a_subscription_that_its_site_did_not_know
         assert await unknown.payloads(wait_s=60) == await known.payloads() == [b"offline"]
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("qos", [0, 1])
 async def test_a_removal_comes_once_with_or_without_a_partition(autojump_clock, qos):
     network = MemoryNetwork()

@@ -38,7 +38,7 @@ async def test_a_value_is_fetched_for_its_first_subscriber(autojump_clock):
         assert set(kept(leaf)) == {"a.1", "a.2"}
 
 
-@pytest.mark.long_except("0-0", "1-1")
+@pytest.mark.long_except("1-1")
 @pytest.mark.parametrize("qos", [0, 1])
 @pytest.mark.parametrize("author", [0, 1])
 async def test_a_value_crosses_each_link_on_its_way_once(autojump_clock, tmp_path, qos, author):

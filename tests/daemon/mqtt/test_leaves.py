@@ -55,6 +55,7 @@ async def test_filters_values_and_qos_0_pass_through_the_hub(autojump_clock, cou
             assert [each.peer for each in leaf.node.host.connections()] == updated_sites(leaf) == [hub.node.peer_id]
 
 
+@pytest.mark.long_except("$share/g/a-False")
 @pytest.mark.parametrize("has_listener", [True, False])
 @pytest.mark.parametrize("text", ["a", "$share/g/a"])
 async def test_a_leaf_gets_what_another_publishes_after_suback(autojump_clock, has_listener, text):

@@ -10,7 +10,7 @@ from tests.daemon.mqtt.test_sites import NUMBERS, isolate, publish_all
 DAY_S = 86_400
 
 
-@pytest.mark.long_except("author-7776000", "hub-1000000000000.0")
+@pytest.mark.long_except("author-7776000")
 @pytest.mark.parametrize("kept_s", [90 * DAY_S, 1e12])
 @pytest.mark.parametrize("holder", ["author", "hub"])
 async def test_a_backlog_outlasts_30_days(autojump_clock, tmp_path, holder, kept_s):

@@ -14,6 +14,7 @@ from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.rights.certificates import bodies, certify
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("qos", [1, 2])
 async def test_the_jobs_of_a_lost_site_go_to_other_workers_unless_they_must_not_repeat(autojump_clock, qos):
     network = MemoryNetwork()

@@ -110,6 +110,7 @@ class Paho:
         return [self._inbox.get(timeout=WAIT_S) for _ in range(count)]
 
 
+@pytest.mark.long_except("4-listen", "5-websocket_tls")
 @pytest.mark.parametrize("kind", _LISTENERS)
 @pytest.mark.parametrize("version", [MQTTv311, MQTTv5])
 def test_paho_gets_each_qos_in_order_over_each_transport(members, version, kind):
@@ -137,6 +138,7 @@ def test_paho_answers_a_request_whose_properties_are_intact(members):
         assert (answer.topic, answer.payload, answer.properties.json()) == ("answers/v1.0", b"!", sent.json())
 
 
+@pytest.mark.long_except("mqttv5")
 @pytest.mark.skipif(not shutil.which("mosquitto_pub"), reason="`make services` installs mosquitto-clients")
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv5"])
 def test_mosquittos_clients_use_sessions_retained_messages_and_wills(members, version):
@@ -209,6 +211,7 @@ def test_a_backup_of_a_running_site_restores_its_sessions_and_loses_no_new_messa
                 assert payload == b"before"  # it may still have been in the link's backlog
 
 
+@pytest.mark.long
 def test_the_outbox_commands_reach_a_bridge():
     with directory_in(Realm.generate("far")) as far, directory_in(Realm.generate("near")) as near, ExitStack() as stack:
         cloud, site = Member(far), Member(near)

@@ -137,6 +137,7 @@ async def test_pubacks_in_order_are_stored_without_a_commit_each(autojump_clock)
         assert await (await site.connect("r", **PERSISTENT)).payloads() == [b"9"]
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("has_restarted", [False, True])
 async def test_an_absent_clients_backlog_is_read_from_disk_in_pages(autojump_clock, has_restarted):
     payloads = [b"%d" % each + bytes(900 if each % 3 else 20_000) for each in range(300)]

@@ -12,7 +12,7 @@ JOBS = [b"%d" % each for each in range(400)]
 SHARE = "$share/g/jobs"
 
 
-@pytest.mark.long_except("0-0-1", "1-1-2")
+@pytest.mark.long_except("0-0-1")
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize(("stuck_at", "new_at"), [(0, 0), (0, 1), (1, 0), (1, 1)])
 async def test_a_new_worker_takes_the_backlog_of_a_stuck_one(autojump_clock, qos, stuck_at, new_at):
@@ -23,7 +23,7 @@ async def test_a_new_worker_takes_the_backlog_of_a_stuck_one(autojump_clock, qos
         assert sorted(await (await sites[new_at].subscriber(SHARE)).payloads(), key=int) == JOBS[32:]
 
 
-@pytest.mark.long_except("0-0", "1-1")
+@pytest.mark.long_except("0-0")
 @pytest.mark.parametrize(("stuck_at", "new_at"), [(0, 0), (0, 1), (1, 0), (1, 1)])
 async def test_the_jobs_of_a_clean_session_outlive_its_site(autojump_clock, stuck_at, new_at):
     async with open_sites(2) as sites:
@@ -113,7 +113,7 @@ async def test_a_site_that_was_cut_off_repeats_no_job_of_a_program(autojump_cloc
         assert await far.payloads(wait_s=100) == []
 
 
-@pytest.mark.long_except("2-nothing", "3-restart")
+@pytest.mark.long_except("2-nothing")
 @pytest.mark.parametrize(
     ("count", "between"), [(2, "nothing"), (2, "leave"), (2, "stall"), (3, "nothing"), (3, "restart")]
 )
@@ -173,7 +173,7 @@ async def test_a_replay_brings_what_a_full_backlog_has_refused(autojump_clock, m
         assert (got, node.delivery().lost()) == (jobs[3:], [])
 
 
-@pytest.mark.long_except("False-1", "True-100")
+@pytest.mark.long_except("False-1")
 @pytest.mark.parametrize("bound", [1, 100])
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_replayed_job_is_not_left_to_a_site_that_takes_it_for_done(

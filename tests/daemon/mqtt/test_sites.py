@@ -53,6 +53,7 @@ async def test_a_sleeping_client_holds_no_native_outbox(autojump_clock):
         assert [each[1:3] for each in await (await site.connect("r", **PERSISTENT)).messages()] == [(b"x", 1)]
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("capturing", [0, 1])
 async def test_a_capture_and_a_client_each_get_a_message_once_despite_a_partition(autojump_clock, capturing):
     network = MemoryNetwork()
@@ -156,6 +157,7 @@ async def test_a_lost_sites_wills_are_published_once_and_undone_if_it_was_only_c
             assert await (await each.subscriber("status")).payloads() == [b"offline" if has_crashed else b"online"]
 
 
+@pytest.mark.long
 async def test_a_partition_stops_no_local_client_and_subscribers_catch_up_afterwards(autojump_clock):
     network, many = MemoryNetwork(), [b"%d" % each for each in range(1_500)]
     async with open_sites(2, network=network) as sites:

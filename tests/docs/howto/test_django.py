@@ -198,6 +198,7 @@ def shop(tmp_path):
         yield started
 
 
+@pytest.mark.long
 def test_each_committed_job_is_done_and_no_other_over_a_crash_of_each_part(shop):
     shop.restart_each(signal.SIGKILL)
     shop.check()

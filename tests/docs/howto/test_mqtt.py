@@ -108,6 +108,7 @@ def farm(cli, tmp_path_factory, monkeypatch):
         yield farm
 
 
+@pytest.mark.long
 def test_the_page_builds_a_fleet(farm):
     for text in ("realm new", "--name north", "--name south"):
         farm.type(farm.hub, text)

@@ -61,6 +61,7 @@ def test_the_simulation_has_all_that_it_is_about() -> None:
     assert sum(world.failures for world in impatient) > 0
 
 
+@pytest.mark.long_except("link")
 @pytest.mark.parametrize("end", ["link", "client", "server"])
 def test_the_link_is_cut_or_an_end_restarts_at_every_single_step(end: str) -> None:
     for step in range(120):

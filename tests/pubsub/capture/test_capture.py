@@ -138,6 +138,7 @@ async def test_values_that_were_replaced_unread_are_reported(autojump_clock, top
             assert gaps_marked(await all_of(messages)) == ["gap", b"last"]
 
 
+@pytest.mark.long_except("sensors.a.temp")
 @pytest.mark.parametrize("topic", ["sensors.a.temp", "sensors.*.temp"])
 async def test_replaced_values_that_were_read_or_are_of_other_topics_are_no_gap(autojump_clock, topic):
     async with fleet(4, 2, options={"capture_last": True}) as (_, _, device, reader):
@@ -373,6 +374,7 @@ async def test_a_member_that_was_away_gets_all_in_order_and_a_subscriber_moves_t
             assert await all_of(messages) == numbered(20, 60)
 
 
+@pytest.mark.long_except("True-sensors.>")
 @pytest.mark.parametrize("topic", ["sensors.>", "sensors.a"])
 @pytest.mark.parametrize("other_returns", [True, False])
 async def test_a_hole_in_one_log_is_filled_from_the_other_or_reported(autojump_clock, topic, other_returns):

@@ -19,7 +19,7 @@ async def work(node, channel="jobs"):
     return done
 
 
-@pytest.mark.long_except("upgrade-1", "crash-3")
+@pytest.mark.long_except("upgrade-1")
 @pytest.mark.parametrize("kept", [1, 3])
 @pytest.mark.parametrize("lost_notes", ["", "removals"], ids=["upgrade", "crash"])
 async def test_aged_jobs_that_were_removed_without_a_record_stay_finished(

@@ -130,7 +130,7 @@ def test_a_blocking_reader_saves_its_progress_within_a_backlog():
         pytest.fail("the position has not moved")
 
 
-@pytest.mark.long_except("hangs", "raises")
+@pytest.mark.long_except("raises")
 @pytest.mark.parametrize("fault", ["hangs", "raises", "is slow"])
 async def test_a_durable_handler_needs_attention_only_while_it_is_stuck(autojump_clock, fault):
     async with capturing_client(8) as client:

@@ -44,7 +44,7 @@ async def fill(hub, **options):
     await send(hub, numbered(0, 40))
 
 
-@pytest.mark.long_except("consumed-options0", "by_offset-options1")
+@pytest.mark.long_except("consumed-options0")
 @pytest.mark.parametrize("options", [{}, {"ttl_s": 3_600}])
 @pytest.mark.parametrize("reader", [consumed, by_offset])
 async def test_every_reader_waits_for_a_damaged_block(autojump_clock, hubs, reader, options):
@@ -72,6 +72,7 @@ async def test_a_channel_goes_on_without_an_absent_copy_and_that_stays_a_loss(au
         assert [each.count for each in hub.losses.unacknowledged] == [8]
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("correction_s", [-YEAR_S, 0])
 async def test_a_boot_a_year_ahead_leaves_history_one_more_period(autojump_clock, machine_clock, hubs, correction_s):
     async with hubs.run() as hub:

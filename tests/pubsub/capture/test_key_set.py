@@ -47,6 +47,7 @@ def test_retries_of_a_save_do_not_grow():
     assert keys.snapshot().pages == keys.snapshot().pages
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("seed", range(4))
 @small_blocks()
 def test_random_changes_match_a_model_and_leave_no_page_behind(seed):

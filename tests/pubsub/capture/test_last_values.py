@@ -34,6 +34,7 @@ async def test_an_older_write_that_arrives_later_does_not_replace_the_value(auto
         assert await last(panel) == [b"newer"]
 
 
+@pytest.mark.long
 async def test_a_copy_that_was_away_takes_the_new_value_and_spreads_no_old_one(autojump_clock):
     network = MemoryNetwork()
     async with fleet(capturing=2, options=LAST_ONLY, network=network) as (first, second, valve):

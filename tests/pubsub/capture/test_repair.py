@@ -193,6 +193,7 @@ async def test_history_of_a_removed_author_ends_at_its_removal_whatever_date_it_
                 assert gaps_marked(await all_of(messages, 2)) == [b"before", "gap"]
 
 
+@pytest.mark.long_except("True-start2")
 @pytest.mark.parametrize(("is_missed", "start"), [(True, {}), (False, {}), (True, {"last": True})])
 async def test_a_message_that_the_position_has_forgotten_to_miss_is_a_gap(autojump_clock, network, is_missed, start):
     async with fleet(3, 2, network=network) as (first, second, device):

@@ -80,6 +80,7 @@ async def test_a_client_gets_what_it_missed_while_its_feed_was_lost(
             assert [each for each in await all_of(messages) if isinstance(each, bytes)] == expected
 
 
+@pytest.mark.long_except("True-1")
 @pytest.mark.parametrize(("is_reliable", "copies"), [(False, 1), (False, 2), (True, 1)])
 async def test_a_restart_is_a_gap_only_if_nobody_kept_the_messages(
     autojump_clock, network, tmp_path, is_reliable, copies

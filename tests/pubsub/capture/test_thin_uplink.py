@@ -13,6 +13,7 @@ from tests.pubsub.capture.test_capture import fleet
 _BACKLOG = 600
 
 
+@pytest.mark.long_except("80-sensors.*")
 @pytest.mark.parametrize(("passing", "name"), [(10, "sensors.>"), (80, "sensors.>"), (80, "sensors.*")])
 async def test_a_reader_gets_each_senders_messages_in_order_and_no_gap(autojump_clock, passing, name):
     """The larger number is more than a position has holes for."""

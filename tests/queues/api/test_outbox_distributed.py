@@ -136,6 +136,7 @@ async def test_rows_without_a_key_are_on_all_nodes_in_the_end(outbox: Outbox) ->
         assert [each.messages for each in route.partitions] == [3, 3]
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_relay_that_ends_anywhere_publishes_nothing_twice(outbox: Outbox, seed: int) -> None:
     """Also when the queue is expanded between the two."""

@@ -28,6 +28,7 @@ SMALL = OrderRun(
 )
 
 
+@pytest.mark.long
 def test_every_key_keeps_its_order_whatever_happens_to_its_consumers() -> None:
     report = run(SMALL)
     assert report["out_of_order"] == []

@@ -76,7 +76,9 @@ async def test_every_protocol_and_own_request_of_a_node_has_its_line_in_needs_py
 
 
 @pytest.mark.long_except(
-    *(f"{way_in}-one kind" for way_in in WAYS if way_in != "over-realm"), "nsq-corners", "mqtt-corners"
+    *(f"{way_in}-one kind" for way_in in WAYS if way_in not in ("over-realm", "http", "mqtt")),
+    "nsq-corners",
+    "mqtt-corners",
 )
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("group", HOLDERS)

@@ -26,14 +26,15 @@ def broken_rules(*episodes, is_governed=False):
     return {each.rule for each in run_calendar(Calendar(MEMBERS, is_governed, list(episodes)), 0).violations}
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.long_except("0", "1")
 def test_a_realm_keeps_its_promises_for_two_years(seed):
     outcome = run_calendar(plan(seed, MEMBERS, 6), seed)
     assert outcome.violations == []
     assert outcome.counts["pairs"] > 6
 
 
+@pytest.mark.long_except("after they have expired")
 @pytest.mark.parametrize("counts_sleep", [False, True], ids=["with records", "after they have expired"])
 def test_a_member_that_has_waited_at_a_new_address_meets_a_late_one_within_a_minute(counts_sleep):
     """Only the early one can dial, and the wait for witnesses takes half of the minute."""
@@ -56,6 +57,7 @@ def test_a_restored_member_that_first_hears_of_the_ledger_from_a_removed_one_sti
     )
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("is_governed", [False, True])
 def test_a_leaf_returns_to_its_hub_and_then_refuses_a_member_that_was_removed_meanwhile(is_governed, monkeypatch):
     episodes = [
@@ -70,6 +72,7 @@ def test_a_leaf_returns_to_its_hub_and_then_refuses_a_member_that_was_removed_me
     assert {each.rule for each in run_calendar(calendar, 0).violations} == {"no hub"}
 
 
+@pytest.mark.long
 def test_check_fails_at_a_leaf_that_has_only_the_address_of_a_removed_member():
     calendar = plan(93, 20, 12, 6)
     assert run_calendar(replace(calendar, episodes=calendar.episodes[:2]), 93).violations == []

@@ -209,7 +209,7 @@ ACCIDENTS = (missing, rolled_back, without_log, flipped_bit, full, frozen)
 IN_EVERY_RUN = {("mqtt", missing), ("reliable", rolled_back), ("retained", flipped_bit), ("retained", full)}
 
 
-@pytest.mark.long_except("reliable-rolled_back", "retained-full")
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(

@@ -103,9 +103,9 @@ def _overwrite(content: bytearray, rng: Random) -> None:
     content[at : at + size] = rng.choice([rng.randbytes(size), bytes(size)])[: len(content) - at]
 
 
+@pytest.mark.long_except("closed-_overwrite")
 @pytest.mark.parametrize("harm", [_cut, _overwrite])
 @pytest.mark.parametrize("is_closed", [True, False], ids=["closed", "killed"])
-@pytest.mark.long_except("closed-_overwrite", "killed-_cut")
 def test_a_damaged_file_is_reported_or_everything_acknowledged_is_there(
     harm: Callable[[bytearray, Random], None], is_closed: bool, tmp_path: Path
 ) -> None:

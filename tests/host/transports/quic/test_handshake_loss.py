@@ -57,9 +57,9 @@ async def test_the_first_streams_survive_lost_datagrams(open_host: Any, side: st
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long_except("shared-socket-server")
 @pytest.mark.parametrize("closing", ["client", "server"])
 @pytest.mark.parametrize("listen", [[], [QUIC]], ids=["own-socket", "shared-socket"])
-@pytest.mark.long_except("own-socket-client", "shared-socket-server")
 async def test_an_ended_connection_is_freed_on_both_sides(open_host: Any, closing: str, listen: list[str]) -> None:
     async with open_host(listen=listen) as one, open_host(listen=[QUIC, QUIC]) as other:
         made: list[weakref.ref[object]] = []

@@ -196,6 +196,7 @@ async def test_data_on_streams_that_wait_for_their_turn_stays_within_a_window(op
         assert host.counters()["memory_bytes_unproven"] <= 2 * WINDOW_UNPROVEN_BYTES
 
 
+@pytest.mark.long
 @pytest.mark.real
 async def test_the_window_moves_on_for_bytes_in_order(open_host: Any) -> None:
     # This stranger answers no ping, so a slow transfer would end at the first probe.

@@ -459,6 +459,7 @@ def _live(
     return world
 
 
+@pytest.mark.long_except("best_effort")
 @pytest.mark.parametrize("order", ["strict", "best_effort"])
 def test_every_message_ends_in_order_under_faults(order: Order) -> None:
     for seed in range(5 * SEEDS):

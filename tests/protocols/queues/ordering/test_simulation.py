@@ -35,8 +35,8 @@ def test_strict_order_holds_whatever_happens(block: int) -> None:
     assert happened > SEEDS // BLOCKS * 10, "nothing went wrong: these runs show nothing"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("block", range(2))
-@pytest.mark.long_except("0")
 def test_best_effort_order_is_lost_only_by_messages_that_failed(block: int) -> None:
     reorderings = 0
     for seed in range(block, SEEDS, 2):

@@ -289,6 +289,7 @@ MUTANTS: dict[str, tuple[object, str, object, str]] = {
 }
 
 
+@pytest.mark.long_except("the later of two changes stands")
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_model_finds_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     target, attribute, value, symptom = MUTANTS[name]
