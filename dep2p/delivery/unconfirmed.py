@@ -125,6 +125,8 @@ class UnconfirmedLosses:
         if _NOTE + peer not in context.notes:
             return True
         async with self._turns.setdefault(peer, trio.Lock()):
+            if peer != self._gate.rights.own and not self._gate.features(connection):
+                return False  # it has ended during an earlier question, and its member would pass for one of 0.5.0
             noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
             can_answer = peer == self._gate.rights.own or READERS_FEATURE in self._gate.features(connection)
             question = PlacesAsked(list(asked))
