@@ -229,10 +229,15 @@ class Operator:
         self._history.note(number, "losses", detail=dict(reports))
 
     async def _accept_losses(self, client, _number):
-        captures = [each for each in self._plan.readers if each.kind == "capture"]
-        captured = {each.channel for each in captures if each in self._plan.lasting_readers}
-        for each in captures:
-            if each.machine not in self._members and each.channel not in captured:  # as `check` advises
-                await client.outbox.drop(peer=self._fleet.peers[each.machine])
+        for each in filter(self._is_awaited_in_vain, self._plan.readers):  # as docs/howto/change-a-realm.md advises
+            await client.outbox.drop(peer=self._fleet.peers[each.machine])
         await client.outbox.forget_lost()
         await client._transport.ask("DELETE", "/v1/losses", DataLosses)  # `dep2p losses --acknowledge`
+
+    def _is_awaited_in_vain(self, reader):
+        """Whether it is a retired capture without a successor, or a session at a site that was only forgotten."""
+        if reader.machine in self._members:
+            return False
+        if reader.kind == "capture":
+            return all((each.kind, each.channel) != ("capture", reader.channel) for each in self._plan.lasting_readers)
+        return reader.is_mqtt and "governed" not in self._plan.options
