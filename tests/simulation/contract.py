@@ -231,7 +231,8 @@ class _Judge:
                 continue
             if not excuses.has_ended(message, group[0]):
                 is_unknown = excuses.is_void(message, group) or excuses.was_restored_since(event)
-                count += message not in arrivals or is_unknown or excuses.may_be_repaired(message, group)
+                is_lacked = message not in arrivals or excuses.was_unconfirmed(message, arrivals[message], group)
+                count += is_lacked or is_unknown or excuses.may_be_repaired(message, group)
         return count
 
     def _waits(self):

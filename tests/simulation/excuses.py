@@ -383,6 +383,12 @@ class Excuses:
         breaks = [each for each in self._events[reader.name, "interrupted"] if first.at_s <= each.at_s <= until_s]
         return any(not self._is_clean(each, first, machines) for each in breaks)
 
+    def was_unconfirmed(self, message, got_s, group):
+        """Whether a program or its node crashed while it had a message in hand, so that no node knows its result."""
+        tried_s, places = self._tried[message].at_s, {*(each.name for each in group), *self.receivers(group)}
+        crashes = self._during(got_s, got_s + 1, ["crash", "kill", "power-cut", "absence"])
+        return any((each.step.actor or each.step.machine) in places and tried_s <= each.began_s for each in crashes)
+
     def _may_have_held(self, message, worker):
         """Whether a worker may have had a job unconfirmed when a fault cut it off."""
         tried_s, sender = self._tried[message].at_s, self._actors[message[0]]

@@ -25,6 +25,7 @@ STATED = {
     ],
     "_crashed_while_full": ["A site that crashes while its disk is full can also repeat an MQTT message"],
     "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
+    "was_unconfirmed": ["or whose reader crashed before it confirmed"],
     "was_resent": ["if a client resends at QoS 1"],
     "was_restored_since": ["After a restore, a gap may count messages that its reader has"],
     "due_s": ["within a minute plus the transfer", "send needs both members up at the same time"],
