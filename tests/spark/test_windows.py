@@ -57,7 +57,8 @@ def _reliability(report):
 def test_restated_events_are_no_changes_and_only_the_freeze_is_a_silence(scene):
     report = analyze(scene["place"])
     assert _kinds(report) == ["sampled", "silent", "silent", "silent", "undelivered"]
-    assert all(12 <= item.evidence["silent_s"] <= 13 for item in report.findings if item.kind == "silent")
+    silences_s = [item.evidence["silent_s"] for item in report.findings if item.kind == "silent"]
+    assert all(12 <= round(each, 5) <= 13 for each in silences_s)  # a trace cuts each time to whole microseconds
     tables = report.analysis.tables
     assert tables["churn"]["grafts"].sum() == len(tables["mesh_sessions"]) == len(tables["subscriptions"]) == 4
 
