@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import sqlite3
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -48,9 +49,23 @@ def states():
             daemon.start().ready()
         until(lambda: not daemon.call("GET", "/v1/status")["mqtt"].get("problem"), "all stores are open")
         assert not daemon.call("GET", "/v1/status").get("losses")
+        until(lambda: count_blocks(root / "ann", root / "glance") >= 2, "the capture is sealed in the background")
         stop(daemon)
         copy(root / "ann", root / "stopped")
         yield root
+
+
+def count_blocks(folder, scratch):
+    """Count in a copy, so as not to disturb the daemon. One that was made during a commit may be unreadable."""
+    shutil.rmtree(scratch, ignore_errors=True)
+    scratch.mkdir()
+    try:
+        for each in (folder / "queues.sqlite", *folder.glob("queues.sqlite-wal")):
+            shutil.copy(each, scratch)
+        with contextlib.closing(sqlite3.connect(scratch / "queues.sqlite")) as db:
+            return db.execute("select count(*) from block_topics").fetchone()[0]
+    except (FileNotFoundError, sqlite3.DatabaseError):
+        return 0
 
 
 class Scene:
@@ -209,7 +224,6 @@ ACCIDENTS = (missing, rolled_back, without_log, flipped_bit, full, frozen)
 IN_EVERY_RUN = {("mqtt", missing), ("reliable", rolled_back), ("retained", flipped_bit), ("retained", full)}
 
 
-@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(
