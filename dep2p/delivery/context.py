@@ -88,7 +88,7 @@ class DeliveryContext:
     _run: bytes = field(init=False, default=b"")
 
     def __post_init__(self) -> None:
-        self.gaps = GapReports(self.notes, self.note)
+        self.gaps = GapReports(self.notes, self.note, self.rng)
         self.drops = DropReports(self.notes, self.note, self.counts)
         self.zstd = Zstd(self._frame_bytes_max)
 

@@ -1,6 +1,7 @@
 """Reports of messages that will never arrive: to their reader, and to the operator.
 
 Invariant: a count shrinks only when its reader has confirmed it, or when its message turns out not to be lost.
+A reader counts no loss twice, because a report keeps its id until it is confirmed, also across a restart.
 """
 
 from collections import Counter, defaultdict
@@ -8,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from os.path import commonprefix
 from typing import Final
-from zlib import crc32
 
 import trio
 from msgspec import Struct, msgpack
@@ -19,10 +19,12 @@ from dep2p.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import GAPS_MAX, GapSubject, decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.losses import DropRecorder, OnLoss
-from dep2p.types import PeerId
+from dep2p.types import PeerId, Rng
 
 _NOTE: Final = "gaps "
+_REPORT_NOTE: Final = "gap report "
 _UNASKED: Final = PeerId("unasked")
 """In place of a member, for readers that are not known yet."""
 _SERVED: Final = "served "
@@ -53,7 +55,8 @@ class GapReports:
     Topics that the same programs read share one count, so the counts stay few, and each reaches only its own readers.
     """
 
-    def __init__(self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None]) -> None:
+    def __init__(self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None], rng: Rng) -> None:
+        self._rng = rng
         self._notes = notes
         self._note = note
         self._reports: dict[PeerId, GapReport] = {}
@@ -129,24 +132,39 @@ class GapReports:
         """Undo `add` for so many messages of each topic."""
         left = self._without(peer, counts)
         self._note(_NOTE + peer, msgpack.encode(left) if left else None)
-        if not left:
-            self._reports.pop(peer, None)
+        if (report := self._open_report(peer)) is not None:
+            report.counts = dict(Counter(report.counts) & Counter(left))
+            self._set_report(peer, report if report.counts else None)
+
+    def _open_report(self, peer: PeerId) -> GapReport | None:
+        if peer not in self._reports and (stored := self._notes.get(_REPORT_NOTE + peer)):
+            self._reports[peer] = GapReport(*msgpack.decode(stored, type=tuple[dict[str, int], int]))
+        return self._reports.get(peer)
+
+    def _set_report(self, peer: PeerId, report: GapReport | None) -> None:
+        if report is None:
+            del self._reports[peer]
+            self._note(_REPORT_NOTE + peer, None)
+        else:
+            self._reports[peer] = report
+            self._note(_REPORT_NOTE + peer, msgpack.encode((report.counts, report.id)))
 
     def is_awaited(self, peer: PeerId) -> bool:
         """Whether a member has a program that has yet to be told of a loss."""
         return any(self.readers_of(peer, topic) for topic in self.counts(peer))
 
-    def report(self, peer: PeerId, new_id: int) -> GapReport | None:
+    def report(self, peer: PeerId) -> GapReport | None:
         """Return what a member is to be told next."""
         self.review(peer)
-        if peer not in self._reports and (certain := self._without(peer, self.doubted.get(peer, {}))):
-            self._reports[peer] = GapReport(dict(islice(certain.items(), GAPS_MAX)), new_id or 1)
+        if self._open_report(peer) is None and (certain := self._without(peer, self.doubted.get(peer, {}))):
+            counts = dict(islice(certain.items(), GAPS_MAX))
+            self._set_report(peer, GapReport(counts, 1 + int(self._rng.random() * NUMBER_MAX)))
         return self._reports.get(peer)
 
     def to_send_with(self, messages: Sequence[Receipt]) -> tuple[dict[str, int], int]:
         """Return the counts by topic that belong into the frame of these messages, and their id."""
         first = messages[0]
-        if not self.has(first.peer) or (report := self.report(first.peer, crc32(first.body))) is None:
+        if not self.has(first.peer) or (report := self.report(first.peer)) is None:
             return {}, 0
         report.carrier = report.carrier or first
         return (report.counts, report.id) if report.carrier in messages else ({}, 0)
@@ -154,18 +172,18 @@ class GapReports:
     def confirm(self, peer: PeerId, report: GapReport) -> None:
         """Forget what a member has been told."""
         if self._reports.get(peer) is report:
-            del self._reports[peer]
+            self._set_report(peer, None)
             self.remove(peer, report.counts)
 
     def review(self, peer: PeerId) -> None:
-        """Act on the end of a carrier. If it has failed, a new report takes the place of its own."""
+        """Act on the end of a carrier. If it has failed, its report may have arrived, and so keeps its id."""
         report = self._reports.get(peer)
         if report is not None and report.carrier is not None and report.carrier.has_ended:
             if report.carrier.state is DeliveryState.ACKNOWLEDGED:
                 self.confirm(peer, report)
                 self.on_untold(peer)
             else:
-                del self._reports[peer]
+                report.carrier = None
 
 
 class DropReports:

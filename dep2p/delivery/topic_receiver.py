@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from dep2p.delivery.forwarding.reader import ForwardedMessages
 
 _TRACED_MAX: Final = 4_096
+_TOLD_GAPS_MAX: Final = 16_384
 _BROKER_NOTE: Final = "broker"
 
 
@@ -85,8 +86,8 @@ class TopicReceiver:
         self._context = log.context
         self._pubsub = pubsub
         self._membership = membership
-        self._told_gaps: dict[str, int] = {}
-        """The last report of each lane that a program has got."""
+        self._told_gaps: FIFOCache[tuple[str, int], None] = FIFOCache(_TOLD_GAPS_MAX)
+        """The sender and id of recent reports. A question, another lane or a holder may repeat them."""
         self._router_trace = pubsub.router_trace
         self._traced_as: FIFOCache[bytes, bytes] = FIFOCache(_TRACED_MAX)
         """The group for which each recent message came first. Its copy for other readers is no repeat."""
@@ -179,10 +180,9 @@ class TopicReceiver:
         counts = {GapSubject.parse(each): count for each, count in gaps.items()}
         if all(self._rights.lacks(sender, RightKind.PUBLISH, each.topic) for each in counts):
             return False  # they come again, perhaps when their sender has the right again
-        is_repeat = gaps_id in (self._told_gaps.get(key), self._told_gaps.get(sender))
-        self._told_gaps[key] = gaps_id
-        if is_repeat:
+        if (sender, gaps_id) in self._told_gaps:
             return not any(one.has_unread_gap() for each in counts for one in self._programs.concerned_by(each))
+        self._told_gaps[sender, gaps_id] = None
         for subject, count in counts.items():
             if not self._rights.lacks(sender, RightKind.PUBLISH, subject.topic):
                 self._programs.report_gap(subject, count)

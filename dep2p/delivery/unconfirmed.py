@@ -23,7 +23,7 @@ from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.parcels import decoded, forwarding_frame
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.unconfirmed import ASKED_MAX, PlacesAsked, PlacesHandled, SentPlace
-from dep2p.protocols.delivery.wire import NUMBER_MAX, READERS_FEATURE
+from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
@@ -113,7 +113,7 @@ class UnconfirmedLosses:
         peer, gaps = connection.peer, self._context.gaps
         if not gaps.is_awaited(peer):
             return
-        report = gaps.report(peer, int(self._context.rng.random() * NUMBER_MAX))
+        report = gaps.report(peer)
         if report is not None and report.carrier is None:
             answer = await self._request(connection, PlacesAsked([], report.counts, report.id))
             if answer is not None and answer.has_read_gaps:

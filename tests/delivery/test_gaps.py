@@ -1,11 +1,13 @@
 """A subscriber learns of its own losses, with their number, although no further message comes."""
 
+from random import Random
 from unittest.mock import patch
 
 import pytest
 import trio
 
 from dep2p import Lagged
+from dep2p.delivery.gaps import GapReports
 from dep2p.errors import StoreError
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
@@ -87,3 +89,28 @@ async def test_a_stuck_neighbour_holds_up_no_gap(fleet):
         await trio.sleep(60)
         await fleet.hub.publish_reliably("a", b"next")
         assert await read(messages, 120) == [Lagged(3), b"next"]
+
+
+def test_a_report_keeps_its_id_and_counts_across_a_restart_until_it_is_confirmed():
+    notes, rng = {}, Random(1)
+
+    def restarted():
+        return GapReports(notes, lambda key, value: notes.update({key: value}) if value else notes.pop(key), rng)
+
+    gaps = restarted()
+    gaps.add("reader", "a", 3)
+    first = gaps.report("reader")
+    gaps.add("reader", "a", 2)
+
+    gaps = restarted()
+    again = gaps.report("reader")
+    assert (again.id, again.counts) == (first.id, {"a": 3})
+    gaps.confirm("reader", again)
+    rest = gaps.report("reader")
+    assert rest.id != first.id and rest.counts == {"a": 2}
+
+    gaps.remove("reader", {"a": 1})
+    shrunk = restarted().report("reader")
+    assert (shrunk.id, shrunk.counts) == (rest.id, {"a": 1})
+    gaps.confirm("reader", rest)
+    assert notes == {}
