@@ -369,7 +369,9 @@ class MessageLog:
             if not all(map(entry.is_dispensable, known)):
                 self.short_of_space.wake_all()
         for lane in lanes:
-            verdict = self.bounds.admit(entry, lane, is_in_line=first_of is not None)
+            # A client's message never waits for unknown readers, so it has no place behind the programs that do.
+            passes_line = entry.is_from_client and lane.lane == UNASKED_LANE
+            verdict = self.bounds.admit(entry, lane, is_in_line=first_of is not None or passes_line)
             if verdict == "wait":
                 return lane
             if verdict == "skip":

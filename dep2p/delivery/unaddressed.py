@@ -12,6 +12,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack, structs
 
+from dep2p.base.topic_patterns import matches
 from dep2p.delivery.audience import ReaderLanes
 from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.log import MessageLog
@@ -19,8 +20,9 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.touch import RealmTouch
-from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, UNASKED_LANE
+from dep2p.protocols.delivery.lanes import LANE_SPAN, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.late_readers import LateGroup, LateReaders, UnnamedReaders
+from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow, RowState
 from dep2p.protocols.delivery.readers.scope import is_in_scope, widened
@@ -52,6 +54,8 @@ class _Period(Struct):
     """Whether a message names the members that have it: it was replayed, or accepted by release 0.5.0."""
     named_until: dict[PeerId, int] = {}
     """The number below which each member has been given those."""
+    late_filters: set[str] = set()
+    """Those of the readers that have got a backfill."""
 
 
 def _addressed(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
@@ -188,6 +192,7 @@ class UnaddressedMessages:
         for row in new.rows:
             if row.is_worker and row.group_key not in period.groups:
                 period.groups.append(row.group_key)
+                period.late_filters.add(row.filter)
                 target = self._lanes.job_lane(member, row.group_key)
                 self._backfill.plan(self._lane(period.lane), target, LateGroup(row), first=period.first)
         self._save()
@@ -198,6 +203,7 @@ class UnaddressedMessages:
         return self._context.ages.now_s() - served.away_since_s >= self._context.limits.pubsub_absent_subscriber_s
 
     def _give(self, period: _Period, member: PeerId, rows: tuple[ReaderRow, ...], served: _Served) -> None:
+        period.late_filters.update(each.filter for each in rows)
         for target, selection in self._lanes.of_rows(member, rows):
             rule = LateReaders(selection, served.rows, served.away_since_s)
             self._backfill.plan(self._lane(period.lane), target, rule, first=period.first)
@@ -221,6 +227,15 @@ class UnaddressedMessages:
             self._give_named(period, member)
         for topic in gaps.unasked_topics():
             gaps.assign_unasked(topic, [each.peer for each in self._known.members_of(topic)])
+        self._log.lost.remove([each for each in self._log.lost.all() if self._was_needless(period, each)])
         self._period = None
         self._save()
         self._has_work.set()
+
+    def _was_needless(self, period: _Period, copy: LostMessage) -> bool:
+        """Whether a lost message is a copy of this period, and each reader of its topic has had a copy of its own."""
+        lane, number = divmod(copy.number, LANE_SPAN)
+        if lane != period.lane or number < period.first or period.has_named:
+            return False
+        has_late_reader = any(matches(each, copy.topic) for each in period.late_filters)
+        return bool(self._known.directory.of_topic(copy.topic)) and not has_late_reader

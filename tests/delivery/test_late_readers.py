@@ -2,6 +2,7 @@
 
 import trio
 
+from dep2p.base.limits import Limits
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 
@@ -56,3 +57,32 @@ async def test_a_replay_reaches_the_handler_that_had_failed(fleet):
             await trio.sleep(30)
             assert await device.delivery().replay() == lost
     assert calls == [b"job"] * 3
+
+
+@in_a_fleet
+async def test_what_expires_on_a_cut_off_leaf_stays_lost_only_if_it_had_an_unknown_reader(fleet):
+    async with fleet.running("device", is_leaf=True) as device, device.subscribe("*") as local:
+        await fleet.cut(device, fleet.hub)
+        for topic in ("a", "b"):
+            await device.publish_reliably(topic, b"reading", ttl_s=5)
+        assert await read(local, 30) == [b"reading"] * 2
+        lost = device.delivery().log.lost
+        assert len(lost) == 2
+        async with fleet.hub.subscribe("b"):
+            fleet.network.heal()
+            await trio.sleep(120)
+            assert [each.topic for each in lost.all()] == ["b"]
+
+
+@in_a_fleet
+async def test_a_program_that_waits_for_room_on_a_cut_off_leaf_has_no_reading_refused(fleet):
+    async with fleet.running("device", is_leaf=True) as device, Site(device).running() as site:
+        client = await site.subscriber("commands")
+        await fleet.cut(device, fleet.hub)
+        async with trio.open_nursery() as nursery:
+            for body in numbers(Limits().delivery_queue_items_max + 1):
+                nursery.start_soon(device.publish_reliably, "a", body)
+            await trio.sleep(30)
+            assert len(nursery.child_tasks) == 1
+            assert await client.publish("reading", b"21", qos=1) == 0
+            nursery.cancel_scope.cancel()
