@@ -65,6 +65,8 @@ OVERHEAD_BYTES: Final = 512
 _NOTABLE_BYTES: Final = 2 << 20
 """Dropping messages from a smaller outbox would not relieve its disk."""
 _UNUSED_BYTES_MAX: Final = 8 << 20
+_IDLE_LOG_BYTES_MAX: Final = 4 << 20
+"""Without a limit, the write-ahead log would keep the size of the largest commit."""
 _REWRITTEN_BYTES_MAX: Final = 32 << 20
 """Rewriting a file with more in it would delay the next commit too long."""
 _LOST_PAGE_BYTES: Final = 262_144
@@ -526,6 +528,7 @@ class SqliteDeliveryStore:
         db = self._db
         self._version = checked_version(db, self.path, DELIVERY)
         lock_for_writing(db)
+        db.execute(f"pragma journal_size_limit={max(_IDLE_LOG_BYTES_MAX, self._reserve_bytes)}")
         self._measure()
         is_small = self.used_bytes <= _CHECKED_BYTES_MAX
         if fault := (damage_of_pages(db) if is_small else None) or damage_of_log(self.path):

@@ -116,3 +116,11 @@ def test_a_shared_body_is_not_mistaken_for_an_earlier_one_with_its_checksum(tmp_
             store.commit(DeliveryBatch(added=rows, copies=[2]))
             assert store.load(REALM).rows == rows
             store.commit(DeliveryBatch(removed=[(REALM, peer, number) for peer in (ANN, BOB)]))
+
+
+def test_the_write_ahead_log_does_not_keep_the_size_of_a_large_commit(tmp_path):
+    with contextlib.closing(SqliteDeliveryStore(tmp_path / "outbox.db")) as store:
+        rng = random.Random(1)
+        store.commit(DeliveryBatch(added=[replace(row(ANN, n), body=rng.randbytes(1 << 20)) for n in range(1, 8)]))
+        store.commit(DeliveryBatch(added=[row(BOB, 1)]))
+        assert (tmp_path / "outbox.db-wal").stat().st_size <= 4 << 20
