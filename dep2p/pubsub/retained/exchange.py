@@ -299,7 +299,9 @@ class ValueExchange:
 
     async def _compare_with(self, peer: PeerId, partner: _Partner, *, is_mutual: bool) -> None:
         scope = None
-        if self._topology.is_leaf and peer in self._chosen and partner.takes_scope:
+        # A full member that reaches no other keeper may choose a leaf, and would then send it every value.
+        is_keeper = peer in self._chosen or not self._topology.is_leaf_peer(peer)
+        if self._topology.is_leaf and is_keeper and partner.takes_scope:
             scope = self._keepers.scope
             partner.share = LeafShare(self._keepers.own, scope)
         elif not _is_leaf(peer, partner):
