@@ -163,6 +163,7 @@ class _Judge:
             gaps = self._events[reader.name, "gap"]
             is_exact = reader.kind == "program" or "exact-gaps" in self._rules
             followed = [each for each in lost if not self._excuses.is_disowned(each)]  # a later message brings the gap
+            followed = [each for each in followed if not self._excuses.is_uncounted(each, reader)]
             for count, message in enumerate(sorted(followed, key=lambda each: -self._tried[each].at_s), 1):
                 told = sum(each.detail.count for each in gaps if each.at_s >= self._tried[message].at_s)
                 if told < (count if is_exact else 1):
@@ -191,6 +192,8 @@ class _Judge:
             sent += [each for each in self._events["resent"] if self._actors[each.who].channel == reader.channel]
             told, lacked, before_s = 0, set(), -math.inf
             for gap in self._events[reader.name, "gap"]:
+                if self._excuses.may_warn(gap):
+                    continue
                 if any(before_s <= each.at_s <= gap.at_s for each in self._events[reader.name, "interrupted"]):
                     told = 0  # like a message, a gap may repeat
                 told, before_s = told + gap.detail.count, gap.at_s
@@ -204,6 +207,8 @@ class _Judge:
         if sending.at_s > at_s:
             return False
         if message not in arrivals or sending.what == "resent":
+            return True
+        if group[0].kind != "durable" and excuses.was_unconfirmed(message, arrivals[message], group):
             return True
         return arrivals[message] >= at_s and excuses.may_be_mended(message, group)
 
@@ -273,6 +278,8 @@ class _Judge:
         for message in self._arrivals(group):
             sender, number = message
             is_ordered = self._actors[sender].kind == "mqtt0" or self._is_owed(message, group)
+            if number < latest[sender] and self._excuses.may_change_route(message, group):
+                continue
             if number < latest[sender] and is_ordered and not self._excuses.may_be_mended(message, group):
                 overtaker_s = self._tried[sender, latest[sender]].at_s
                 overlaps = self._actors[sender].is_concurrent and overtaker_s <= self._accepted[message]

@@ -200,7 +200,7 @@ class Excuses:
         found, machines = [], self.machines(sender, (reader,))
         if self._plan.is_leaf(sender.machine) or not self._plan.are_adjacent(sender.machine, reader.machine):
             machines |= set(range(self._plan.hubs)) if len(machines) > 1 else set()
-        is_brief = reader.kind in (*_SUBSCRIBERS, "shared") or reader.is_roaming
+        is_brief = reader.kind in (*_SUBSCRIBERS, "shared") or reader.is_roaming or self._may_seem_expired(reader)
         events = [each for what in ("subscribed", "resumed", "interrupted") for each in self._events[reader.name, what]]
         if reader.kind == "shared":  # its session ends with the stop, which it notices only after what it has buffered
             stops = (
@@ -310,8 +310,14 @@ class Excuses:
 
     def _passes_for_downtime(self, clock):
         """Whether a clock was put ahead while its daemon was off."""
-        outages = self._during(clock.began_s, clock.began_s, set(DAEMON_STEPS) - {"freeze"})
-        return clock.step.amount > 0 and any(each.step.machine == clock.step.machine for each in outages)
+        ahead_s = clock.began_s if clock.step.amount > 0 else clock.ended_s
+        outages = self._during(ahead_s, ahead_s, set(DAEMON_STEPS) - {"freeze"})
+        return any(each.step.machine == clock.step.machine for each in outages)
+
+    def _may_seem_expired(self, reader):
+        """Whether its site has taken a leap of the clock for an outage that is longer than a session lasts."""
+        clocks = (each for each in self._during(0, kinds=["clock"]) if each.step.machine == reader.machine)
+        return any(abs(each.step.amount) >= _MQTT_TTL_S and self._passes_for_downtime(each) for each in clocks)
 
     def may_be_mended(self, message, group):
         return self.may_be_repaired(message, group) or self.may_be_replayed(message, group)
@@ -384,10 +390,34 @@ class Excuses:
         return any(not self._is_clean(each, first, machines) for each in breaks)
 
     def was_unconfirmed(self, message, got_s, group):
-        """Whether a program or its node crashed while it had a message in hand, so that no node knows its result."""
+        """Whether a program had a message in hand when it crashed or its node went down, so nobody knows the result."""
         tried_s, places = self._tried[message].at_s, {*(each.name for each in group), *self.receivers(group)}
-        crashes = self._during(got_s, got_s + 1, ["crash", "kill", "power-cut", "absence"])
-        return any((each.step.actor or each.step.machine) in places and tried_s <= each.began_s for each in crashes)
+        ends = list(self._during(got_s, got_s + 1, ["crash", "kill", "power-cut", "absence"]))
+        for stuck in self._during(got_s, got_s, ["stuck"]):
+            if stuck.step.actor in places:
+                ends += self._during(stuck.began_s, got_s, set(DAEMON_STEPS) - {"freeze"})
+        return any((each.step.actor or each.step.machine) in places and tried_s <= each.began_s for each in ends)
+
+    def is_uncounted(self, message, reader):
+        """Whether a reader of history cannot miss a message, because its author knew of no capture yet."""
+        receipts = (each.detail for each in self._events[message[0], "receipts"] if each.message == message)
+        return reader.kind == "durable" and any(set(each).isdisjoint(self._captures(reader)) for each in receipts)
+
+    def may_change_route(self, message, group):
+        """Whether a plain publish for a program was sent while a fault, or its healing, changed the routes."""
+        sender, sent_s = self._actors[message[0]], self._tried[message].at_s
+        if (sender.kind, group[0].kind) != ("mqtt0", "program"):
+            return False
+        return self.paths.is_broken(self.machines(sender, group), sent_s, sent_s + NEWS_S)
+
+    def may_warn(self, gap):
+        """Whether a gap only says that a capture of plain publishes was down, which has no means to count them."""
+        reader = self._actors[gap.who]
+        if reader.kind != "durable" or "all capturing members were down" not in gap.detail.reason:
+            return False
+        has_plain = any((each.kind, each.channel) == ("mqtt0", reader.channel) for each in self._plan.senders)
+        outages = self._during(0, gap.at_s, DAEMON_STEPS)
+        return has_plain and any(each.step.machine in self._captures(reader) for each in outages)
 
     def _may_have_held(self, message, worker):
         """Whether a worker may have had a job unconfirmed when a fault cut it off."""
@@ -524,6 +554,10 @@ class Excuses:
         if reader.is_mqtt and value in self._tried and value not in self._accepted:
             if self._cuts(reader, self._tried[value].at_s):
                 return True
+        if last.message in self._refused:  # its node may have sent it, and crashed before it stored it
+            writes = (each for each in self._accepted if self._actors[each[0]].channel == reader.channel)
+            if all(self._tried[each].at_s <= last.at_s for each in writes):
+                return True
         return self.was_restored_since(last)
 
     def _cuts(self, reader, from_s):
@@ -571,5 +605,8 @@ class Excuses:
                 for one in exits
                 for stop in stops
             )
+        if "cannot read its history" in text:
+            durables = (each for each in self._plan.lasting_readers if each.kind == "durable")
+            return any(set(self._captures(each)) <= set(self.removed) for each in durables)
         queued = [each for each in self._plan.senders if each.channel.startswith("queue")]
         return kind == "no_consumer" and not all(map(self.has_readers, queued))

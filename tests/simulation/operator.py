@@ -217,15 +217,19 @@ class Operator:
     async def _read_losses(self, client, number):
         """Follow the findings of `check` to their details."""
         kinds, reports = {each.kind for each in (await client.admin.monitor()).attention}, Counter()
-        failed = (await client.outbox.listing(failed=True)).items if "failed" in kinds else ()
+        listing = await client.outbox.listing(failed=True)
+        failed = listing.items if "failed" in kinds else ()
         for each in failed:
             cause = cause_in(each.state, each.last_error)
             address = (each.topic or each.name).partition("-")[0]
             reports[Report(cause, self._machine_of[each.peer], address)] += 1
         if len(failed) >= self._plan.listed_losses_max:
             reports[OVERFLOW] = 1
+            reports[Report("they are kept for a replay, and only counted")] = listing.lost - len(failed)
         for loss in (await client.status()).losses if kinds & {"data_loss", "drops"} else ():
             reports[Report(cause_in("failed", loss.cause))] += loss.count or 0
+            if "had no room to keep them" in loss.cause:  # the list may have shrunk since
+                reports[OVERFLOW] = 1
         self._history.note(number, "losses", detail=dict(reports))
 
     async def _accept_losses(self, client, _number):
@@ -235,9 +239,10 @@ class Operator:
         await client._transport.ask("DELETE", "/v1/losses", DataLosses)  # `dep2p losses --acknowledge`
 
     def _is_awaited_in_vain(self, reader):
-        """Whether it is a retired capture without a successor, or a session at a site that was only forgotten."""
+        """Whether it is a retired capture without a successor, or its member was forgotten and is still sent to."""
         if reader.machine in self._members:
             return False
         if reader.kind == "capture":
             return all((each.kind, each.channel) != ("capture", reader.channel) for each in self._plan.lasting_readers)
-        return reader.is_mqtt and "governed" not in self._plan.options
+        is_sent_to = reader.is_mqtt or bool(self._plan.targets_of("replay"))
+        return is_sent_to and "governed" not in self._plan.options

@@ -25,7 +25,9 @@ STATED = {
     ],
     "_crashed_while_full": ["A site that crashes while its disk is full can also repeat an MQTT message"],
     "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
-    "was_unconfirmed": ["or whose reader crashed before it confirmed"],
+    "was_unconfirmed": ["if its program or node went down before it could confirm"],
+    "may_warn": ["after all captures were down, it comes even if none was lost"],
+    "_may_seem_expired": ["A clock that is put ahead while its node is off counts as time that has passed"],
     "was_resent": ["if a client resends at QoS 1"],
     "was_restored_since": ["After a restore, a gap may count messages that its reader has"],
     "due_s": ["within a minute plus the transfer", "send needs both members up at the same time"],
@@ -33,9 +35,11 @@ STATED = {
     "_other_handlers": ["Reliable sends to one member are handled in turn"],
     "may_hold_up": ["Publishers wait only at a bound"],
     "may_overtake": ["a retained value can come before older messages of its topic"],
-    "may_have_missed": ["a plain publish and QoS 0 are best effort"],
+    "may_have_missed": ["a plain publish and QoS 0 are best effort", "A call that fails may still reach some readers"],
+    "may_change_route": ["A program can get them out of order while their route changes"],
+    "is_uncounted": ["It leaves out what an author accepted before it knew of any capture"],
     "may_be_current": ["a plain publish and QoS 0 are best effort", "every disk that held it is lost"],
-    "is_true_finding": ["`dep2p check` reports a later one"],
+    "is_true_finding": ["`dep2p check` reports a later one", "`dep2p check` warns while it has no capture to read"],
 }
 FACTS = {"receivers", "machines", "has_ended", "knew_of_removal", "was_denied", "may_be_mended"}
 """They excuse nothing by themselves."""
