@@ -182,6 +182,7 @@ class ValueExchange:
                     partner.woken.set()
             self._has_chosen = True
             self._progress.wake_all()
+            self._copy.announce_opened()
             if await self._copy.drop_revoked():  # a partner may still have the values that those replaced
                 for partner in self._partners.values():
                     partner.must_ask = True

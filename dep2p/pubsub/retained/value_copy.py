@@ -24,6 +24,7 @@ from dep2p.protocols.capture.retained_wire import (
     ValuesPut,
 )
 from dep2p.protocols.capture.wire import decode, encode
+from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.envelope import message_of, sender_of
 from dep2p.pubsub.retained.checks import ROWS_PER_STEP, AuthorWatch, authentic, is_revoked, opened, parsed, wall_ms
 from dep2p.pubsub.retained.keepers import Keepers, ValueNews
@@ -63,6 +64,7 @@ class ValueCopy:
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         self.owed: set[str] = set()
         """The topics whose values the MQTT broker has yet to pass on. The mark is stored with the value."""
+        self._awaiting_key: dict[str, ValueNews] = {}
         self._keepers = keepers
         self._engine = engine
         self._watch = AuthorWatch(keepers)
@@ -109,16 +111,35 @@ class ValueCopy:
         is_change = not (value.is_dead and (before is None or before.is_dead))
         replaced = None if before is None else sender_of(before.version[2])
         news = ValueNews(value.topic, sender_of(message.author), message.headers, is_live, is_change, replaced)
-        if self.on_value(news):
-            self.owed.add(value.topic)
-        else:
-            self.owed.discard(value.topic)
-        self._write(value.topic, self._record(value))
+        self._announce(value, news)
         self._keepers.counts["values_stored"] += 1
         self.on_stored(value, source, news)
         is_late = not is_live and now_ms - value.published_ms >= _LATE_MS
         if source != self._keepers.own and is_change and is_late and not self._keepers.pubsub.has_seen(message.id):
             self.on_late(value.topic)
+
+    def _announce(self, value: KeptValue, news: ValueNews) -> None:
+        if self._awaits_key(value):
+            self._awaiting_key[value.topic] = news
+        else:
+            self._awaiting_key.pop(value.topic, None)
+        if self.on_value(news):
+            self.owed.add(value.topic)
+        else:
+            self.owed.discard(value.topic)
+        self._write(value.topic, self._record(value))
+
+    def _awaits_key(self, value: KeptValue) -> bool:
+        return is_sealed(value.data) and self._keepers.membership.sealer.awaits_key(value.data)
+
+    def announce_opened(self) -> None:
+        """Repeat `on_value` for the values that came before their key, as after an outage with a change of keys."""
+        for topic, news in list(self._awaiting_key.items()):
+            value = self.table.get(topic)
+            if value is None:
+                del self._awaiting_key[topic]
+            elif not self._awaits_key(value):
+                self._announce(value, news)
 
     def clear_owed(self, topic: str) -> None:
         """Remove a topic from `owed`."""
