@@ -4,6 +4,7 @@ A lane asks before it opens a link, so the gap that it then carries counts only 
 message is left to carry that gap, it travels in place of a question.
 """
 
+from collections import Counter
 from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
@@ -120,7 +121,7 @@ class UnconfirmedLosses:
                 gaps.confirm(peer, report)
 
     async def ask(self, connection: Connection, *, is_last: bool = False) -> bool:
-        """Ask once, if there is a question. Returns False if no answer came: the losses then stay listed."""
+        """Ask once, if there is a question. Returns False if some losses have got no answer: they stay listed."""
         peer, context = connection.peer, self._context
         if _NOTE + peer not in context.notes:
             return True
@@ -128,6 +129,7 @@ class UnconfirmedLosses:
             if peer != self._gate.rights.own and not self._gate.features(connection):
                 return False  # it has ended during an earlier question, and its member would pass for one of 0.5.0
             noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
+            doubted = Counter(context.gaps.doubted.get(peer))
             can_answer = peer == self._gate.rights.own or READERS_FEATURE in self._gate.features(connection)
             question = PlacesAsked(list(asked))
             answer = await self._request(connection, question) if asked and can_answer else PlacesHandled([], True)
@@ -138,8 +140,11 @@ class UnconfirmedLosses:
                 if index in handled and message.id in listed:
                     listed.remove(message.id)
                     self._log.take_back_loss(message)
+            if context.notes.get(_NOTE + peer) != noted:  # more were lost while the answer was on its way
+                context.gaps.doubted[peer] -= doubted
+                return False
             context.gaps.doubted.pop(peer, None)
-            if (answer.is_final or is_last) and context.notes.get(_NOTE + peer) == noted:
+            if answer.is_final or is_last:
                 context.note(_NOTE + peer, None)
             return True
 
