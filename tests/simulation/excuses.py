@@ -392,6 +392,10 @@ class Excuses:
     def was_unconfirmed(self, message, got_s, group):
         """Whether a program had a message in hand when it crashed or its node went down, so nobody knows the result."""
         tried_s, places = self._tried[message].at_s, {*(each.name for each in group), *self.receivers(group)}
+        sender, returned_s = self._actors[message[0]], self._refused.get(message, self._sent_s(message)[1])
+        if sender.machine in places and self._during(tried_s, returned_s, ["absence"]):
+            if returned_s - tried_s >= _ttl_s(sender):  # a leap of time has suspended its commit
+                return True
         ends = list(self._during(got_s, got_s + 1, ["crash", "kill", "power-cut", "absence"]))
         for stuck in self._during(got_s, got_s, ["stuck"]):
             if stuck.step.actor in places:
