@@ -64,7 +64,7 @@ OVERHEAD_BYTES: Final = 512
 """The memory of a waiting message besides its head and body."""
 _NOTABLE_BYTES: Final = 2 << 20
 """Dropping messages from a smaller outbox would not relieve its disk."""
-_UNUSED_BYTES_MAX: Final = 8 << 20
+_UNUSED_BYTES_MAX: Final = 5 << 20
 _IDLE_LOG_BYTES_MAX: Final = 4 << 20
 """Without a limit, the write-ahead log would keep the size of the largest commit."""
 _REWRITTEN_BYTES_MAX: Final = 32 << 20
