@@ -24,7 +24,7 @@ from dep2p.testing import open_nodes
 from tests.daemon.api.harness import Served
 
 EXAMPLES = int(os.environ.get("DEP2P_TEST_OPENAPI_EXAMPLES", "3"))
-LEFT_OUT = ("/drain", "/shutdown", "/trace/start", "/receive", "DELETE /v1/realms/{realm}")
+LEFT_OUT = ("/drain", "/shutdown", "/trace/start", "/receive", "/services/{name}/streams", "DELETE /v1/realms/{realm}")
 """Ends of the routes that would end the node's work, write where the generator says, or wait."""
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 
