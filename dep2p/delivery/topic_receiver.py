@@ -355,7 +355,8 @@ class TopicReceiver:
         topic, filters = arrival.message.topic, self._programs.filters
         is_subscribed = bool(self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open))
         is_late = filters.is_overdue(topic) and filters.was_read(topic)
-        is_wanted = is_subscribed or filters.is_returning(topic) or is_late
+        has_ended_with_node = self._context.is_draining and filters.was_read(topic)
+        is_wanted = is_subscribed or filters.is_returning(topic) or is_late or has_ended_with_node
         return is_wanted and not self._programs.has_come(arrival)
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
