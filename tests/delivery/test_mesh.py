@@ -51,6 +51,8 @@ async def crowd(count, network):
         for each in got.values():
             each.clear()
         yield author, got
+        for each in nodes:  # leaving one by one, they would each tell all others
+            each.host.kill()
         nursery.cancel_scope.cancel()
 
 
