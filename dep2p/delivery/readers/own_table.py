@@ -23,16 +23,22 @@ _ROWS_PER_S: Final = 2_000
 """A change goes out at once, unless a program makes so many that whole tables would fill the links."""
 _SIGNATURE_ROWS: Final = 50
 """What a table costs besides its rows."""
+_SUBSCRIPTIONS_PER_ROW: Final = 50
+"""Each update walks all subscriptions, and so many of them count as one row."""
 
 
 def _rows_after_start(stored: Iterable[ReaderRow]) -> OwnRows:
     return OwnRows(stored, trio.current_time(), shutdown_s=SHUTDOWN_S, return_s=RETURN_S)
 
 
-def _row_of(name: str, subscription: Subscription) -> ReaderRow:
-    if subscription.group is not None:
-        return ReaderRow(name, ReaderKind.WORKER, group=subscription.group.group)
-    return ReaderRow(name, ReaderKind.PROGRAM if subscription.is_program else ReaderKind.SESSIONS)
+def _rows_of(name: str, subscriptions: Iterable[Subscription]) -> Iterator[ReaderRow]:
+    """Yield each row once, although thousands of subscriptions may share it."""
+    kinds = {(None if each.group is None else each.group.group, each.is_program): None for each in subscriptions}
+    for group, is_program in kinds:
+        if group is not None:
+            yield ReaderRow(name, ReaderKind.WORKER, group=group)
+        else:
+            yield ReaderRow(name, ReaderKind.PROGRAM if is_program else ReaderKind.SESSIONS)
 
 
 def _kind_of_holders(topic: SharedTopic) -> ReaderKind:
@@ -70,7 +76,8 @@ class OwnTable:
                 return
             self._changed = trio.Event()
             self._update(self._running())
-            budget.spend(_SIGNATURE_ROWS + len(self._declared))
+            walked = sum(len(each.subscriptions) for each in self._joined.by_name.values())
+            budget.spend(_SIGNATURE_ROWS + len(self._declared) + walked // _SUBSCRIPTIONS_PER_ROW)
             await trio.sleep(budget.wait_s(trio.current_time()))
 
     def freeze(self) -> None:
@@ -97,7 +104,7 @@ class OwnTable:
         recorded, shares = self._joined.recorders.values(), self._known.own_shares
         yield from shares.rows
         for name, topic in self._joined.by_name.items():
-            yield from (_row_of(name, each) for each in topic.subscriptions if each not in shares.subscriptions)
+            yield from _rows_of(name, (each for each in topic.subscriptions if each not in shares.subscriptions))
             if not shares.subscriptions.isdisjoint(topic.subscriptions):
                 yield ReaderRow(name, ReaderKind.VIEWER if topic.viewers else ReaderKind.NOBODY)
             if not topic.subscriptions and name not in recorded:
