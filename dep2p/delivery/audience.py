@@ -73,8 +73,8 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody wants the message."""
-        return not (self.readers or self.groups or self.is_provisional)
+        """Whether nobody wants the message, or may have to be told that it is missing."""
+        return not (self.readers or self.groups or self.closing or self.is_provisional)
 
 
 class ReaderLanes:

@@ -133,6 +133,7 @@ class AudienceFinder:
             present=self._present(topic, readers, found.viewers),
             groups=found.workers,
             plain=frozenset([*found.plain, *vacant]).difference(sites),
+            closing=[peer for peer in found.closing if peer not in readers],
             is_from_client=True,
             has_undeclared=found.has_undeclared,
             is_provisional=not is_in_touch,

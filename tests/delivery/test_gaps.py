@@ -114,3 +114,19 @@ def test_a_report_keeps_its_id_and_counts_across_a_restart_until_it_is_confirmed
     assert (shrunk.id, shrunk.counts) == (rest.id, {"a": 1})
     gaps.confirm("reader", rest)
     assert notes == {}
+
+
+@in_a_fleet
+async def test_a_reading_between_the_exit_of_a_program_and_that_of_its_node_is_a_gap(fleet):
+    async with Site(fleet.hub).running() as site:
+        client = await site.connect("device")
+        async with fleet.running("reader") as reader:
+            async with reader.subscribe("a"):
+                await trio.sleep(5)
+            await trio.sleep(2)
+            for qos in (1, 1, 2):
+                assert await client.publish("a", b"missed", qos=qos) == 0
+        await trio.sleep(30)
+        await client.publish("a", b"kept", qos=1)
+        async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
+            assert await read(messages) == [Lagged(3), b"kept"]
