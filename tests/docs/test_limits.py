@@ -340,6 +340,8 @@ async def connections(pair, most):
 async def subscriptions_and_handlers(pair, most):
     for number in range(most // 2):
         pair.bob.on_request(f"device-{number}", realm=TEAM)(echo)
+        if number % 1_000 == 0:  # on a busy machine, starting all in one step outlasts the daemon's timeouts
+            await pair.bob.handlers_ready()
     await pair.bob.handlers_ready()
     feeds = [await pair.stack.enter_async_context(pair.bob.subscribe("all", realm=TEAM)) for _ in range(most // 2)]
     with refused("control_subscriptions_max"):

@@ -142,7 +142,7 @@ def fuzz(name: str, target: Target, seconds: float, rng: random.Random) -> Repor
     began_s = time.monotonic()
     kept: list[bytes] = []
     waiting = iter([*load(CORPUS, name), *target.seeds])
-    while time.monotonic() < began_s + seconds or (not kept and report.executions < 1_000):
+    while time.monotonic() < began_s + seconds or report.executions < (20 if kept else 1_000):
         data = next(waiting, None)
         if data is None:
             data = mutated(rng, kept or [b""])

@@ -41,13 +41,13 @@ async def echo(stream: ByteStream) -> None:
 
 @asynccontextmanager
 async def _open_host(
-    identity: Identity | None = None, *, trusts: bool = False, **options: Any
+    identity: Identity | None = None, *, trusts: bool = False, timeout_s: float = 60, **options: Any
 ) -> AsyncGenerator[LibP2PHost, None]:
     """A host on loopback; ``trusts``: every peer counts as verified."""
     listen = options.pop("listen", [LOOPBACK])
     if options.get("limits", True) is None:
         del options["limits"]
-    with trio.fail_after(60):
+    with trio.fail_after(timeout_s):
         async with LibP2PHost.open(
             identity or Identity.generate(), listen=listen, options=HostOptions(**options)
         ) as host:

@@ -107,7 +107,7 @@ async def test_handlers_come_and_go_at_run_time_and_peers_are_reported(two_hosts
 
 @pytest.mark.parametrize("count", [1_500, pytest.param(10_000, marks=pytest.mark.long)])
 async def test_many_streams_in_sequence(two_hosts: Any, eventually: Any, count: int) -> None:
-    async with two_hosts(trusts=True) as (one, other):
+    async with two_hosts(trusts=True, timeout_s=count / 25) as (one, other):
         connection = await one.dial(other.peer_id, other.listen_addrs())
         await one.ping(other.peer_id)  # a dial returns before the tasks of its connection have started
         before = trio.lowlevel.current_statistics().tasks_living
