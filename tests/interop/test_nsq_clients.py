@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -85,10 +86,12 @@ def test_requeue_and_touch_and_timeout(client: Client, daemon: NsqDaemon) -> Non
 @pytest.mark.long_except("nsqjs")
 def test_a_deferred_message(client: Client, daemon: NsqDaemon) -> None:
     writer, taker = client(), reader(client)
+    assert writer.publish("t", "much later", delay_ms=600_000) is None
+    sent_s = time.monotonic()
     assert writer.publish("t", "later", delay_ms=1500) is None
-    daemon.wait_stats("t", "c", deferred_count=1)
-    assert taker.nothing(seconds=0.8)
     assert taker.message()["body"] == "later"
+    assert time.monotonic() - sent_s > 1.4
+    daemon.wait_stats("t", "c", deferred_count=1)
 
 
 @pytest.mark.long_except("pynsq")
