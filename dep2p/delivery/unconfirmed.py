@@ -129,7 +129,7 @@ class UnconfirmedLosses:
             if peer != self._gate.rights.own and not self._gate.features(connection):
                 return False  # it has ended during an earlier question, and its member would pass for one of 0.5.0
             noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
-            doubted = Counter(context.gaps.doubted.get(peer))
+            doubted = Counter[str](context.gaps.doubted.get(peer, ()))
             can_answer = peer == self._gate.rights.own or READERS_FEATURE in self._gate.features(connection)
             question = PlacesAsked(list(asked))
             answer = await self._request(connection, question) if asked and can_answer else PlacesHandled([], True)
