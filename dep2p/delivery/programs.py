@@ -15,6 +15,7 @@ from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.program_filters import ProgramFilters
+from dep2p.delivery.vacancies import PassedMessage, ProgramVacancies, Vacancy
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.readers.rows import group_key_of
@@ -81,6 +82,7 @@ class ProgramFeed:
         self._log, context = log, log.context
         self._slow_lanes: dict[Subscription, SubscriptionLane] = {}
         self.filters: ProgramFilters = ProgramFilters(context, resend)
+        self._vacancies = ProgramVacancies(context)
         self._origins: dict[bytes, object] = {}
         """The handles that have published own messages, and must not hear them."""
         self._context = context
@@ -100,6 +102,11 @@ class ProgramFeed:
         self._is_behind = True
         """Whether a message may wait in a lane to this node, and not be with the programs."""
         pubsub.joined.outcomes = self
+
+    def restore(self) -> None:
+        """Expect the programs of the last run."""
+        self.filters.restore()
+        self._vacancies.restore(self.filters.names())
 
     def may_come_by_gossip(self, arrival: Arrival) -> bool:
         """Whether this node also accepts a copy from gossip."""
@@ -273,6 +280,8 @@ class ProgramFeed:
             self.handled((message.id,))
             return
         self._holders[message.id] = len(chosen)
+        if not self._vacancies.is_empty:
+            self._vacancies.add(PassedMessage(message, author, payload))
         self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
         if is_own:
             self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
@@ -314,6 +323,8 @@ class ProgramFeed:
             one.put_missed(count)
         if not programs:
             self._context.gaps.add(_RETURNING, subject.key, count)
+        elif subject.concerns(NO_GROUP):
+            self._vacancies.add_gap(subject.topic, count)
 
     def concerned_by(self, subject: GapSubject) -> list[Subscription]:
         """Return the subscriptions that lack the messages of a gap."""
@@ -327,9 +338,14 @@ class ProgramFeed:
                 if self.filters.was_read(subject.topic) or self.filters.is_overdue(subject.topic):
                     self.report_gap(subject, count)
 
-    def subscriptions_changed(self, name: str, *, has_new: bool) -> None:
+    def subscriptions_changed(self, name: str, subscription: Subscription, *, has_new: bool) -> None:
         """Act on a subscription that has begun or ended."""
         self._pubsub.joined.readers_changed()
+        if subscription.is_program and subscription.group is None:
+            if not has_new:
+                self._vacancies.vacate(name)
+            elif (vacancy := self._vacancies.fill(name)) is not None:
+                self._catch_up(subscription, vacancy)
         if has_new:
             self._report_stored_gaps()
         elif self._slow_lanes:
@@ -339,6 +355,22 @@ class ProgramFeed:
         self._room.wake_all()
         if has_new:
             self._resend(name)
+
+    def _catch_up(self, subscription: Subscription, vacancy: Vacancy) -> None:
+        """Give a program that is back what the others have got meanwhile."""
+        missed = vacancy.count
+        for each in filter(None, vacancy.passed.values()):
+            if self._has_room(subscription, each.size_bytes):
+                self._put([subscription], each.message, each.author, each.payload)
+            elif self._slow.can_hold([subscription]):
+                self._slow.hold(subscription, each.message, each.author, each.payload)
+            else:
+                break
+            missed -= 1
+            if each.message.id in self._holders:
+                self._holders[each.message.id] += 1
+        if missed:
+            subscription.put_missed(missed)
 
     def handled(self, message_ids: Sequence[bytes]) -> None:
         """Settle messages that a program has handled."""
@@ -386,6 +418,7 @@ class ProgramFeed:
                 del self._unread[old]
         self._unread[message_id] = None
         for arrival in self._awaited.get(message_id, ()):
+            self._vacancies.take_back(arrival.message)
             arrival.source.settle(arrival, "unsubscribed")
             if self._logged.programs(arrival.message.topic):
                 self._resend(arrival.message.topic)

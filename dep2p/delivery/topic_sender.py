@@ -166,7 +166,7 @@ class DeliveryTopics:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The log and the captures must be running."""
-        self._programs.filters.restore()
+        self._programs.restore()
         self._pubsub.interest.expect_own(self._is_expected)
         try:
             async with trio.open_nursery() as nursery:

@@ -140,12 +140,12 @@ class JoinedTopics:
         self.readers_version += 1
         self.on_readers_changed()
 
-    def subscription_opened(self, topic: str) -> None:
+    def subscription_opened(self, topic: str, subscription: Subscription) -> None:
         """Report that an app reads the topic. Called by subscriptions."""
         if self._network.router_trace.log is not None:
             self._network.router_trace.watch(topic, self.by_name[topic].subscriptions)
         if self.outcomes is not None:
-            self.outcomes.subscriptions_changed(topic, has_new=True)
+            self.outcomes.subscriptions_changed(topic, subscription, has_new=True)
 
     def count_lagged(self, policy: OnFull) -> None:
         """Count a lag. Called by subscriptions."""

@@ -111,7 +111,7 @@ class TopicHolder(Protocol):
     outcomes: ProgramOutcomes | None
 
     def leave(self, state: "SharedTopic") -> None: ...
-    def subscription_opened(self, topic: str) -> None: ...
+    def subscription_opened(self, topic: str, subscription: Subscription) -> None: ...
     def count_lagged(self, policy: OnFull) -> None: ...
     def join_pattern(self, pattern: str) -> "SharedTopic": ...
 
@@ -189,14 +189,14 @@ class SharedTopic:
         if subscription.group is not None and self._table.groups is not None:
             self._table.groups.join(subscription.group)
         self.add(subscription)
-        self._table.subscription_opened(self.name)
+        self._table.subscription_opened(self.name, subscription)
 
     def close_subscription(self, subscription: Subscription) -> None:
         self.remove(subscription)
         if subscription.group is not None and self._table.groups is not None:
             self._table.groups.leave(subscription.group)
         if (outcomes := self._table.outcomes) is not None:
-            outcomes.subscriptions_changed(self.name, has_new=False)
+            outcomes.subscriptions_changed(self.name, subscription, has_new=False)
 
     def subscription_full(self, subscription: Subscription) -> None:
         self._table.holds.hold(subscription)

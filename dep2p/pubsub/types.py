@@ -3,13 +3,16 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from dep2p.api.receipts import ReliablePublish
 from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.topic_types import Acknowledgement, TopicMessage
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.types import PeerId, RealmId
+
+if TYPE_CHECKING:
+    from dep2p.pubsub.subscription import Subscription
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,7 @@ class GroupReaders(Protocol):
 class ProgramOutcomes(Protocol):
     """Learns what this node's subscriptions do with their messages (`dep2p.delivery.programs`)."""
 
-    def subscriptions_changed(self, name: str, *, has_new: bool) -> None: ...
+    def subscriptions_changed(self, name: str, subscription: "Subscription", *, has_new: bool) -> None: ...
     def handled(self, message_ids: Sequence[bytes]) -> None: ...
     def failed(self, message_id: bytes, reason: str) -> None: ...
     def unread(self, message_id: bytes) -> None: ...

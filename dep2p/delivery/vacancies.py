@@ -1,0 +1,196 @@
+"""Keeps for each program of a restarted node what the node's other programs get before it is back.
+
+A sender forgets a message when one subscription has handled it, so only this node can still serve the others.
+Subscriptions have no names: one that ends leaves a vacancy under its filter, and the next with that filter fills it.
+
+Invariant: a vacancy counts every matching message that another subscription has got and has not returned. The counts
+are stored, so the program gets either the messages, from memory, or a gap of their number.
+"""
+
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import trio
+from msgspec import Struct, field, msgpack
+
+from dep2p.base.topic_patterns import PatternSet, has_wildcard, pattern_tokens
+from dep2p.delivery.context import DeliveryContext
+from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.types import PeerId
+
+_NOTE: Final = "vacancies "
+_OVERHEAD_BYTES: Final = 1_024
+"""About the memory of the objects around a kept message."""
+_RETURNABLE_MAX: Final = 16_384
+"""A vacancy tells this many messages apart, and only counts further ones."""
+
+
+class PassedMessage(Struct, frozen=True):
+    """A message that other subscriptions have got."""
+
+    message: RpcMessage
+    author: PeerId
+    payload: bytes
+
+    @property
+    def size_bytes(self) -> int:
+        """Its size in a subscription's buffer."""
+        return len(self.payload) + self.message.headers.size_bytes
+
+
+class Vacancy(Struct, eq=False):
+    """The place of one subscription."""
+
+    name: str
+    until_s: float
+    is_from_last_run: bool = False
+    """Otherwise its program has just exited, and is a reader only if the node stops too."""
+    lost: int = 0
+    passed: dict[bytes, PassedMessage | None] = field(default_factory=dict[bytes, PassedMessage | None])
+    """By id, in order. None stands for a message that was not kept."""
+
+    @property
+    def count(self) -> int:
+        """All that its program has missed."""
+        return self.lost + len(self.passed)
+
+
+class _Places(Struct):
+    """The subscriptions with one filter."""
+
+    name: str
+    filled: int = 0
+    vacant: list[Vacancy] = field(default_factory=list[Vacancy])
+
+
+class _StoredPlaces(Struct, array_like=True, frozen=True):
+    count: int
+    lost: int
+
+
+_USUAL: Final = _StoredPlaces(count=1, lost=0)
+"""It needs no note, because `ProgramFilters` stores the filter."""
+
+
+class ProgramVacancies:
+    """It is told of the subscriptions of programs that are in no group."""
+
+    def __init__(self, context: DeliveryContext) -> None:
+        self.armed_at: float = math.inf
+        self._context = context
+        self._places: dict[str, _Places] = {}
+        self._patterns: PatternSet[_Places] = PatternSet()
+        self._returning: deque[Vacancy] = deque()
+        self._exited: deque[Vacancy] = deque()
+        """Both are in the order of their deadlines, and may hold vacancies that have been filled."""
+        self._overdue: dict[str, list[Vacancy]] = {}
+        self._kept_bytes = 0
+
+    def restore(self, names: Iterable[str]) -> None:
+        """Expect the subscriptions of the last run."""
+        by_name = dict.fromkeys(names, _USUAL)
+        for key, value in self._context.notes.items():
+            if key.startswith(_NOTE):
+                by_name[key.removeprefix(_NOTE)] = msgpack.decode(value, type=_StoredPlaces)
+        until_s = trio.current_time() + RETURN_S
+        for name, stored in by_name.items():
+            places = self._places_of(name)
+            # Nothing tells which of them is which, so each is told of the largest loss.
+            vacancies = [Vacancy(name, until_s, is_from_last_run=True, lost=stored.lost) for _ in range(stored.count)]
+            places.vacant += vacancies
+            self._returning += vacancies
+        self._context.due.schedule(self)
+
+    def _places_of(self, name: str) -> _Places:
+        if name not in self._places:
+            self._places[name] = _Places(name)
+            if has_wildcard(name):
+                self._patterns.add(pattern_tokens(name), self._places[name])
+        return self._places[name]
+
+    def _save(self, places: _Places) -> None:
+        lost = max((each.count for each in places.vacant), default=0)
+        stored = _StoredPlaces(places.filled + len(places.vacant), lost)
+        self._context.note(_NOTE + places.name, msgpack.encode(stored) if stored.count and stored != _USUAL else None)
+        if not stored.count:
+            del self._places[places.name]
+            if has_wildcard(places.name):
+                self._patterns.remove(pattern_tokens(places.name))
+
+    # Subscriptions
+
+    def fill(self, name: str) -> Vacancy | None:
+        """Count a new subscription, and return its vacancy if it is back from the last run."""
+        places = self._places_of(name)
+        places.filled += 1
+        # The latest comes first: a program that subscribes twice must not take the messages of another.
+        candidates = places.vacant or self._overdue.get(name)
+        vacancy = candidates.pop() if candidates else None
+        self._save(places)
+        return vacancy if vacancy is not None and vacancy.is_from_last_run else None
+
+    def vacate(self, name: str) -> None:
+        """Count a subscription that has ended."""
+        places = self._places[name]
+        places.filled -= 1
+        places.vacant.append(vacancy := Vacancy(name, trio.current_time() + SHUTDOWN_S))
+        self._exited.append(vacancy)
+        self._context.due.schedule(self)
+
+    # Messages
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether messages need not be reported."""
+        return not (self._returning or self._exited)
+
+    def _changing(self, topic: str) -> Iterator[Vacancy]:
+        """Yield the vacancies that match a topic, and store their counts afterwards."""
+        for places in (self._places.get(topic), *self._patterns.match(topic)):
+            if places is not None and places.vacant:
+                yield from places.vacant
+                self._save(places)
+
+    def add(self, passed: PassedMessage) -> None:
+        """Note a message that other subscriptions get now."""
+        for vacancy in self._changing(passed.message.topic):
+            if len(vacancy.passed) >= _RETURNABLE_MAX:
+                vacancy.lost += 1
+            elif vacancy.is_from_last_run and self._kept_bytes < self._context.limits.delivery_queue_bytes_max:
+                vacancy.passed[passed.message.id] = passed
+                self._kept_bytes += passed.size_bytes + _OVERHEAD_BYTES
+            else:
+                vacancy.passed[passed.message.id] = None
+
+    def add_gap(self, topic: str, count: int) -> None:
+        """Note a gap that other subscriptions get now."""
+        for vacancy in self._changing(topic):
+            vacancy.lost += count
+
+    def take_back(self, message: RpcMessage) -> None:
+        """Forget a message that its sender will bring again."""
+        for vacancy in self._changing(message.topic):
+            vacancy.passed.pop(message.id, None)
+
+    # Time
+
+    def next_deadline(self) -> float | None:
+        """Return when the next vacancy ends."""
+        return min((line[0].until_s for line in (self._returning, self._exited) if line), default=None)
+
+    def on_deadline(self, now: float) -> None:
+        """End the vacancies that are due. A program that is late still gets a gap."""
+        for line in (self._returning, self._exited):
+            while line and line[0].until_s <= now:
+                vacancy = line.popleft()
+                places = self._places.get(vacancy.name)
+                if places is None or vacancy not in places.vacant:
+                    continue
+                places.vacant.remove(vacancy)
+                self._save(places)
+                if vacancy.is_from_last_run and vacancy.count:
+                    vacancy.lost, vacancy.passed = vacancy.count, {}
+                    self._overdue.setdefault(vacancy.name, []).append(vacancy)

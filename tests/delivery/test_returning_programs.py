@@ -1,0 +1,86 @@
+"""Programs of one node that read the same messages come back one by one after its restart."""
+
+import trio
+
+from dep2p import Lagged
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+SENT = numbers(5)
+
+
+async def publish(fleet, bodies):
+    for body in bodies:
+        await fleet.hub.publish_reliably("a.b", body, ttl_s=WEEK_S)
+
+
+async def leave_a_backlog(fleet):
+    async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.b"), node.subscribe("a.>"):
+        await trio.sleep(5)
+    await publish(fleet, SENT)
+
+
+@in_a_fleet
+async def test_each_gets_the_backlog_and_none_waits_for_another(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        assert await read(first, 10) == SENT
+        async with (
+            node.subscribe("a.b", buffer_items=2) as second,
+            node.subscribe("a.>") as overlapping,
+            node.subscribe("a.b") as new,
+        ):
+            await publish(fleet, [b"later"])
+            assert await read(second) == await read(overlapping) == [*SENT, b"later"]
+            assert await read(first) == await read(new) == [b"later"]
+
+
+@in_a_fleet
+async def test_one_that_subscribes_twice_leaves_the_other_its_messages(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node:
+        async with node.subscribe("a.b") as first:
+            assert await read(first, 10) == SENT
+        async with node.subscribe("a.b") as again, node.subscribe("a.b") as second:
+            assert await read(again) == []
+            assert await read(second) == SENT
+
+
+@in_a_fleet
+async def test_messages_that_the_first_has_returned_reach_the_second_once(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node:
+        async with node.subscribe("a.b") as first:
+            await anext(first)
+            await trio.sleep(1)
+        async with node.subscribe("a.>") as second:
+            assert await read(second) == SENT
+
+
+@in_a_fleet
+async def test_one_that_is_late_gets_a_gap(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        assert await read(first, 90) == SENT
+        async with node.subscribe("a.b") as second:
+            assert await read(second) == [Lagged(len(SENT))]
+
+
+@in_a_fleet
+async def test_one_that_misses_a_whole_run_gets_a_gap(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        assert await read(first, 10) == SENT
+    async with fleet.running("reader") as node, node.subscribe("a.b") as one, node.subscribe("a.b") as other:
+        assert await read(one) == await read(other) == [Lagged(len(SENT))]
+
+
+@in_a_fleet
+async def test_one_that_exits_before_the_other_at_a_reboot_gets_a_gap(fleet):
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        async with node.subscribe("a.>"):
+            await trio.sleep(5)
+        await publish(fleet, SENT)
+        assert await read(first, 2) == SENT
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first, node.subscribe("a.>") as second:
+        assert await read(first) == []
+        assert await read(second) == [Lagged(len(SENT))]
