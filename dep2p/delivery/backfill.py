@@ -30,6 +30,7 @@ from dep2p.protocols.delivery.late_readers import (
     InheritingReaders,
     LateCaptures,
     LateGroup,
+    SeqnoSet,
     WaitingRecord,
     stored_plans,
 )
@@ -112,7 +113,7 @@ class Backfill:
             return
         if not self._journal.is_durable:
             waiting = [each for number, each in source.core.unsettled.items() if number in numbers]
-            for each in self._copies(waiting, target, rule):
+            for each in self._copies(waiting, target, rule, SeqnoSet()):
                 target.reserve(each.made)
                 target.add(each.made)
                 self._follow(each, rule)
@@ -131,10 +132,12 @@ class Backfill:
         await source.until_stored(plan.source_end)
         while target.core.is_storing(plan.target_next):  # reading the copies would pass over that message
             await target.came.wait()
+        copied = SeqnoSet()
         while plan.source_next < plan.source_end and plan.target_end in target.tail.unfilled:
             async with self._turns:
-                advanced = await self._copy_page(plan, target)
+                advanced = await self._copy_page(plan, target, copied)
             if advanced is None:
+                copied = SeqnoSet()  # it has those of the failed page
                 await trio.sleep(STORE_RETRY_S)
             plan = advanced or plan
         self._context.note(PLAN_NOTE + plan.name, None)
@@ -143,14 +146,14 @@ class Backfill:
         target.go_on()
         source.unpin()
 
-    async def _copy_page(self, plan: BackfillPlan, target: PeerSender) -> BackfillPlan | None:
+    async def _copy_page(self, plan: BackfillPlan, target: PeerSender, copied: SeqnoSet) -> BackfillPlan | None:
         """Return the plan for the rest, or None if the store has failed."""
         realm, numbers = self._context.realm_id, range(plan.source_next, plan.source_end)
         try:
             rows = await self._journal.read(realm, plan.source, numbers, PAGE_ITEMS, _PAGE_BYTES)
         except StoreError:
             return None
-        copies = self._copies(stored_receipts(self._context, plan.source, rows), target, plan.rule)
+        copies = self._copies(stored_receipts(self._context, plan.source, rows), target, plan.rule, copied)
         made = [each.made for each in copies]
         for number, message in enumerate(made, plan.target_next):
             message.number = number
@@ -195,13 +198,18 @@ class Backfill:
         await commit.ended.wait()
         return commit.is_stored
 
-    def _copies(self, waiting: Sequence[Receipt], target: PeerSender, rule: CopyRule) -> list[_Copy]:
+    def _copies(self, waiting: Sequence[Receipt], target: PeerSender, rule: CopyRule, copied: SeqnoSet) -> list[_Copy]:
         run = b"" if self._log.uploads is None else self._log.uploads.run_for([target])
         mark, sent_to, copies = mark_of(target.peer), cache(self._sent_to), list[_Copy]()
         for each in waiting:
             record = None if each.head else rule.copy(waiting_record(self._log, each), target.peer, mark)
             if record is None:
                 continue
+            if isinstance(rule, LateCaptures):
+                # Captures that come and go get each other's copies, which would otherwise multiply.
+                if record.seqno in copied:
+                    continue
+                copied.add(record.seqno)
             if isinstance(rule, LateGroup) or record.is_from_client == (target.lane == CLIENT_LANE):
                 record = structs.replace(record, run=run, sent_to=sent_to(record.topic), served=None)
                 copies.append(_Copy(each, copy_of_receipt(each, target.peer, target.lane, encode_topic_record(record))))

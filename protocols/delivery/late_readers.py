@@ -15,6 +15,7 @@ from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord
 from dep2p.types import PeerId
 
 PLAN_NOTE: Final = "backfill "
+_BLOCK_BITS: Final = 1_024
 
 
 class WaitingRecord(Struct, frozen=True):
@@ -158,6 +159,28 @@ def _for_rows(record: TopicRecord, rows: list[ReaderRow]) -> TopicRecord:
 
 def _for_captures(record: TopicRecord) -> TopicRecord:
     return structs.replace(record, purpose=CopyPurpose.ONLY_CAPTURES)
+
+
+class SeqnoSet:
+    """Seqnos of one author. They lie close together, so each takes about a bit.
+
+    >>> seen = SeqnoSet()
+    >>> seen.add(b"\\x07")
+    >>> b"\\x07" in seen, b"\\x08" in seen
+    (True, False)
+    """
+
+    def __init__(self) -> None:
+        self._blocks: dict[int, int] = {}
+
+    def add(self, seqno: bytes) -> None:
+        """Add one."""
+        block, bit = divmod(int.from_bytes(seqno), _BLOCK_BITS)
+        self._blocks[block] = self._blocks.get(block, 0) | 1 << bit
+
+    def __contains__(self, seqno: bytes) -> bool:
+        block, bit = divmod(int.from_bytes(seqno), _BLOCK_BITS)
+        return bool(self._blocks.get(block, 0) >> bit & 1)
 
 
 class BackfillPlan(Struct, frozen=True):

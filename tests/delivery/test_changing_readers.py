@@ -9,6 +9,7 @@ import trio
 
 from dep2p import Identity, Lagged
 from dep2p.delivery.backfill import Backfill
+from dep2p.delivery.topic_receiver import TopicReceiver
 from dep2p.delivery.types import AWAITS_CAPTURE
 from dep2p.errors import NoPeersSubscribedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read, without_holder
@@ -248,3 +249,22 @@ async def test_the_file_shrinks_after_a_backlog(fleet):
         site.outbox.drop()
         await trio.sleep(5)
         assert megabytes() < 5
+
+
+@in_a_fleet
+async def test_copies_do_not_multiply_while_two_captures_come_and_go(fleet):
+    sent, rounds = numbers(3), 4
+    async with fleet.running("site") as site, fleet.running("other") as other:
+        await capture(other)
+        with patch.object(TopicReceiver, "_keep", return_value=False):  # as on full disks
+            await publish(site, sent)
+            for _ in range(rounds):
+                await capture(fleet.hub, "second")
+                await other.queues.of("fleet").delete("history")
+                await trio.sleep(30)
+                await capture(other)
+                await fleet.hub.queues.of("fleet").delete("second")
+                await trio.sleep(30)
+            assert len(sent) <= len(site.delivery().outbox()) <= len(sent) * (1 + 2 * rounds)
+        await trio.sleep(120)
+        assert await history(other) == sent
