@@ -275,6 +275,20 @@ class Excuses:
         waiting = self._backlog(readers, sender.machine, *self._sent_s(message))
         return waiting > (SMALL_OUTBOX_ITEMS if is_small else _LIMITS.delivery_queue_items_max)
 
+    def _are_sessions_full(self, message):
+        """Whether the outbox is full for the sessions of the sites that read the message, which are one reader."""
+        channel, sessions = self._actors[message[0]].channel, [each for each in self._plan.readers if each.is_mqtt]
+        sites = {number for each in sessions if each.channel == channel for number in each.machines}
+        there = tuple(each for each in sessions if sites & set(each.machines))
+        return bool(there) and self._is_outbox_full(message, there)
+
+    def _is_cut_off_leaf_full(self, message, until_s):
+        """The same for all readers of a leaf that has no hub."""
+        plan, machine = self._plan, self._actors[message[0]].machine
+        is_leaf, tried_s = plan.is_leaf(machine), self._tried[message].at_s
+        is_cut_off = is_leaf and self.paths.is_broken(set(range(plan.hubs)), tried_s, until_s)
+        return is_cut_off and self._is_outbox_full(message, tuple(plan.readers))
+
     def _is_session_full(self, message, group):
         if not group[0].is_mqtt:
             return False
@@ -299,8 +313,11 @@ class Excuses:
         retentions_s = [each.retention_s for each in self._plan.readers if each.channel == sender.channel]
         denials = self._during(-math.inf, handled_s, ["rights"])
         is_skipped = sender.channel.startswith("topic") and self.paths.is_broken(path, tried_s, accepted_s)
+        meets_bound = is_skipped and (
+            self._are_sessions_full(message) or any(self._is_outbox_full(message, each) for each in sharers)
+        )
         holds = {
-            OUTBOX_BOUND: is_skipped and any(self._is_outbox_full(message, each) for each in sharers),
+            OUTBOX_BOUND: meets_bound,
             SESSION_BOUND: self._is_session_full(message, group),
             EXPIRY: age_s >= _ttl_s(sender),
             RETENTION: any(each and age_s >= each for each in retentions_s),
@@ -396,6 +413,10 @@ class Excuses:
         if sender.machine in places and self._during(tried_s, returned_s, ["absence"]):
             if returned_s - tried_s >= _ttl_s(sender):  # a leap of time has suspended its commit
                 return True
+        expired_s = tried_s + _ttl_s(sender)
+        is_frozen = any(each.step.machine in places for each in self._during(expired_s, expired_s, ["freeze"]))
+        if group[0].kind == "capture" and is_frozen:  # it may have found the message in its socket afterwards
+            return True
         ends = list(self._during(got_s, got_s + 1, ["crash", "kill", "power-cut", "absence"]))
         for stuck in self._during(got_s, got_s, ["stuck"]):
             if stuck.step.actor in places:
@@ -506,10 +527,7 @@ class Excuses:
         captures = tuple(each for each in readers if each.kind == "capture")
         if captures and (sender.wait_for != "all" or sender.machine in self._plan.targets_of("small-disk")):
             return self.paths.is_broken(self._path(sender, captures), tried_s, until_s)
-        # A site's sessions are one reader.
-        sites = {number for each in readers if each.is_mqtt for number in each.machines}
-        sessions = tuple(each for each in self._plan.readers if each.is_mqtt and sites & set(each.machines))
-        if sessions and self._is_outbox_full(message, sessions):
+        if self._are_sessions_full(message) or self._is_cut_off_leaf_full(message, until_s):
             return True
         return any(
             self._is_outbox_full(message, (each,)) or self._is_session_full(message, (each,)) for each in readers

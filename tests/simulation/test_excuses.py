@@ -34,6 +34,8 @@ STATED = {
     "_enrolled_s": ["The messages of a new member wait until it is admitted"],
     "_other_handlers": ["Reliable sends to one member are handled in turn"],
     "may_hold_up": ["Publishers wait only at a bound"],
+    "_are_sessions_full": ["The MQTT sessions of a site count as one reader"],
+    "_is_cut_off_leaf_full": ["so do all readers of a leaf that has no hub"],
     "may_overtake": ["a retained value can come before older messages of its topic"],
     "may_have_missed": ["a plain publish and QoS 0 are best effort", "A call that fails may still reach some readers"],
     "may_change_route": ["A program can get them out of order while their route changes"],
