@@ -35,8 +35,10 @@ class StandInReceipt(Receipt, eq=False, kw_only=True):
     def _review(self, part: Receipt) -> None:
         if not part.has_ended or part not in self.parts:
             return
-        self.outcome, self.tries, self.was_refused = part.state, part.tries, part.was_refused
-        self.reason = f"{part.peer}: {part.reason}" if part.reason and part.peer != self.peer else part.reason
+        self.outcome = part.state
+        self.tries: int = part.tries
+        self.was_refused: bool = part.was_refused
+        self.reason: str = f"{part.peer}: {part.reason}" if part.reason and part.peer != self.peer else part.reason
         is_success = part.state is DeliveryState.ACKNOWLEDGED
         if is_success != self.needs_all:  # the first failure decides "all", and the first success "any"
             self._end()
@@ -45,7 +47,8 @@ class StandInReceipt(Receipt, eq=False, kw_only=True):
 
     def _end(self) -> None:
         if not self.has_ended:
-            self.state, self.parts = self.outcome, ()
+            self.state: DeliveryState = self.outcome
+            self.parts = ()
             if self.state is DeliveryState.FAILED and not self.reason:
                 self.reason = "no member subscribes to its topic"
             self.ended()

@@ -82,7 +82,7 @@ class TopicEntry(LogEntry):
         self.ttl_s = ttl_s
         self._parts = parts
         self._chained: list[RpcMessage] = []
-        self.audience = audience
+        self.audience: Audience = audience
         self.is_from_client: bool = audience.is_from_client
         self.is_long_lived: bool = audience.is_from_client
         self._keys = sender_keys(self.name, drafts[0].headers) if audience.is_from_client else None

@@ -59,7 +59,7 @@ class StreamService:
         load_of: Callable[[PeerId], PeerLoad],
     ) -> None:
         self.protocol: str = stream_protocol(realm_id)
-        self.is_draining = False
+        self.is_draining: bool = False
         self.trace_log: TraceLog | None = None
         self._context = context
         self._gate = context.gate

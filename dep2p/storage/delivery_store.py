@@ -234,7 +234,7 @@ class MemoryDeliveryStore:
     is_durable = False
     location = "memory"
     used_bytes = 0
-    capacity_bytes = math.inf
+    capacity_bytes: float = math.inf
 
     def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
         """Return no messages."""

@@ -95,7 +95,7 @@ class BridgeHistory:
         self._rate = math.inf
         self._slowed_at = 0.0
         self.suspect: _Suspect | None = None
-        self.refused_topics = FIFOCache[bytes, _RefusedTopic](_BARRED_MAX)
+        self.refused_topics: FIFOCache[bytes, _RefusedTopic] = FIFOCache(_BARRED_MAX)
         """Each verdict costs several connections, so a topic that keeps getting them is not tried for a while."""
 
     def rate(self, now: float) -> float:

@@ -36,7 +36,9 @@ class BridgeSettings:
         self.login: str = BRIDGE_LOGIN + config.name
         self.session_id: str = f"{BRIDGE_CLIENT_ID}/{config.name}" if config.name else BRIDGE_CLIENT_ID
         self._where = f"[mqtt] bridges.{config.name}" if config.name else "[mqtt] bridge"
-        self.host, self.port = split_address(config.address, self._where, port=8883)
+        host, port = split_address(config.address, self._where, port=8883)
+        self.host: str = host
+        self.port: int = port
         self.sent: tuple[BridgeRule, ...] = tuple(
             BridgeRule(each.local_prefix + each.filter, each.local_prefix, each.remote_prefix, each.qos)
             for each in config.topics

@@ -184,7 +184,8 @@ class LastOfHistory(LastValues[CapturedVersion]):
     def restore(self, stored: StoredLastValues) -> None:
         """Begin with a stored state."""
         assert not self.after
-        self.after, self._by_topic, self._latest = stored.after, stored.by_topic, stored.latest
+        self.after: int = stored.after
+        self._by_topic, self._latest = stored.by_topic, stored.latest
         self._topics = {seq: topic for topic, (seq, _) in stored.by_topic.items()}
         self._order = sorted(self._topics)
 

@@ -42,7 +42,7 @@ class ControlStream:
         self.scopes: dict[str, trio.CancelScope] = {}
         self.ended: dict[str, None] = {}
         self.unattached_since_s: float = trio.current_time()
-        self.idle_timeout_s = 0.0
+        self.idle_timeout_s: float = 0.0
         """Of a stream that a program opened with one: it may stay unattached that long."""
         self.carried_bytes: dict[str, int] = {"send": 0, "receive": 0}
         self.first_item: bytes | None = None
