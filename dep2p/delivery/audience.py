@@ -38,6 +38,8 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """The readers that lose the message first when space runs short."""
     lapsed: Sequence[PeerId] = ()
     """The subscribers that get a gap instead."""
+    seemingly_lapsed: Sequence[PeerId] = ()
+    """The same out of touch. They get a backfill if they turn out to be back."""
     closing: Sequence[PeerId] = ()
     """See `RebootGaps`."""
     named: Sequence[PeerId] = ()

@@ -99,7 +99,8 @@ class AudienceFinder:
             present=self._present(topic, found.readers, [*found.viewers, *sorted(publish.viewers)]),
             groups=found.workers,
             plain=frozenset(found.plain),
-            lapsed=found.lapsed if is_in_touch else found.unserved,  # a subscriber gets a backfill then
+            lapsed=found.lapsed if is_in_touch else found.unserved,
+            seemingly_lapsed=() if is_in_touch else [each for each in found.lapsed if each not in found.unserved],
             closing=found.closing,
             counted=found.capturing if isinstance(publish.wait_for, int) else found.readers,
             wait_for=publish.wait_for,

@@ -30,6 +30,7 @@ from dep2p.protocols.delivery.late_readers import (
     InheritingReaders,
     LateCaptures,
     LateGroup,
+    LateReaders,
     SeqnoSet,
     WaitingRecord,
     stored_plans,
@@ -177,7 +178,9 @@ class Backfill:
         return advanced
 
     def _follow(self, copy: _Copy, rule: CopyRule) -> None:
-        """Have the receipt that a program may hold for the original follow the copy."""
+        """Have the receipt that a program may hold for the original follow the copy, which also closes its gap."""
+        if isinstance(rule, LateReaders) and rule.had_lapsed(waiting_record(self._log, copy.original)):
+            self._context.gaps.remove_lapsed(copy.made.peer, copy.made.topic)
         if not isinstance(rule, LateCaptures | InheritingReaders):
             self._log.stand_ins.copied(copy.original, copy.made)
             return

@@ -29,6 +29,8 @@ _UNASKED: Final = PeerId("unasked")
 """In place of a member, for readers that are not known yet."""
 _SERVED: Final = "served "
 """Before a member's id, for how many of those messages it had a copy of its own."""
+_LAPSED: Final = "lapsed "
+"""Before a member's id, for the messages that have passed it over while this node could not see whether it is back."""
 _TOPICS_MAX: Final = 256
 """Losses on further topics are counted for the most similar of these."""
 _CAUSES: Final = {
@@ -123,6 +125,21 @@ class GapReports:
         served = [PeerId(key.removeprefix(_NOTE)) for key in self._notes if key.startswith(_NOTE + _SERVED)]
         for each in (_UNASKED, *served):
             self.remove(each, {topic: count})
+
+    def add_lapsed(self, peer: PeerId, topic: str) -> None:
+        """Count a message that is lost for a member unless it gets a backfill."""
+        self.add(PeerId(_LAPSED + peer), topic)
+
+    def remove_lapsed(self, peer: PeerId, topic: str) -> None:
+        """Undo `add_lapsed`."""
+        self.remove(PeerId(_LAPSED + peer), {topic: 1})
+
+    def assign_lapsed(self) -> None:
+        """Turn those counts into gaps, when no more backfills can come."""
+        for key in [each for each in self._notes if each.startswith(_NOTE + _LAPSED)]:
+            for topic, count in self.counts(PeerId(key.removeprefix(_NOTE))).items():
+                self.add(PeerId(key.removeprefix(_NOTE + _LAPSED)), topic, count)
+            self._note(key, None)
 
     def has(self, peer: PeerId) -> bool:
         """Whether a member has yet to be told of a loss."""

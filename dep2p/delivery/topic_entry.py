@@ -189,6 +189,8 @@ class TopicEntry(LogEntry):
             )
         for peer in audience.lapsed:
             parts.log.context.gaps.add(peer, topic)
+        for peer in audience.seemingly_lapsed:
+            parts.log.context.gaps.add_lapsed(peer, topic)
         for peer in audience.closing:
             parts.reboot_gaps.add(peer, topic)
         return TopicRecord(

@@ -106,6 +106,8 @@ class UnaddressedMessages:
                 lane, period = self._lane(number), self._period
                 end = period.first if period is not None and period.lane == number else lane.core.next_number
                 await self._log.sweep(lane, end, lambda page: page)
+            if self._period is None and not self._has_work.is_set():
+                self._context.gaps.assign_lapsed()
             await self._has_work.wait()
 
     def _lane(self, number: int) -> PeerSender:
@@ -202,6 +204,13 @@ class UnaddressedMessages:
             return False
         return self._context.ages.now_s() - served.away_since_s >= self._context.limits.pubsub_absent_subscriber_s
 
+    def _give_if_lapsed(self, period: _Period, member: PeerId) -> None:
+        """A full member learns only by and by who is up, so a reader that still seems absent may never have been."""
+        listing = self._known.directory.get(member)
+        served = period.served.get(member) or _Served(_addressed(listing.rows), listing.away_since_s)
+        if self._has_lapsed(served):
+            self._give(period, member, _addressed(listing.within(period.scope)), served)
+
     def _give(self, period: _Period, member: PeerId, rows: tuple[ReaderRow, ...], served: _Served) -> None:
         period.late_filters.update(each.filter for each in rows)
         for target, selection in self._lanes.of_rows(member, rows):
@@ -225,6 +234,8 @@ class UnaddressedMessages:
         self._known.review_all()
         for member in directory.within(period.scope):
             self._give_named(period, member)
+            if period.lane == PRECAUTION_LANE:
+                self._give_if_lapsed(period, member)
         for topic in gaps.unasked_topics():
             gaps.assign_unasked(topic, [each.peer for each in self._known.members_of(topic)])
         self._log.lost.remove([each for each in self._log.lost.all() if self._was_needless(period, each)])

@@ -57,14 +57,17 @@ class LateReaders(Struct, frozen=True, tag="readers"):
     away_since_s: float | None
     """When those went down."""
 
+    def had_lapsed(self, waiting: WaitingRecord) -> bool:
+        """Whether the member had been away for too long to be sent a message."""
+        return self.away_since_s is not None and waiting.accepted_s - self.away_since_s >= waiting.patience_s
+
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
         rows, served = self.selection.of(record.topic), rows_of_topic(self.served, record.topic)
         if not rows or record.served is not None:
             return None
-        had_lapsed = self.away_since_s is not None and waiting.accepted_s - self.away_since_s >= waiting.patience_s
         was_for_capture = mark in waiting.captured_by or _has_capture(served)
-        was_for_subscriber = bool(served) and not had_lapsed
+        was_for_subscriber = bool(served) and not self.had_lapsed(waiting)
         if was_for_capture or was_for_subscriber:
             return _for_captures(record) if _has_capture([each for each in rows if each not in served]) else None
         if any(each.kind is ReaderKind.UNDECLARED for each in rows):  # it may be a worker

@@ -268,3 +268,38 @@ async def test_copies_do_not_multiply_while_two_captures_come_and_go(fleet):
             assert len(sent) <= len(site.delivery().outbox()) <= len(sent) * (1 + 2 * rounds)
         await trio.sleep(120)
         assert await history(other) == sent
+
+
+@in_a_fleet
+async def test_a_subscriber_that_only_seemed_absent_for_long_gets_what_has_not_expired(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("laptop") as laptop, laptop.subscribe("a.>") as messages:
+        async with fleet.running("site") as site:
+            await fleet.cut(site, fleet.hub, laptop)
+        async with fleet.running("site", pubsub_absent_subscriber_s=20) as site:
+            await trio.sleep(300)
+            await site.publish_reliably("a.b", b"expires", ttl_s=5)
+            await site.publish_reliably("a.b", b"waits", ttl_s=200)
+            await trio.sleep(10)
+            fleet.network.heal()
+            assert Counter(await read(messages, 150)) == {b"waits": 1, Lagged(1): 1}
+
+
+@in_a_fleet
+async def test_a_subscriber_that_is_absent_for_long_gets_a_gap_from_a_leaf_that_was_cut_off(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("site", is_leaf=True, pubsub_absent_subscriber_s=20) as site:
+        async with fleet.running("laptop") as laptop, laptop.subscribe("a.>") as messages:
+            await trio.sleep(5)
+            await publish(site, [b"first"])
+            assert await read(messages, 5) == [b"first"]
+        await trio.sleep(200)
+        await fleet.cut(site, fleet.hub)
+    async with fleet.running("site", pubsub_absent_subscriber_s=20) as site:
+        await site.publish_reliably("a.b", b"missed", ttl_s=200)
+        fleet.network.heal()
+        await trio.sleep(120)
+        async with fleet.running("laptop") as laptop, laptop.subscribe("a.>") as messages:
+            await trio.sleep(5)
+            await publish(site, [b"next"])
+            assert await read(messages) == [Lagged(1), b"next"]
