@@ -57,7 +57,7 @@ check: setup  ## ruff, mypy --strict, pyright, import-linter
 	.venv/bin/pyright
 
 quick: setup  ## the fast tests only: the inner loop
-	$(PYTEST) -n 2 -m "not real and not interop and not fuzz and not spark and not long"
+	$(PYTEST) -n 2 --dist worksteal -m "not real and not interop and not fuzz and not spark and not long"
 
 demo: setup-node  ## three daemons in one realm that talk; ends by itself
 	$(PY) packaging/demo.py

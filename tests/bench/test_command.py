@@ -63,6 +63,7 @@ def run_bench(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False)
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(_TIMEOUT_S + 20)
 @pytest.mark.parametrize(

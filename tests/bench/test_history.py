@@ -82,6 +82,7 @@ def test_without_checksums_a_flipped_bit_reaches_a_handler(monkeypatch):
     assert kinds == {"wrong payload", "silent loss"}
 
 
+@pytest.mark.long
 def test_without_fresh_epochs_a_restored_sender_loses_new_messages(monkeypatch):
     monkeypatch.setattr("dep2p.delivery.context.DeliveryContext.new_epoch", lambda _self: bytes(EPOCH_BYTES))
     assert any(each.startswith("lost after the last fault: reliable") for each in check(run_seed(18, 1)).violations)

@@ -142,6 +142,7 @@ def test_a_killed_check_of_a_backup_leaves_no_key(cli, out):
     assert contents(out) and not has_secret(out)
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_full_disk_or_a_closed_pipe_fails_the_backup_and_leaves_nothing(cli, out):
     size_bytes = len(cli("backup", "-", "--no-compress").out_bytes)

@@ -352,6 +352,7 @@ def test_nothing_is_overwritten_and_no_one_waiting_is_reported(people: tuple[Per
     finish(receiving)
 
 
+@pytest.mark.long
 def test_bench(people: tuple[Person, Person]) -> None:
     ann, bob = people
     assert "dep2p bench serve" in ann.run("bench", "request", bob.peer_id, expect=4).stderr
@@ -372,6 +373,7 @@ def test_a_second_daemon_in_the_directory_is_refused(people: tuple[Person, Perso
     assert "D3002" in ann.run("daemon", "--listen", "/ip4/127.0.0.1/tcp/0", expect=6).stderr
 
 
+@pytest.mark.long
 def test_after_kill_minus_9_and_restart_messages_flow_again(people: tuple[Person, Person]) -> None:
     ann, bob = people
     before = bob.peer_id
@@ -391,6 +393,7 @@ def test_after_kill_minus_9_and_restart_messages_flow_again(people: tuple[Person
     finish(replying)
 
 
+@pytest.mark.long
 def test_events_report_of_a_peer_that_goes_and_comes(people: tuple[Person, Person]) -> None:
     ann, bob = people
     watching = ann.background("events", "--type", "peer_disconnected", "--type", "peer_connected", "--count", "2")

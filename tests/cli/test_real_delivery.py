@@ -56,6 +56,7 @@ def test_a_message_is_taken_and_said_to_be(people: tuple[Person, Person]) -> Non
     assert ann.run("outbox", "ls").stderr == "no pending messages\n"
 
 
+@pytest.mark.long
 def test_many_reliable_publishes_are_each_confirmed_or_reported(people: tuple[Person, Person]) -> None:
     ann, bob = people
     reading = bob.background("subscribe", "rows", "--raw", "-n", "302")
@@ -70,6 +71,7 @@ def test_many_reliable_publishes_are_each_confirmed_or_reported(people: tuple[Pe
     ann.run("outbox", "drop", "--all")
 
 
+@pytest.mark.long
 def test_an_absent_peer_does_not_hide_the_acknowledgements_of_another(people: tuple[Person, Person]) -> None:
     ann, bob = people
     refused = ann.run("publish", "pair", "x", "--reliable", expect=4).stderr

@@ -11,6 +11,7 @@ from tests.cli.test_real_daemons import Person, finish, wait_for
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
+@pytest.mark.long
 def test_each_pattern_reaches_another_program_of_the_daemon(tmp_path: Path) -> None:
     with Person(tmp_path, "ann") as ann:
         ann.start()

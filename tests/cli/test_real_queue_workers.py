@@ -26,6 +26,7 @@ def line_of(child: "subprocess.Popen[str]", *, errors: bool = False) -> str:
     return str(stream.readline())
 
 
+@pytest.mark.long
 def test_a_worker_that_is_stopped_costs_no_attempt_and_leaves_no_process(ann: Person, tmp_path: Path) -> None:
     """A process that lived on would keep the worker's output open, and `finish` waits for its end."""
     ann.run("queue", "create", "long")

@@ -52,6 +52,7 @@ def test_what_a_command_does_not_do_comes_again_and_then_is_a_dead_letter(people
     assert ann.json("queue", "info", "work")["messages"] == 0
 
 
+@pytest.mark.long
 def test_a_members_queue(people: Two) -> None:
     ann, bob = people
     there = ("--realm", "team", "--peer", ann.peer_id)
@@ -75,6 +76,7 @@ def completed(person: Person, line: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.long
 def test_kill_9_of_the_daemon_loses_nothing(people: Two) -> None:
     ann, bob = people
     ann.run("queue", "create", "safe", "--realm", "team")
@@ -202,6 +204,7 @@ def test_order_by_key_by_the_command_line(people: Two) -> None:
     ann.run("queue", "consumers", "orders", "bill", "--realm", "team")
 
 
+@pytest.mark.long
 def test_a_command_that_finds_no_queue_says_where_it_is(people: Two) -> None:
     ann, bob = people
     ann.run("queue", "create", "next-door", "--realm", "team")

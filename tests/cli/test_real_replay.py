@@ -12,6 +12,7 @@ from dep2p.sync import Client
 from tests.cli.test_real_daemons import Person
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(300)
 def test_a_restored_daemon_replays_and_knows_its_ids(tmp_path: Path) -> None:

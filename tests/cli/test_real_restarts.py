@@ -136,6 +136,7 @@ def test_a_command_goes_on_and_says_so(people: tuple[Person, Person], name: str)
     assert child.wait(60) == 130
 
 
+@pytest.mark.long
 def test_ctrl_c_ends_the_wait_and_no_reconnect_ends_at_once(people: tuple[Person, Person]) -> None:
     ann, _bob = people
     waiting = ann.background("subscribe", "t")

@@ -187,6 +187,7 @@ def test_the_link_is_cut_in_the_middle_and_nothing_is_missing(world: World) -> N
     assert json.loads(metrics)
 
 
+@pytest.mark.long
 def test_the_client_program_is_killed_and_goes_on_by_its_token(world: World) -> None:
     token = world.root / "place"
     serving = Serving(world.ann, "killed")

@@ -10,6 +10,7 @@ from tests.cli.test_real_daemons import Person, finish
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.long
 def test_several_topics_share_a_count_and_a_durable_name_keeps_what_was_not_printed(tmp_path):
     with Person(tmp_path, "ann") as ann:
         ann.start()

@@ -43,6 +43,7 @@ def test_start_serve_and_stop(data_dir: Path, start: Start) -> None:
     assert not (data_dir / "control.sock").exists()
 
 
+@pytest.mark.long
 def test_a_realm_that_a_command_stores_during_the_start_is_joined(data_dir: Path) -> None:
     """The command runs after the daemon has read its realm files, and before it has a socket."""
     script = """
@@ -145,6 +146,7 @@ def test_sigterm_finishes_what_is_in_flight_and_refuses_the_rest(data_dir: Path,
     assert ann.process.wait(20) == 0
 
 
+@pytest.mark.long
 def test_a_second_signal_stops_at_once(data_dir: Path, start: Start) -> None:
     ann, bob = two_members(data_dir, start)
     with bob.http() as client, client.stream("POST", "/v1/replies", json={"name": "never"}) as requests:
@@ -167,6 +169,7 @@ def test_a_second_signal_stops_at_once(data_dir: Path, start: Start) -> None:
     assert "second signal" in ann.stderr()
 
 
+@pytest.mark.long
 def test_two_daemons_in_one_directory(data_dir: Path, start: Start) -> None:
     first = start(data_dir).wait_ready()
     second = start(data_dir)
@@ -238,6 +241,7 @@ def test_a_full_disk_at_the_start(data_dir: Path, start: Start) -> None:
     assert "D3004" in done.stderr and "File too large" in done.stderr
 
 
+@pytest.mark.long
 def test_a_disk_that_fills_up_later_ends_nothing(data_dir: Path, start: Start) -> None:
     """A limit on file sizes stands for the full disk: writes fail with an error, as they do there."""
     daemon = start(data_dir, "--set", f"log.file={data_dir}/log", "--set", "log.level=debug").wait_ready()
@@ -346,6 +350,7 @@ def test_megabytes_through_two_daemons_arrive_intact(data_dir: Path, start: Star
     assert echoed == content
 
 
+@pytest.mark.long
 def test_a_whole_stream_arrives_though_its_sender_leaves_at_once(data_dir: Path, start: Start) -> None:
     ann, bob = two_members(data_dir, start)
     peer = bob.get("/v1/status")["peer_id"]

@@ -67,6 +67,7 @@ def test_a_program_with_sockets_or_a_daemon_runs(name: str, daemon: Path, monkey
     run(PROGRAMS[name])
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(300)
 def test_the_first_programs_that_a_user_copies_pass_pyright(tmp_path: Path) -> None:

@@ -183,6 +183,7 @@ def test_ctrl_c_stops_the_node_and_comes_out_of_the_program(start, tmp_path):
     assert "Traceback" not in errors
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_a_forked_child_does_not_keep_the_directory(tmp_path):
     code = f"{PROGRAM}\nasyncio.run(fork())\nasyncio.run(reopen())"

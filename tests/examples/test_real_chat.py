@@ -23,8 +23,8 @@ def is_here(member, program):
     return any(member.peer_id[-6:] in line for line in program.said("* here:")[-1:])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("absence", ["moves", "sleeps"])
-@pytest.mark.long_except("moves")
 def test_a_member_who_returns_sees_each_message_once(team, absence):
     said = []
 

@@ -50,6 +50,7 @@ def test_an_http_client_that_the_app_loaded_before_is_left_alone() -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_upstream_still_loads_them_by_itself() -> None:
     """Fails when py-libp2p stops doing so: then dep2p/host/libp2p_import.py can go."""
@@ -79,6 +80,7 @@ def test_a_feature_loads_later_and_then_an_app_gets_all_of_libp2p(feature: str) 
     run(LEAN + f"import dep2p.host.{feature}\nfrom libp2p import new_host\nassert new_host().get_id()\n")
 
 
+@pytest.mark.long
 @pytest.mark.real
 def test_keys_of_other_kinds_are_read_by_the_real_classes() -> None:
     run(

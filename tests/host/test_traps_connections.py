@@ -306,6 +306,7 @@ async def test_killed_peer_is_noticed(open_host: Any, event_log: Any, peer_proce
             await stream.read()
 
 
+@pytest.mark.long
 async def test_stopped_peer_is_noticed_within_the_liveness_limits(
     open_host: Any, event_log: Any, peer_process: Any
 ) -> None:

@@ -105,6 +105,7 @@ async def test_handlers_come_and_go_at_run_time_and_peers_are_reported(two_hosts
         await eventually(lambda: "/late/1" not in one.peer_protocols(other.peer_id))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1_500, pytest.param(10_000, marks=pytest.mark.long)])
 async def test_many_streams_in_sequence(two_hosts: Any, eventually: Any, count: int) -> None:
     async with two_hosts(trusts=True, timeout_s=count / 25) as (one, other):

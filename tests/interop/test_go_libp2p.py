@@ -80,8 +80,8 @@ async def test_go_dials_through_a_relay_of_ours() -> None:
         assert await target.ping(go.peer) > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dialer", ["go", "ours"])
-@pytest.mark.long_except("ours")
 async def test_megabytes_over_quic_come_back_whole(dialer: str) -> None:
     """quic-go takes the windows that this node grants, which move with what was read."""
     listen = "/ip4/127.0.0.1/udp/0/quic-v1"

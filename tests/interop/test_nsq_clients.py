@@ -158,7 +158,7 @@ def test_clients_come_back_after_the_daemon_was_away(client: Client, daemon: Nsq
     assert taker.message(40)["body"] == "after"
 
 
-@pytest.mark.long_except("pynsq")
+@pytest.mark.long
 def test_kill_9_with_messages_in_flight(client: Client, daemon: NsqDaemon) -> None:
     writer, taker = client(), reader(client, 3)
     assert writer.publish("t", "a", "b", "c", "d") is None

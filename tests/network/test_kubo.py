@@ -65,8 +65,8 @@ def public_addr(site: Site, transport: str) -> str:
     return LISTEN[transport].replace("0.0.0.0", site.router.translator.public[0] if site.router else site.address)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transport", list(LISTEN))
-@pytest.mark.long_except("tcp")
 def test_each_verifies_the_address_of_the_other(lab: Lab, tmp_path: Path, transport: str) -> None:
     internet = Internet(lab)
     here, there = internet.site("ours"), internet.site("kubo")

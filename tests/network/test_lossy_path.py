@@ -22,6 +22,7 @@ from dep2p.types import PeerId
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
+@pytest.mark.long
 def test_notifies_and_requests_outlast_the_moves_to_quic_and_back(lab: Lab) -> None:
     switch = lab.switch("s")
     a, b = lab.host("a", ["192.0.2.1/24"], switch), lab.host("b", ["192.0.2.2/24"], switch)

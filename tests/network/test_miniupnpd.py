@@ -92,8 +92,8 @@ def test_a_daemon_under_the_unit_is_reached_through_its_mapping(lab, tmp_path, p
         assert INSIDE not in router.run(NFT, "list", "ruleset").stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("protocol", ["pcp", "upnp"])
-@pytest.mark.long_except("pcp")
 def test_a_router_behind_a_carriers_nat_is_reported_with_the_cause(lab, tmp_path, protocol):
     with home(lab, tmp_path, CARRIER, speaks_pcp=protocol == "pcp") as (_, _, daemon):
 

@@ -33,10 +33,10 @@ def addrs_of(daemon: LabDaemon, peer: str) -> list[str]:
     return [one.addr for each in listed.peers if each.peer == peer for one in each.connections]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("listen", "speaks"), [(TCP, "pcp"), (QUIC, "nat-pmp"), (TCP, "upnp")], ids=["tcp-pcp", "quic-nat-pmp", "tcp-upnp"]
 )
-@pytest.mark.long_except("quic-nat-pmp")
 def test_a_home_behind_a_symmetric_router_is_reached_by_its_mapping(
     lab: Lab, tmp_path: Path, listen: str, speaks: str
 ) -> None:

@@ -74,8 +74,8 @@ async def subscribers(count: int, node: Node, messages: int) -> AsyncGenerator[l
                     await process.stdout.aclose()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("processes", "messages"), [(1, 10_000), (9, 10_000)])
-@pytest.mark.long_except("1-10000")
 async def test_a_burst_of_one_kibibyte_messages_between_processes_loses_nothing(processes: int, messages: int) -> None:
     realm = Realm.from_psk(os.urandom(32), "burst")
     with trio.fail_after(110):

@@ -20,6 +20,7 @@ def cases():
             yield pytest.param(name, seed, marks=marks if name in IN_MAKE_TEST else [*marks, pytest.mark.long])
 
 
+@pytest.mark.long_except("restore-0", "replace-2", "move-capture-7", "groups-14")
 @pytest.mark.parametrize(("name", "seed"), list(cases()))
 def test_a_feature_keeps_the_contract(name, seed):
     history = simulate(featured_plan_of(seed, [name]))

@@ -264,7 +264,7 @@ _batches = st.lists(
 )
 
 
-@pytest.mark.long_except("sqlite", "redis")
+@pytest.mark.long_except("sqlite")
 @pytest.mark.parametrize("kind", DURABLE)
 @pytest.mark.timeout(600)  # each example makes a schema on the server
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])

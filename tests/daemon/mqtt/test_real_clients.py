@@ -184,6 +184,7 @@ def test_acknowledged_messages_reach_a_paho_session_after_both_daemons_are_kille
         assert [each.payload for each in reader.take(len(_NUMBERS))] == _NUMBERS
 
 
+@pytest.mark.long
 def test_a_backup_of_a_running_site_restores_its_sessions_and_loses_no_new_message(members, tmp_path):
     one, other = members
 

@@ -36,8 +36,8 @@ def test_strict_order_holds_while_nodes_and_the_controller_fail(block: int) -> N
     assert moved, "no publisher had an old table"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("block", range(BLOCKS))
-@pytest.mark.long_except("0")
 def test_best_effort_order_is_lost_only_by_what_failed_or_went_elsewhere(block: int) -> None:
     elsewhere = reorderings = 0
     for seed in range(block, SEEDS, BLOCKS):
@@ -48,6 +48,7 @@ def test_best_effort_order_is_lost_only_by_what_failed_or_went_elsewhere(block: 
     assert reorderings
 
 
+@pytest.mark.long
 def test_without_faults_nothing_is_repeated_or_goes_elsewhere() -> None:
     for order in ("strict", "best_effort"):
         for seed in range(4):
