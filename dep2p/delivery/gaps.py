@@ -131,14 +131,18 @@ class GapReports:
         self.add(PeerId(_LAPSED + peer), topic)
 
     def remove_lapsed(self, peer: PeerId, topic: str) -> None:
-        """Undo `add_lapsed`."""
-        self.remove(PeerId(_LAPSED + peer), {topic: 1})
+        """Undo `add_lapsed`. A count of zero stays, so that each topic is still counted for the same one."""
+        counts = self.counts(lapsed := PeerId(_LAPSED + peer))
+        topic = self._counted_as(lapsed, topic, counts)
+        if count := counts.get(topic):
+            self._note(_NOTE + lapsed, msgpack.encode(counts | {topic: count - 1}))
 
     def assign_lapsed(self) -> None:
         """Turn those counts into gaps, when no more backfills can come."""
         for key in [each for each in self._notes if each.startswith(_NOTE + _LAPSED)]:
             for topic, count in self.counts(PeerId(key.removeprefix(_NOTE))).items():
-                self.add(PeerId(key.removeprefix(_NOTE + _LAPSED)), topic, count)
+                if count:
+                    self.add(PeerId(key.removeprefix(_NOTE + _LAPSED)), topic, count)
             self._note(key, None)
 
     def has(self, peer: PeerId) -> bool:
