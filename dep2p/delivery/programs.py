@@ -281,7 +281,7 @@ class ProgramFeed:
             return
         self._holders[message.id] = len(chosen)
         if not self._vacancies.is_empty:
-            self._vacancies.add(PassedMessage(message, author, payload))
+            self._vacancies.add(PassedMessage(message, author, payload, origin))
         self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
         if is_own:
             self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
@@ -360,6 +360,9 @@ class ProgramFeed:
         """Give a program that is back what the others have got meanwhile."""
         missed = vacancy.count
         for each in filter(None, vacancy.passed.values()):
+            if not subscription.hears(each.origin):
+                missed -= 1
+                continue
             if self._has_room(subscription, each.size_bytes):
                 self._put([subscription], each.message, each.author, each.payload)
             elif self._slow.can_hold([subscription]):
@@ -413,6 +416,7 @@ class ProgramFeed:
             if self._is_held_by_another(message_id):
                 return
             self._is_behind = True
+            self._vacancies.take_back_kept(message_id)  # after `offer_early`, it has no arrival yet
         if len(self._unread) >= _REMEMBERED_MAX:
             for old in list(islice(self._unread, _REMEMBERED_MAX // 16)):
                 del self._unread[old]

@@ -34,6 +34,8 @@ class PassedMessage(Struct, frozen=True):
     message: RpcMessage
     author: PeerId
     payload: bytes
+    origin: object | None
+    """The handle that has published it."""
 
     @property
     def size_bytes(self) -> int:
@@ -87,6 +89,8 @@ class ProgramVacancies:
         self._exited: deque[Vacancy] = deque()
         """Both are in the order of their deadlines, and may hold vacancies that have been filled."""
         self._overdue: dict[str, list[Vacancy]] = {}
+        self._kept: dict[bytes, PassedMessage] = {}
+        """By id. The vacancies share them."""
         self._kept_bytes = 0
 
     def restore(self, names: Iterable[str]) -> None:
@@ -159,11 +163,14 @@ class ProgramVacancies:
         for vacancy in self._changing(passed.message.topic):
             if len(vacancy.passed) >= _RETURNABLE_MAX:
                 vacancy.lost += 1
-            elif vacancy.is_from_last_run and self._kept_bytes < self._context.limits.delivery_queue_bytes_max:
-                vacancy.passed[passed.message.id] = passed
-                self._kept_bytes += passed.size_bytes + _OVERHEAD_BYTES
             else:
-                vacancy.passed[passed.message.id] = None
+                vacancy.passed[passed.message.id] = self._keep(passed) if vacancy.is_from_last_run else None
+
+    def _keep(self, passed: PassedMessage) -> PassedMessage | None:
+        if passed.message.id not in self._kept and self._kept_bytes < self._context.limits.delivery_queue_bytes_max:
+            self._kept[passed.message.id] = passed
+            self._kept_bytes += passed.size_bytes + _OVERHEAD_BYTES
+        return self._kept.get(passed.message.id)
 
     def add_gap(self, topic: str, count: int) -> None:
         """Note a gap that other subscriptions get now."""
@@ -174,6 +181,11 @@ class ProgramVacancies:
         """Forget a message that its sender will bring again."""
         for vacancy in self._changing(message.topic):
             vacancy.passed.pop(message.id, None)
+
+    def take_back_kept(self, message_id: bytes) -> None:
+        """Do `take_back` if the message is in memory."""
+        if (kept := self._kept.get(message_id)) is not None:
+            self.take_back(kept.message)
 
     # Time
 
@@ -194,3 +206,5 @@ class ProgramVacancies:
                 if vacancy.is_from_last_run and vacancy.count:
                     vacancy.lost, vacancy.passed = vacancy.count, {}
                     self._overdue.setdefault(vacancy.name, []).append(vacancy)
+        if not self._returning:
+            self._kept.clear()

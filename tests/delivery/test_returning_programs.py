@@ -1,8 +1,10 @@
 """Programs of one node that read the same messages come back one by one after its restart."""
 
+import pytest
 import trio
 
-from dep2p import Lagged
+from dep2p import Lagged, MemberTerms, RightSet
+from dep2p.errors import AccessDeniedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 
 SENT = numbers(5)
@@ -84,3 +86,54 @@ async def test_one_that_exits_before_the_other_at_a_reboot_gets_a_gap(fleet):
     async with fleet.running("reader") as node, node.subscribe("a.b") as first, node.subscribe("a.>") as second:
         assert await read(first) == []
         assert await read(second) == [Lagged(len(SENT))]
+
+
+@in_a_fleet
+async def test_a_message_that_is_returned_before_its_commit_reaches_the_second_once(fleet):
+    async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.>"):
+        await trio.sleep(5)
+    async with fleet.running("reader") as node, trio.open_nursery() as nursery:
+        async with node.subscribe("a.b") as first:
+            nursery.start_soon(node.publish_reliably, "a.b", b"own")
+            while not len(first):
+                await trio.lowlevel.checkpoint()
+        await trio.sleep(1)
+        async with node.subscribe("a.>") as second:
+            await trio.sleep(5)
+            assert await read(second, 5) == [b"own"]
+
+
+@in_a_fleet
+async def test_a_message_that_waits_for_several_counts_once_towards_the_bound(fleet):
+    large = [each * 100_000 for each in numbers(8)]
+    await leave_a_backlog(fleet)
+    await publish(fleet, large)
+    async with fleet.running("reader", delivery_queue_bytes_max=2**20) as node, node.subscribe("a.b") as first:
+        await read(first, 10)
+        async with node.subscribe("a.b") as second:
+            assert await read(second, 5) == [*SENT, *large]
+
+
+@in_a_fleet
+async def test_a_handle_does_not_hear_what_it_has_published_before_it_subscribes_again(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.>") as first:
+        assert await read(first, 10) == SENT
+        topic = await node.pubsub().join("a.b")
+        await topic.publish(b"own", reliable=True)
+        assert await read(first, 1) == [b"own"]
+        async with topic.subscribe() as own, node.subscribe("a.b") as other:
+            assert await read(own, 5) == SENT
+            assert await read(other, 5) == [*SENT, b"own"]
+
+
+@in_a_fleet
+async def test_one_whose_node_has_lost_its_right_meanwhile_gets_nothing(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        assert await read(first, 10) == SENT
+        await fleet.hub.governance().admit(node.peer_id, MemberTerms(rights=RightSet.parse(["subscribe:a.c"])))
+        await trio.sleep(5)
+        with pytest.raises(AccessDeniedError):
+            async with node.subscribe("a.>") as second:
+                await anext(second)
