@@ -14,6 +14,7 @@ import trio
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
 from dep2p.delivery.log import MessageLog
+from dep2p.delivery.overtaken_programs import OvertakenPrograms
 from dep2p.delivery.program_filters import ProgramFilters
 from dep2p.delivery.vacancies import PassedMessage, ProgramVacancies, Vacancy
 from dep2p.gossipsub.headers import OwnHeader
@@ -94,6 +95,7 @@ class ProgramFeed:
         self._awaited: dict[bytes, list[Arrival]] = {}
         self._holders: dict[bytes, int] = {}
         """How many subscriptions have each message that a lane has brought."""
+        self._overtaken = OvertakenPrograms(context, self._vacancies, self._holders)
         self._unread: dict[bytes, None] = {}
         """Messages that came, and that no program has handled or holds."""
         self._room = WaitQueue()
@@ -106,7 +108,7 @@ class ProgramFeed:
     def restore(self) -> None:
         """Expect the programs of the last run."""
         self.filters.restore()
-        self._vacancies.restore(self.filters.names())
+        self._vacancies.restore()
 
     def may_come_by_gossip(self, arrival: Arrival) -> bool:
         """Whether this node also accepts a copy from gossip."""
@@ -297,7 +299,10 @@ class ProgramFeed:
 
     def _put(self, chosen: list[Subscription], message: RpcMessage, author: PeerId, payload: bytes) -> None:
         made = public_message(self._context, message, author, payload)
+        is_shared = self._holders.get(message.id) != 1
         for subscription in chosen:
+            if is_shared:
+                self._overtaken.add(subscription, message.id)
             subscription.put_logged(made, self._dropped)
 
     def _await(self, arrival: Arrival, verdict: TopicVerdict) -> None:
@@ -343,8 +348,8 @@ class ProgramFeed:
         self._pubsub.joined.readers_changed()
         if subscription.is_program and subscription.group is None:
             if not has_new:
-                self._vacancies.vacate(name)
-            elif (vacancy := self._vacancies.fill(name)) is not None:
+                self._vacancies.vacate(subscription, self._overtaken.take(subscription))
+            elif (vacancy := self._vacancies.fill(name, subscription)) is not None:
                 self._catch_up(subscription, vacancy)
         if has_new:
             self._report_stored_gaps()
@@ -363,15 +368,16 @@ class ProgramFeed:
             if not subscription.hears(each.origin):
                 missed -= 1
                 continue
-            if self._has_room(subscription, each.size_bytes):
-                self._put([subscription], each.message, each.author, each.payload)
-            elif self._slow.can_hold([subscription]):
-                self._slow.hold(subscription, each.message, each.author, each.payload)
-            else:
+            has_room = self._has_room(subscription, each.size_bytes)
+            if not (has_room or self._slow.can_hold([subscription])):
                 break
             missed -= 1
             if each.message.id in self._holders:
                 self._holders[each.message.id] += 1
+            if has_room:
+                self._put([subscription], each.message, each.author, each.payload)
+            else:
+                self._slow.hold(subscription, each.message, each.author, each.payload)
         if missed:
             subscription.put_missed(missed)
 

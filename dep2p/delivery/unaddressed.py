@@ -56,6 +56,8 @@ class _Period(Struct):
     """The number below which each member has been given those."""
     late_filters: set[str] = set()
     """Those of the readers that have got a backfill."""
+    owed_gaps: list[PeerId] = []
+    """The members that were already missing messages when it began. If they still seem absent, they are."""
 
 
 def _addressed(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
@@ -144,6 +146,7 @@ class UnaddressedMessages:
             groups = [row.group_key for row in rows if row.is_worker]
             # Stamps are rounded, and to hand a capture a message twice is harmless.
             self._period = _Period(lane.lane, lane.core.next_number, self._context.ages.now_s() + 0.001, groups)
+            self._period.owed_gaps = list(filter(self._context.gaps.has, self._known.directory.members))
         if not is_in_scope(self._period.scope, topic):
             self._period.scope = widened(self._period.scope, topic)
             self._save()
@@ -234,7 +237,7 @@ class UnaddressedMessages:
         self._known.review_all()
         for member in directory.within(period.scope):
             self._give_named(period, member)
-            if period.lane == PRECAUTION_LANE:
+            if period.lane == PRECAUTION_LANE and member not in period.owed_gaps:
                 self._give_if_lapsed(period, member)
         for topic in gaps.unasked_topics():
             gaps.assign_unasked(topic, [each.peer for each in self._known.members_of(topic)])

@@ -19,6 +19,7 @@ from dep2p.base.topic_patterns import PatternSet, has_wildcard, pattern_tokens
 from dep2p.delivery.context import DeliveryContext
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.pubsub.subscription import Subscription
 from dep2p.types import PeerId
 
 _NOTE: Final = "vacancies "
@@ -65,16 +66,14 @@ class _Places(Struct):
 
     name: str
     filled: int = 0
+    behind: dict[Subscription, int] = field(default_factory=dict[Subscription, int])
+    """What open subscriptions would lose in a crash."""
     vacant: list[Vacancy] = field(default_factory=list[Vacancy])
 
 
 class _StoredPlaces(Struct, array_like=True, frozen=True):
     count: int
     lost: int
-
-
-_USUAL: Final = _StoredPlaces(count=1, lost=0)
-"""It needs no note, because `ProgramFilters` stores the filter."""
 
 
 class ProgramVacancies:
@@ -84,6 +83,7 @@ class ProgramVacancies:
         self.armed_at: float = math.inf
         self._context = context
         self._places: dict[str, _Places] = {}
+        self._open: dict[Subscription, _Places] = {}
         self._patterns: PatternSet[_Places] = PatternSet()
         self._returning: deque[Vacancy] = deque()
         self._exited: deque[Vacancy] = deque()
@@ -93,15 +93,11 @@ class ProgramVacancies:
         """By id. The vacancies share them."""
         self._kept_bytes = 0
 
-    def restore(self, names: Iterable[str]) -> None:
+    def restore(self) -> None:
         """Expect the subscriptions of the last run."""
-        by_name = dict.fromkeys(names, _USUAL)
-        for key, value in self._context.notes.items():
-            if key.startswith(_NOTE):
-                by_name[key.removeprefix(_NOTE)] = msgpack.decode(value, type=_StoredPlaces)
-        until_s = trio.current_time() + RETURN_S
-        for name, stored in by_name.items():
-            places = self._places_of(name)
+        until_s, notes = trio.current_time() + RETURN_S, self._context.notes
+        for name in [key.removeprefix(_NOTE) for key in notes if key.startswith(_NOTE)]:
+            places, stored = self._places_of(name), msgpack.decode(notes[_NOTE + name], type=_StoredPlaces)
             # Nothing tells which of them is which, so each is told of the largest loss.
             vacancies = [Vacancy(name, until_s, is_from_last_run=True, lost=stored.lost) for _ in range(stored.count)]
             places.vacant += vacancies
@@ -116,9 +112,9 @@ class ProgramVacancies:
         return self._places[name]
 
     def _save(self, places: _Places) -> None:
-        lost = max((each.count for each in places.vacant), default=0)
+        lost = max([0, *places.behind.values(), *(each.count for each in places.vacant)])
         stored = _StoredPlaces(places.filled + len(places.vacant), lost)
-        self._context.note(_NOTE + places.name, msgpack.encode(stored) if stored.count and stored != _USUAL else None)
+        self._context.note(_NOTE + places.name, msgpack.encode(stored) if stored.count else None)
         if not stored.count:
             del self._places[places.name]
             if has_wildcard(places.name):
@@ -126,9 +122,9 @@ class ProgramVacancies:
 
     # Subscriptions
 
-    def fill(self, name: str) -> Vacancy | None:
+    def fill(self, name: str, subscription: Subscription) -> Vacancy | None:
         """Count a new subscription, and return its vacancy if it is back from the last run."""
-        places = self._places_of(name)
+        places = self._open[subscription] = self._places_of(name)
         places.filled += 1
         # The latest comes first: a program that subscribes twice must not take the messages of another.
         candidates = places.vacant or self._overdue.get(name)
@@ -136,11 +132,21 @@ class ProgramVacancies:
         self._save(places)
         return vacancy if vacancy is not None and vacancy.is_from_last_run else None
 
-    def vacate(self, name: str) -> None:
-        """Count a subscription that has ended."""
-        places = self._places[name]
+    def set_behind(self, subscription: Subscription, count: int) -> None:
+        """Store how many messages only this subscription still has."""
+        places = self._open.get(subscription)
+        if places is not None and count != places.behind.get(subscription, 0):
+            places.behind[subscription] = count
+            self._save(places)
+
+    def vacate(self, subscription: Subscription, left: Iterable[bytes]) -> None:
+        """Count a subscription that has ended, and the messages that it leaves to the others."""
+        places = self._open.pop(subscription)
         places.filled -= 1
-        places.vacant.append(vacancy := Vacancy(name, trio.current_time() + SHUTDOWN_S))
+        vacancy = Vacancy(places.name, trio.current_time() + SHUTDOWN_S, passed=dict.fromkeys(left))
+        places.vacant.append(vacancy)
+        if places.behind.pop(subscription, 0) != vacancy.count:
+            self._save(places)
         self._exited.append(vacancy)
         self._context.due.schedule(self)
 

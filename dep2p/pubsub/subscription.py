@@ -177,6 +177,11 @@ class Subscription(BaseSubscription):
         """Whether its program has got a message, and has yet to confirm it. Called by the router's shell."""
         return self._unconfirmed is not None and message_id in self._unconfirmed
 
+    def unhandled_ids(self) -> list[bytes]:
+        """Return the ids of the messages that its program has not confirmed. Called by the router's shell."""
+        items = (*self._given.values(), *self._given_batch, *self._items)
+        return [*(self._unconfirmed or ()), *(each.id for each in items if isinstance(each, TopicMessage))]
+
     def close(self) -> None:
         """Close the subscription: buffered messages are still yielded, then iteration ends. Idempotent."""
         if self._is_over:

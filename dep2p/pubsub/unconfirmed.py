@@ -5,6 +5,7 @@ the messages, and once in a while to bound the memory, so ordinary traffic costs
 """
 
 from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -52,6 +53,9 @@ class Unconfirmed:
 
     def __contains__(self, message_id: bytes) -> bool:
         return message_id in reversed(self._ids)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._ids)
 
     def add(self, message_id: bytes) -> None:
         """Note a message that is passed on now."""

@@ -303,3 +303,19 @@ async def test_a_subscriber_that_is_absent_for_long_gets_a_gap_from_a_leaf_that_
             await trio.sleep(5)
             await publish(site, [b"next"])
             assert await read(messages) == [Lagged(1), b"next"]
+
+
+@in_a_fleet
+async def test_an_outage_lists_no_loss_for_a_subscriber_that_had_gone_before(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("site", pubsub_absent_subscriber_s=20) as site:
+        await fleet.leave_subscribed("laptop", "a.>")
+        await trio.sleep(300)
+        await site.publish_reliably("a.b", b"before", ttl_s=200)
+        await trio.sleep(5)
+        await fleet.cut(site, fleet.hub)
+    async with fleet.running("site", pubsub_absent_subscriber_s=20) as site:
+        await site.publish_reliably("a.b", b"during", ttl_s=200)
+        fleet.network.heal()
+        await trio.sleep(300)
+        assert is_clean(site)

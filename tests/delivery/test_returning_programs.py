@@ -1,5 +1,7 @@
 """Programs of one node that read the same messages come back one by one after its restart."""
 
+import shutil
+
 import pytest
 import trio
 
@@ -137,3 +139,43 @@ async def test_one_whose_node_has_lost_its_right_meanwhile_gets_nothing(fleet):
         with pytest.raises(AccessDeniedError):
             async with node.subscribe("a.>") as second:
                 await anext(second)
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed):
+    async def story(fleet):
+        folder, image = fleet.folder / "reader", fleet.folder / "image"
+        async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>"):
+            await trio.sleep(5)
+            await publish(fleet, SENT)
+            assert await read(fast, 5 if has_crashed else 0.1) == SENT
+            shutil.copytree(folder, image)
+        if has_crashed:
+            shutil.rmtree(folder)
+            image.rename(folder)
+        async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
+            assert await read(fast) == []
+            assert await read(slow) == [Lagged(len(SENT))]
+
+    in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_messages_that_neither_has_handled_come_again_without_a_gap(fleet):
+    async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.>"):
+        await trio.sleep(5)
+        await publish(fleet, SENT)
+        await trio.sleep(5)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as one, node.subscribe("a.>") as other:
+        assert await read(one) == await read(other) == SENT
+
+
+@in_a_fleet
+async def test_a_worker_leaves_no_gap_for_a_new_subscriber(fleet):
+    async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.>", group="workers"):
+        await trio.sleep(5)
+    await publish(fleet, SENT)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        assert await read(first, 90) == SENT
+        async with node.subscribe("a.>") as new:
+            assert await read(new) == []

@@ -275,11 +275,11 @@ class Excuses:
         waiting = self._backlog(readers, sender.machine, *self._sent_s(message))
         return waiting > (SMALL_OUTBOX_ITEMS if is_small else _LIMITS.delivery_queue_items_max)
 
-    def _are_sessions_full(self, message):
+    def _are_sessions_full(self, message, machines):
         """Whether the outbox is full for the sessions of the sites that read the message, which are one reader."""
         channel, sessions = self._actors[message[0]].channel, [each for each in self._plan.readers if each.is_mqtt]
         sites = {number for each in sessions if each.channel == channel for number in each.machines}
-        there = tuple(each for each in sessions if sites & set(each.machines))
+        there = tuple(each for each in sessions if sites.intersection(each.machines, machines))
         return bool(there) and self._is_outbox_full(message, there)
 
     def _is_cut_off_leaf_full(self, message, until_s):
@@ -314,7 +314,8 @@ class Excuses:
         denials = self._during(-math.inf, handled_s, ["rights"])
         is_skipped = sender.channel.startswith("topic") and self.paths.is_broken(path, tried_s, accepted_s)
         meets_bound = is_skipped and (
-            self._are_sessions_full(message) or any(self._is_outbox_full(message, each) for each in sharers)
+            self._are_sessions_full(message, self.receivers(group))
+            or any(self._is_outbox_full(message, each) for each in sharers)
         )
         holds = {
             OUTBOX_BOUND: meets_bound,
@@ -527,7 +528,7 @@ class Excuses:
         captures = tuple(each for each in readers if each.kind == "capture")
         if captures and (sender.wait_for != "all" or sender.machine in self._plan.targets_of("small-disk")):
             return self.paths.is_broken(self._path(sender, captures), tried_s, until_s)
-        if self._are_sessions_full(message) or self._is_cut_off_leaf_full(message, until_s):
+        if self._are_sessions_full(message, range(self._plan.machines)) or self._is_cut_off_leaf_full(message, until_s):
             return True
         return any(
             self._is_outbox_full(message, (each,)) or self._is_session_full(message, (each,)) for each in readers
