@@ -10,7 +10,7 @@ import trio
 from tests.simulation.backups import backup_of, restore
 from tests.simulation.changes import Changes
 from tests.simulation.history import Fault
-from tests.simulation.plan import DAEMON_STEPS, HOUR_S, NETWORK_FAULTS, ROLLBACKS
+from tests.simulation.plan import ACTOR_FAULTS, DAEMON_STEPS, HOUR_S, NETWORK_FAULTS, ROLLBACKS
 
 
 @contextlib.contextmanager
@@ -84,6 +84,8 @@ class Faults:
         if step.kind == "clock":
             world.set_clock(number, step.amount)
             undo.callback(world.set_clock, number, 0)
+        elif step.kind not in (*ACTOR_FAULTS, "unplug", "deploy", "unsubscribe", "late"):
+            raise ValueError(f"no step has the kind {step.kind!r}: see faults.py and changes.py")
         elif user := self._users.get(step.actor):
             match step.kind:
                 case "crash":

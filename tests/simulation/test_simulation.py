@@ -461,3 +461,8 @@ async def test_real_daemons_keep_the_contract_through_a_fault(tmp_path, fault):
     history = await run_on_daemons(plan, tmp_path)
     assert breaches_of(history) == []
     assert len({each.message for each in history.events if each.what == "got"}) == 3 * 41
+
+
+def test_a_misspelt_step_fails_the_run():
+    with pytest.RaisesGroup(pytest.RaisesExc(ValueError, match="'kil'"), flatten_subgroups=True):
+        simulate(Plan(1, steps=(Step(1, "kil", 1),)))
