@@ -379,6 +379,7 @@ class ProgramFeed:
             else:
                 self._slow.hold(subscription, each.message, each.author, each.payload)
         if missed:
+            self._context.counts["messages_missed_at_restart"] += missed
             subscription.put_missed(missed)
 
     def handled(self, message_ids: Sequence[bytes]) -> None:

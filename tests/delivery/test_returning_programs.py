@@ -156,6 +156,7 @@ def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed):
         async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
             assert await read(fast) == []
             assert await read(slow) == [Lagged(len(SENT))]
+            assert node.counters()["delivery_messages_missed_at_restart"] == len(SENT)
 
     in_a_fleet(story)(tmp_path)
 

@@ -275,6 +275,11 @@ SHOWN: Final = (
         "Start the program with its node, or capture the topic and give the program a durable name.",
     ),
     ShownCounters(
+        "delivery_messages_missed_at_restart", "drops", "topics",
+        "A program missed messages at this node's restart, because a faster program had confirmed them",
+        "Capture the topic, and give each of its programs a durable name.",
+    ),
+    ShownCounters(
         "delivery_programs_returned_late", "drops", "log",
         "A program subscribed again over a minute after this node's start, so publishers had stopped keeping messages",
         "The log names the topic. Start the program with its node, or capture the topic and use a durable name.",
