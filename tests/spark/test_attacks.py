@@ -101,6 +101,7 @@ def test_an_address_with_too_many_peers_is_named_with_its_share_of_the_mesh(tmp_
     assert "shared-address" not in {item.kind for item in selected}, "it would count no suspect, since none is sought"
 
 
+@pytest.mark.long
 def test_a_report_has_only_the_selected_addresses_and_only_in_their_table(tmp_path: Path) -> None:
     for number, (node, peer, at_s) in enumerate((("a", "x", 0), ("b", "y", 0), ("c", "x", 9))):
         added = schema.AddPeerEvent(1, node, 0, START_US + at_s * 1_000_000, peer, address=f"192.0.2.{number}")

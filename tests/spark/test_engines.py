@@ -136,6 +136,7 @@ def test_a_sweep_on_spark_has_the_hashes_of_its_runs_one_by_one(spark: Any) -> N
     assert run_tasks(run_one, scenarios, "local[2]", print) == [run_one(scenario) for scenario in scenarios]
 
 
+@pytest.mark.long
 def test_spark_needs_no_call_that_is_newer_than_3_5_and_no_file_that_it_listed(
     spark_engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

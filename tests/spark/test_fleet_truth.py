@@ -150,6 +150,7 @@ def test_why_names_the_outage_that_delayed_a_message_of_the_outbox(tmp_path):
         assert ["was cut off" in each.text for each in story.steps if each.state == "received"] == [is_late]
 
 
+@pytest.mark.long
 def test_a_clock_that_is_wrong_for_less_than_a_minute_is_corrected(tmp_path):
     actors = {"senders": (Actor("s", "publish", 1, "topic0"),), "readers": (Actor("r", "program", 2, "topic0"),)}
     before, during = (Step(at_s, "send", 1, "s", count=3) for at_s in (1, 60))
@@ -202,6 +203,7 @@ def test_the_view_of_deliveries_agrees_on_jobs(jobs, spark, local_engine, tmp_pa
     assert list(map(tuple, rows)) == [(True, True)] * 52
 
 
+@pytest.mark.long
 def test_a_job_is_not_missing_at_a_site_whose_worker_is_just_returning(tmp_path):
     senders = (Actor("s", "mqtt1", 0, "topic0"),)
     readers = tuple(Actor(f"r{machine}", "shared", machine, "topic0") for machine in range(2))
@@ -211,6 +213,7 @@ def test_a_job_is_not_missing_at_a_site_whose_worker_is_just_returning(tmp_path)
     assert reported_counts(report)["s", "lost"] == 0
 
 
+@pytest.mark.long
 def test_a_job_that_expires_for_its_only_worker_is_lost(tmp_path):
     senders, readers = (Actor("s", "publish", 0, "topic0", ttl_s=10),), (Actor("r", "group", 1, "topic0"),)
     steps = Step(1, "kill", 1, lasts_s=20), Step(3, "send", 0, "s", count=3)
@@ -218,6 +221,7 @@ def test_a_job_that_expires_for_its_only_worker_is_lost(tmp_path):
     assert reported_counts(report)["s", "lost"] == 3
 
 
+@pytest.mark.long
 def test_what_is_on_its_way_to_a_client_that_moves_is_lost_although_its_node_has_another_reader(tmp_path):
     readers = Actor("moves", "mqtt2", 1, "topic0", peer=2, is_roaming=True), Actor("stays", "mqtt1", 1, "topic0")
     steps = Step(1, "partition", 0, lasts_s=60), Step(3, "send", 0, "s", count=4), Step(9, "crash", 1, "moves", 3)
@@ -258,6 +262,7 @@ def _story_of_captured(report, folder):
     return by_queue_id
 
 
+@pytest.mark.long
 def test_a_captured_reading_is_followed_through_a_full_member_that_held_it(tmp_path):
     senders, readers = (Actor("s", "mqtt1", 1, "topic0"),), (Actor("r", "capture", 2, "topic0"),)
     steps = Step(3, "stop", 2, lasts_s=30), Step(6, "send", 1, "s", count=1), Step(20, "stop", 1, lasts_s=50)

@@ -65,10 +65,10 @@ def test_following_gives_what_the_batch_gives_and_goes_on_where_it_was(engine: A
     assert figures_of(tmp_path / "out") == figures_of(batch.out)
 
 
+@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(60 + 120 * (KILLS + 2))
 @pytest.mark.parametrize("name", ["local", "spark"])
-@pytest.mark.long_except("local")
 def test_killed_in_the_middle_nothing_is_twice_or_missing(
     name: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -163,6 +163,7 @@ def test_a_file_that_was_empty_is_read_later_and_the_engine_may_change(spark_eng
     assert made.figures == analyze(traces).figures and "Made with the local engine" in made.report.read_text()
 
 
+@pytest.mark.long
 def test_a_batch_that_failed_is_written_at_the_next_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_sample(traces := tmp_path / "traces")
     with monkeypatch.context() as patch, pytest.raises(OSError, match="full"):

@@ -23,7 +23,7 @@ from tests.spark.app_trace import START_US, write_node
 HOUR_US = 3_600_000_000
 
 
-@pytest.mark.long_except("local")
+@pytest.mark.long
 def test_invented_peers_and_topics_fill_no_table_beyond_the_bound(engine: Any, tmp_path: Path) -> None:
     for node in "abc":
         events: list[schema.TraceEvent] = [schema.JoinEvent(1, node, 0, START_US, "t")]

@@ -71,6 +71,7 @@ def test_silver_that_a_stream_made_and_that_is_gone_is_said(traces: Path, tmp_pa
         _follow(LocalEngine(), traces, tmp_path)
 
 
+@pytest.mark.long
 def test_a_table_behind_a_url_is_replaced_only_by_a_whole_one(spark, traces: Path, tmp_path: Path) -> None:
     def fail(batches):
         raise OSError("the store is gone")

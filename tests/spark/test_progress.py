@@ -181,6 +181,7 @@ def test_a_damaged_ledger_is_named_and_its_remedy_works(ann, tmp_path):
     assert one_round(ann.folder, out) == ann.written
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_an_older_copy_of_a_pipeline_reads_what_the_original_has_acknowledged(ann, is_restored, tmp_path):
     _log(ann.folder, 1, *ann.store(0))

@@ -80,6 +80,7 @@ def test_a_round_computes_the_open_hour_and_the_periods_that_changed(table, trac
     assert len(list((table.root / "figures").iterdir())) < files
 
 
+@pytest.mark.long
 def test_stored_figures_survive_compaction_and_longer_steps(table, trace):
     trace.write(5_400)
     table.take()
@@ -90,7 +91,7 @@ def test_stored_figures_survive_compaction_and_longer_steps(table, trace):
     assert table.check() == [1, 11]
 
 
-@pytest.mark.long_except("window")
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
@@ -107,7 +108,7 @@ def test_other_options_do_not_get_the_stored_figures(table, trace, options):
     table.check(**options)
 
 
-@pytest.mark.long_except("cut")
+@pytest.mark.long
 @pytest.mark.parametrize("damage", ["cut", "gone", "index"])
 def test_damaged_figures_are_computed_again(table, trace, damage):
     trace.write(5_400)
@@ -120,6 +121,7 @@ def test_damaged_figures_are_computed_again(table, trace, damage):
     assert table.check() == [None, 1]
 
 
+@pytest.mark.long
 def test_the_survey_does_not_grow_with_the_files_and_a_copy_still_counts_once(table, trace):
     for until_s in range(600, 30_000, 600):
         trace.write(until_s)

@@ -89,7 +89,7 @@ def test_a_message_that_a_new_subscriber_misses_before_it_has_a_mesh_was_not_due
     assert sorted(spread.loc[spread["reached"] < spread["eligible"], "msg"]) == ["m12", "m14"]
 
 
-@pytest.mark.long_except("local")
+@pytest.mark.long
 def test_the_rest_of_a_file_that_was_being_copied_is_read_once(engine, tmp_path):
     traces = written(tmp_path / "traces", fleet(("ab",)))
     copied = traces / "b-1-1.ndjson.zst"

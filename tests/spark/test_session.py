@@ -41,6 +41,7 @@ def test_spark_3_5_gets_java_17(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         find_java({"JAVA_HOME": str(new), "PATH": ""})
 
 
+@pytest.mark.long
 def test_settings_of_sparks_reach_the_jvm_and_the_session() -> None:
     code = (
         "from dep2p.spark_analytics.runtime.session import SparkOptions, open_session\n"

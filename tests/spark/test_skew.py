@@ -46,6 +46,7 @@ def _write(place: Path, events: list[schema.TraceEvent], files: int) -> Path:
     return write_files(place, named)
 
 
+@pytest.mark.long
 def test_a_busy_link_order_key_and_session_are_shared_out(
     tmp_path: Path, most: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

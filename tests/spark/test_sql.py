@@ -39,6 +39,7 @@ def test_sql_decodes_traces_and_then_reads_the_table(trace):
     assert "give it alone" in trace("sql", "SELECT 1", "table", "traces")[2]
 
 
+@pytest.mark.long
 def test_a_query_is_a_card_and_a_gate(trace, tmp_path):
     lost = "SELECT '<b>' || node_name AS who, count_if(NOT delivered) AS n FROM deliveries GROUP BY who -- <i>"
     (tmp_path / "lost.sql").write_text(lost.replace(" FROM", "\r\nFROM"), encoding="utf-16")

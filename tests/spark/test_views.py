@@ -101,6 +101,7 @@ def test_plain_sql_gives_the_figures_of_the_report(session, mixed):
         assert sorted(bucket_of(ours)) == sorted(np.repeat(times["time_us"], times["messages"]))
 
 
+@pytest.mark.long
 def test_realms_patterns_slow_subscribers_names_and_printed_ids(session, tmp_path):
     scene = trio.run(_scene, tmp_path / "traces", clock=trio.testing.MockClock(autojump_threshold=0))
     report = analyze(tmp_path / "traces", silver=str(tmp_path / "table"))
@@ -125,6 +126,7 @@ def test_a_filter_on_the_date_reads_few_files_and_follows_messages_past_midnight
     assert files_read(day) == len(list(table.glob("part=messages/date=2020-01-0[345]/*")))
 
 
+@pytest.mark.long
 def test_a_backlog_that_arrives_on_the_next_day_counts_for_the_date_of_its_publish(session, tmp_path):
     left_us, noon_us, back_us = (START_US + DAY_US * quarters // 4 for quarters in (1, 2, 6))
     site = [
