@@ -628,6 +628,9 @@ class Excuses:
                 for one in exits
                 for stop in stops
             )
+        if "deleted to make room" in text:  # `check` still shows a message that has expired after healing
+            deadline_s = self._events["operator", "deadline"][0].at_s
+            return any(each.detail[1] == "expired" and each.at_s > deadline_s for each in self._events["receipt"])
         if "cannot read its history" in text:
             durables = (each for each in self._plan.lasting_readers if each.kind == "durable")
             return any(set(self._captures(each)) <= set(self.removed) for each in durables)

@@ -41,7 +41,11 @@ STATED = {
     "may_change_route": ["A program can get them out of order while their route changes"],
     "is_uncounted": ["It leaves out what an author accepted before it knew of any capture"],
     "may_be_current": ["a plain publish and QoS 0 are best effort", "every disk that held it is lost"],
-    "is_true_finding": ["`dep2p check` reports a later one", "`dep2p check` warns while it has no capture to read"],
+    "is_true_finding": [
+        "`dep2p check` reports a later one",
+        "`dep2p check` warns while it has no capture to read",
+        "Reliable publishes still waiting for a reader that unsubscribes stay until they expire",
+    ],
 }
 FACTS = {"receivers", "machines", "has_ended", "knew_of_removal", "was_denied", "may_be_mended"}
 """They excuse nothing by themselves."""
