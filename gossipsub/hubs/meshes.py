@@ -101,16 +101,22 @@ def forget_meshes(member: PeerState) -> None:
 def unmeshed(core: RouterState, topic: TopicState) -> dict[PeerId, PeerState]:
     """Return the subscribed neighbours to which a hub must send: all but those that get messages from these."""
     if topic.unmeshed is None:
-        spared: dict[PeerId, None] = {}
-        for group in _groups(topic):
-            # The order differs for each hub, so that they feed different members.
-            group.sort(key=lambda peer: (peer not in topic.mesh, zlib.crc32(f"{core.own}{peer}".encode())))
-            spared |= dict.fromkeys(group[max(_ENTRANCES_MIN, core.params.d_lo) :])
+        spared = fed_by_others(core, topic)
         topic.unmeshed = topic.peers
         if spared:
             others = {peer: state for peer, state in topic.peers.items() if peer not in spared or state.direct}
             topic.unmeshed = topic.mesh | others
     return topic.unmeshed
+
+
+def fed_by_others(core: RouterState, topic: TopicState) -> dict[PeerId, None]:
+    """Return the neighbours of a hub that get its messages through a few other members of their mesh."""
+    found: dict[PeerId, None] = {}
+    for group in _groups(topic):
+        # The order differs for each hub, so that they feed different members.
+        group.sort(key=lambda peer: (peer not in topic.mesh, zlib.crc32(f"{core.own}{peer}".encode())))
+        found |= dict.fromkeys(group[max(_ENTRANCES_MIN, core.params.d_lo) :])
+    return found
 
 
 def _groups(topic: TopicState) -> Iterator[list[PeerId]]:
