@@ -157,6 +157,8 @@ class _Judge:
                 yield "false receipt", message, f"it never arrived; permitted causes: {lost[message]}"
             elif not causes:
                 yield "needless loss", message, f"its receipt says {told}; permitted causes: {lost[message]}"
+            elif told and self._excuses.was_report_destroyed(message):
+                continue
             elif not self._reports.take(self._actors[message[0]], group, receivers, causes):
                 yield "silent loss", message, f"`check` keeps no report that fits; permitted causes: {causes}"
         if reader.kind in ("program", "durable") and self._sees_gaps(reader):

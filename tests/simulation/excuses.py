@@ -552,6 +552,11 @@ class Excuses:
                     return True
         return False
 
+    def was_report_destroyed(self, message):
+        """Whether the operator has replaced its author since, and with it the list of failed messages."""
+        replaced = self._during(self._tried[message].at_s, kinds=["replace"])
+        return any(each.step.machine == self._actors[message[0]].machine for each in replaced)
+
     def was_restored_since(self, event):
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
         return bool(self._during(at_s, kinds=ROLLBACKS))

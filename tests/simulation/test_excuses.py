@@ -28,6 +28,7 @@ STATED = {
     "was_unconfirmed": ["if its program or node went down or was suspended before it could confirm"],
     "may_warn": ["after all captures were down, it comes even if none was lost"],
     "_may_seem_expired": ["A clock that is put ahead while its node is off counts as time that has passed"],
+    "was_report_destroyed": ["read them before you replace that machine"],
     "was_resent": ["if a client resends at QoS 1"],
     "was_restored_since": ["After a restore, a gap may count messages that its reader has"],
     "due_s": ["within a minute plus the transfer", "send needs both members up at the same time"],
