@@ -209,6 +209,8 @@ class MqttConversation:
             self.refusal = next(iter(pending.failures.values()), self.refusal)
             if pending.store_error is not None and not pending.can_refuse:
                 self.outlet.close(pending.store_error)
+            elif pending.failures and not self.outlet.is_v5:
+                self._close_if_refused(pending)
         if not pending.acks or self.session is None or self.outlet.is_closed:
             return
         encoded: list[bytes] = []
@@ -220,6 +222,13 @@ class MqttConversation:
             encoded.append(encode_acknowledgement(ack.kind, ack.packet_id, reason))
         self.outlet.promise(b"".join(encoded))
         self._broker.space.journal.hold_acks(len(encoded))
+
+    def _close_if_refused(self, pending: Publications) -> None:
+        """Withhold the acknowledgements, which could not say that a message has failed. A bridge has to go on."""
+        for _ack, index in pending.acks:
+            if index in pending.failures and not pending.messages[index].origin:
+                self.outlet.close(pending.failures[index])
+                return
 
     def _note_published(self, pending: Publications) -> None:
         assert self.session is not None
