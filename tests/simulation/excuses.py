@@ -449,8 +449,11 @@ class Excuses:
         """Whether a worker may have had a job unconfirmed when a fault cut it off."""
         tried_s, sender = self._tried[message].at_s, self._actors[message[0]]
         outages = self._during(tried_s + NEWS_S, tried_s - 1, ["stop", "kill"])
-        if any(each.step.machine == worker.machine for each in outages):  # its sender knew that it was down
-            return False
+        down = {each.step.machine for each in outages}
+        if worker.machine in down:  # its sender knew that, but a leaf without a choice leaves the job with its hub
+            workers = {each.machine for each in self._plan.readers if each.competes_with(worker)}
+            began = {each.step.machine for each in self._during(tried_s, tried_s, ["stop", "kill"])}
+            return self._plan.is_leaf(sender.machine) and workers <= began
         return self.paths.is_broken(self._path(sender, (worker,)), tried_s, self._handled_s(message, (worker,)))
 
     def _is_clean(self, interruption, got, machines):
