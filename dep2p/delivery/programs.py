@@ -95,7 +95,7 @@ class ProgramFeed:
         self._awaited: dict[bytes, list[Arrival]] = {}
         self._holders: dict[bytes, int] = {}
         """How many subscriptions have each message that a lane has brought."""
-        self._overtaken = OvertakenPrograms(context, self._vacancies, self._holders)
+        self._overtaken = OvertakenPrograms(self._vacancies)
         self._unread: dict[bytes, None] = {}
         """Messages that came, and that no program has handled or holds."""
         self._room = WaitQueue()
@@ -223,7 +223,7 @@ class ProgramFeed:
     def _slow(self) -> "SlowPrograms":
         from dep2p.delivery.slow_programs import SlowPrograms
 
-        return SlowPrograms(self._log, self._slow_lanes, self._put, self._release, self._room)
+        return SlowPrograms(self._log, self._slow_lanes, self._put, self._watch, self._release, self._room)
 
     def _release(self, message_id: bytes) -> None:
         if message_id in self._holders:
@@ -299,11 +299,15 @@ class ProgramFeed:
 
     def _put(self, chosen: list[Subscription], message: RpcMessage, author: PeerId, payload: bytes) -> None:
         made = public_message(self._context, message, author, payload)
-        is_shared = self._holders.get(message.id) != 1
         for subscription in chosen:
-            if is_shared:
-                self._overtaken.add(subscription, message.id)
-            subscription.put_logged(made, self._dropped)
+            self._watch(subscription, message.id)
+            subscription.put_logged(made, partial(self._dropped, subscription))
+
+    def _watch(self, subscription: Subscription, message_id: bytes) -> None:
+        """Note a message that waits in memory for a subscription, if another may confirm it first."""
+        holders = self._holders.get(message_id, 0)
+        if holders != 1 or self._vacancies.keeps(message_id):
+            self._overtaken.add(subscription, message_id, is_settled=not holders)
 
     def _await(self, arrival: Arrival, verdict: TopicVerdict) -> None:
         if arrival.refusal:
@@ -400,6 +404,7 @@ class ProgramFeed:
 
     def _decide(self, message_ids: Sequence[bytes], verdict: _Verdict) -> None:
         self._verdicts.add(message_ids, verdict)
+        self._overtaken.settle(message_ids)
         for message_id in message_ids if self._awaited or self._holders else ():
             self._holders.pop(message_id, None)
             self._origins.pop(message_id, None)
@@ -413,7 +418,8 @@ class ProgramFeed:
             self._holders[message_id] = left
         return left > 0
 
-    def _dropped(self, message_id: bytes) -> None:
+    def _dropped(self, subscription: Subscription, message_id: bytes) -> None:
+        self._overtaken.remove(subscription, message_id)
         if message_id in self._holders and not self._is_held_by_another(message_id):
             self.failed(message_id, _OVERFLOWED)
 

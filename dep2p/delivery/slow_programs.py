@@ -59,7 +59,8 @@ class SubscriptionLane(Struct, frozen=True):
 class SlowPrograms:
     """Each such subscription has a lane until it has caught up or ended.
 
-    ``put`` gives it a message. ``release`` is told of each that it will not get. ``room`` is woken as programs read.
+    ``put`` gives it a message. ``on_held`` is told of each that waits in memory, and ``release`` of each that it will
+    not get. ``room`` is woken as programs read.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class SlowPrograms:
         log: MessageLog,
         lanes: dict[Subscription, SubscriptionLane],
         put: PutMessage,
+        on_held: Callable[[Subscription, bytes], None],
         release: Callable[[bytes], None],
         room: WaitQueue,
     ) -> None:
@@ -74,6 +76,7 @@ class SlowPrograms:
         self._context = log.context
         self._lanes = lanes
         self._put = put
+        self._on_held = on_held
         self._release = release
         self._room = room
         self._held_bytes = 0
@@ -100,6 +103,7 @@ class SlowPrograms:
         lane = self._lane_of(subscription)
         lane.held.append(held := _HeldMessage(message, author, payload, lane.stored.core.next_number - 1))
         self._held_bytes += held.size_bytes + _HELD_OVERHEAD_BYTES
+        self._on_held(subscription, message.id)
 
     def _pop_held(self, lane: SubscriptionLane) -> _HeldMessage:
         held = lane.held.popleft()

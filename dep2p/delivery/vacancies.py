@@ -25,8 +25,8 @@ from dep2p.types import PeerId
 _NOTE: Final = "vacancies "
 _OVERHEAD_BYTES: Final = 1_024
 """About the memory of the objects around a kept message."""
-_RETURNABLE_MAX: Final = 16_384
-"""A vacancy tells this many messages apart, and only counts further ones."""
+_ID_BYTES: Final = 256
+"""At most the memory of a message that a vacancy only tells apart from others."""
 
 
 class PassedMessage(Struct, frozen=True):
@@ -166,8 +166,9 @@ class ProgramVacancies:
 
     def add(self, passed: PassedMessage) -> None:
         """Note a message that other subscriptions get now."""
+        ids_max = self._context.limits.delivery_queue_bytes_max // _ID_BYTES
         for vacancy in self._changing(passed.message.topic):
-            if len(vacancy.passed) >= _RETURNABLE_MAX:
+            if len(vacancy.passed) >= ids_max:
                 vacancy.lost += 1
             else:
                 vacancy.passed[passed.message.id] = self._keep(passed) if vacancy.is_from_last_run else None
@@ -177,6 +178,10 @@ class ProgramVacancies:
             self._kept[passed.message.id] = passed
             self._kept_bytes += passed.size_bytes + _OVERHEAD_BYTES
         return self._kept.get(passed.message.id)
+
+    def keeps(self, message_id: bytes) -> bool:
+        """Whether a program that returns may yet get this message."""
+        return message_id in self._kept
 
     def add_gap(self, topic: str, count: int) -> None:
         """Note a gap that other subscriptions get now."""

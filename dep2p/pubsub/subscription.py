@@ -177,10 +177,12 @@ class Subscription(BaseSubscription):
         """Whether its program has got a message, and has yet to confirm it. Called by the router's shell."""
         return self._unconfirmed is not None and message_id in self._unconfirmed
 
-    def unhandled_ids(self) -> list[bytes]:
-        """Return the ids of the messages that its program has not confirmed. Called by the router's shell."""
-        items = (*self._given.values(), *self._given_batch, *self._items)
-        return [*(self._unconfirmed or ()), *(each.id for each in items if isinstance(each, TopicMessage))]
+    def wrap_outcomes(self, wrap: Callable[[MessageOutcomes], MessageOutcomes]) -> None:
+        """Report what becomes of its messages through a wrapper. Called by the router's shell."""
+        assert self.group is None
+        self._outcomes = wrap(self._outcomes)
+        if self._unconfirmed is not None:
+            self._unconfirmed.outcomes = self._outcomes
 
     def close(self) -> None:
         """Close the subscription: buffered messages are still yielded, then iteration ends. Idempotent."""

@@ -5,7 +5,6 @@ the messages, and once in a while to bound the memory, so ordinary traffic costs
 """
 
 from collections import deque
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -43,7 +42,7 @@ class Unconfirmed:
     """The ids of those messages, in the order in which they were passed on."""
 
     def __init__(self, outcomes: MessageOutcomes) -> None:
-        self._outcomes = outcomes
+        self.outcomes: MessageOutcomes = outcomes
         self._ids: deque[bytes] = deque()
         self._passed = 0
         self.awaited: dict[bytes, None] = {}
@@ -53,9 +52,6 @@ class Unconfirmed:
 
     def __contains__(self, message_id: bytes) -> bool:
         return message_id in reversed(self._ids)
-
-    def __iter__(self) -> Iterator[bytes]:
-        return iter(self._ids)
 
     def add(self, message_id: bytes) -> None:
         """Note a message that is passed on now."""
@@ -67,7 +63,7 @@ class Unconfirmed:
         if not self._passed % _ASK_EVERY:
             self.is_wanted = True
             while len(self._ids) > _ITEMS_MAX:
-                self._outcomes.message_returned(self._ids.popleft())
+                self.outcomes.message_returned(self._ids.popleft())
 
     def add_all(self, message_ids: list[bytes]) -> None:
         """Do `add` for each."""
@@ -97,11 +93,11 @@ class Unconfirmed:
         if not 0 <= handled <= self._passed:
             raise ValueError(f"is {handled}, but the subscription has sent {self._passed} messages")
         count, take = len(self._ids) - (self._passed - handled), self._ids.popleft
-        self._outcomes.message_handled(*[take() for _ in range(count if error is None else count - 1)])
+        self.outcomes.message_handled(*[take() for _ in range(count if error is None else count - 1)])
         if error is not None and count > 0:
-            self._outcomes.message_failed(take(), rejection_reason(error))
+            self.outcomes.message_failed(take(), rejection_reason(error))
 
     def return_all(self) -> None:
         """Report the rest as not handled: the program is gone."""
         while self._ids:
-            self._outcomes.message_returned(self._ids.popleft())
+            self.outcomes.message_returned(self._ids.popleft())

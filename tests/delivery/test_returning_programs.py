@@ -141,22 +141,73 @@ async def test_one_whose_node_has_lost_its_right_meanwhile_gets_nothing(fleet):
                 await anext(second)
 
 
+@in_a_fleet
+async def test_messages_beyond_the_bound_become_a_gap(fleet):
+    backlog = [*SENT, *numbers(300)]
+    await leave_a_backlog(fleet)
+    await publish(fleet, backlog[len(SENT) :])
+    async with fleet.running("reader", delivery_queue_bytes_max=2**16) as node, node.subscribe("a.b") as first:
+        assert await read(first, 10) == backlog
+        async with node.subscribe("a.b") as second:
+            gap, *kept = await read(second, 5)
+    assert kept
+    assert kept == backlog[: -gap.count]
+
+
+def take_image(fleet):
+    shutil.copytree(fleet.folder / "reader", fleet.folder / "image")
+
+
+def crash_at_image(fleet):
+    shutil.rmtree(fleet.folder / "reader")
+    (fleet.folder / "image").rename(fleet.folder / "reader")
+
+
 @pytest.mark.parametrize("has_crashed", [False, True])
 def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed):
     async def story(fleet):
-        folder, image = fleet.folder / "reader", fleet.folder / "image"
         async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>"):
             await trio.sleep(5)
             await publish(fleet, SENT)
-            assert await read(fast, 5 if has_crashed else 0.1) == SENT
-            shutil.copytree(folder, image)
+            assert await read(fast, 0.1) == SENT
+            take_image(fleet)
         if has_crashed:
-            shutil.rmtree(folder)
-            image.rename(folder)
+            crash_at_image(fleet)
         async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
             assert await read(fast) == []
             assert await read(slow) == [Lagged(len(SENT))]
             assert node.counters()["delivery_messages_missed_at_restart"] == len(SENT)
+
+    in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_one_that_has_caught_up_before_a_crash_gets_no_gap(fleet):
+    async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
+        await trio.sleep(5)
+        await publish(fleet, SENT)
+        assert await read(fast, 1) == await read(slow, 1) == SENT
+        take_image(fleet)
+    crash_at_image(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
+        assert await read(fast) == await read(slow) == []
+
+
+@pytest.mark.parametrize("buffer_items", [2, 100])
+def test_one_that_a_later_program_has_overtaken_gets_a_gap(tmp_path, buffer_items):
+    async def story(fleet):
+        async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.>"):
+            await trio.sleep(5)
+        await publish(fleet, SENT)
+        async with fleet.running("reader") as node, node.subscribe("a.>", buffer_items=buffer_items) as slow:
+            await trio.sleep(10)
+            async with node.subscribe("a.b") as fast:
+                assert await read(fast, 5) == SENT
+                told = slow.lagged_total
+                take_image(fleet)
+        crash_at_image(fleet)
+        async with fleet.running("reader") as node, node.subscribe("a.>") as slow:
+            assert await read(slow) == [Lagged(len(SENT) - told)]
 
     in_a_fleet(story)(tmp_path)
 

@@ -277,7 +277,7 @@ SHOWN: Final = (
     ShownCounters(
         "delivery_messages_missed_at_restart", "drops", "topics",
         "A program missed messages at this node's restart, because a faster program had confirmed them",
-        "Capture the topic, and give each of its programs a durable name.",
+        "Capture the topic and use durable names. For a large backlog, raise limits.delivery_queue_bytes_max.",
     ),
     ShownCounters(
         "delivery_programs_returned_late", "drops", "log",
