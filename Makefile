@@ -11,7 +11,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-node wine home-assistant services run test test-real test-spark test-long test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine home-assistant services run test test-real test-spark test-long long-others long-spark test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -38,9 +38,13 @@ test-spark: spark  ## the tests of trace analysis, which share one Spark session
 test-long: export DEP2P_TEST_SEED := $(or $(DEP2P_TEST_SEED),$(shell date +%s))
 test-long: test-tools wine home-assistant  ## what `make test` leaves out, and the fast tests with a new seed
 	@echo "DEP2P_TEST_SEED=$$DEP2P_TEST_SEED"
+	@$(MAKE) -j2 --keep-going --output-sync --no-print-directory -o setup long-others long-spark quick
+
+long-others:
 	$(PYTEST) -n 2 -m "long and not spark"
+
+long-spark:
 	$(PYTEST) -m "long and spark" $(SPARK_TESTS)
-	@$(MAKE) --no-print-directory quick
 
 test-tools: setup
 	@$(MAKE) -j --no-print-directory services interop-peer linters spark

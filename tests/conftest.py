@@ -91,6 +91,12 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
     return cases
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """A timeout only ends a test that hangs. A long one can need the usual two minutes for its work."""
+    if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(900))
+
+
 @pytest.fixture
 def stock_hosts_leave_nothing() -> Iterator[None]:
     """py-libp2p's own hosts leave sockets to the garbage collector. It finds them here, and not in the next test, where

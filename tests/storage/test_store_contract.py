@@ -267,7 +267,9 @@ _batches = st.lists(
 @pytest.mark.long_except("sqlite")
 @pytest.mark.parametrize("kind", DURABLE)
 @pytest.mark.timeout(600)  # each example makes a schema on the server
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+)
 @given(plan=_batches)
 def test_any_sequence_of_batches_gives_what_the_reference_gives_also_reopened(
     plan: list[dict[str, object]], kind: str, tmp_path: Path, running_servers: Callable[[str], Server]
