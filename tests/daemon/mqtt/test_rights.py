@@ -1,12 +1,14 @@
 """MQTT opens no second way to what rights and seals guard, and one token cannot lock the others out."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from dep2p import MemberTerms, SealedNames
 from dep2p.daemon.tokens import TokenTable
+from dep2p.errors import SealedContentError
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.site import SiteUpdate
@@ -39,6 +41,19 @@ async def test_a_sealed_topic_reaches_only_the_sites_of_its_audience(autojump_cl
             await writer.publish("hr", b"%d" % qos, qos)
         await writer.drop()
         assert [await each.payloads() for each in readers] == [[b"0", b"1", b"2", b"will"], []]
+
+
+@pytest.mark.parametrize("qos", [1, 2])
+async def test_mqtt_3_is_not_acknowledged_until_its_site_can_seal(autojump_clock, qos):
+    async with admin_member_and_reader() as (admin, member, _):
+        reader = await admin.subscriber("hr")
+        with patch.object(member.node.membership().sealer, "_present_key", side_effect=SealedContentError("no key")):
+            writer = await member.connect("writer", version=4, clean=False)
+            assert await writer.publish("hr", b"reading", qos) is None
+            assert writer.is_closed
+        writer = await member.connect("writer", version=4, clean=False)
+        assert await writer.publish("hr", b"reading", qos) == 0
+        assert await reader.payloads() == [b"reading"]
 
 
 async def test_a_site_without_the_sealing_rule_passes_no_sealed_will_or_job_on(autojump_clock):
