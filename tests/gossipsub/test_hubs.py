@@ -10,12 +10,23 @@ from dep2p.base.topic_patterns import matches
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.codecs.realm import RealmCodec
 from dep2p.gossipsub.effects import Deliver, Send
-from dep2p.gossipsub.events import Join, JoinMatching, Leave, PeerDown, PeerUp, Publish, SetHub, StreamUp, WatchTopic
+from dep2p.gossipsub.events import (
+    Join,
+    JoinMatching,
+    Leave,
+    PeerDown,
+    PeerUp,
+    Publish,
+    RpcReceived,
+    SetHub,
+    StreamUp,
+    WatchTopic,
+)
 from dep2p.gossipsub.hubs.reports import SAMPLE_SIZE, WATCHES_MAX
 from dep2p.gossipsub.options import RouterOptions
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
-from dep2p.gossipsub.rpc import Extent
+from dep2p.gossipsub.rpc import Extent, ReaderReport, ReaderState, Rpc
 from dep2p.gossipsub.signing.policy import MessageSigning
 from dep2p.types import peer_id_bytes
 
@@ -149,6 +160,26 @@ def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
     realm.handle(readers[0], Leave("t"))
     realm.disconnect(readers[1], realm.hubs[2])
     assert [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
+
+
+def add_mesh(realm, hub, size):
+    """Add subscribers of ``t`` that report each other as their mesh."""
+    members = [realm.add(hub) for _ in range(size)]
+    for member in members:
+        realm.handle(member, Join("t"))
+        report = ReaderReport("t", tuple((each, ReaderState.PRESENT) for each in members if each != member))
+        realm.handle(hub, RpcReceived(member, Rpc(reports=(report,))))
+    return set(members)
+
+
+def test_a_hub_between_two_meshes_feeds_both_within_d_hi():
+    realm = Routers(1)
+    (hub,), author = realm.hubs, realm.add(*realm.hubs)
+    realm.handle(hub, Join("t"))
+    near, far = add_mesh(realm, hub, PARAMS.d_hi), add_mesh(realm, hub, PARAMS.d_hi)
+    assert set(realm.routers[hub].mesh("t")) == near
+    hops = set(realm.routers[hub].next_hops("t", author, 0))
+    assert (len(hops & near), len(hops & far)) == (PARAMS.d_hi - PARAMS.d_lo, PARAMS.d_lo)
 
 
 def test_a_leaf_with_ever_new_topics_leaves_bounded_state_and_none_when_it_is_gone():
