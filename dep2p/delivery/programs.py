@@ -223,7 +223,9 @@ class ProgramFeed:
     def _slow(self) -> "SlowPrograms":
         from dep2p.delivery.slow_programs import SlowPrograms
 
-        return SlowPrograms(self._log, self._slow_lanes, self._put, self._watch, self._release, self._room)
+        return SlowPrograms(
+            self._log, self._slow_lanes, self._overtaken, self._put, self._watch, self._release, self._room
+        )
 
     def _release(self, message_id: bytes) -> None:
         if message_id in self._holders:
@@ -352,7 +354,7 @@ class ProgramFeed:
         self._pubsub.joined.readers_changed()
         if subscription.is_program and subscription.group is None:
             if not has_new:
-                self._vacancies.vacate(subscription, self._overtaken.take(subscription))
+                self._overtaken.vacate(subscription)
             elif (vacancy := self._vacancies.fill(name, subscription)) is not None:
                 self._catch_up(subscription, vacancy)
         if has_new:
@@ -384,7 +386,7 @@ class ProgramFeed:
                 self._slow.hold(subscription, each.message, each.author, each.payload)
         if missed:
             self._context.counts["messages_missed_at_restart"] += missed
-            subscription.put_missed(missed)
+            self._overtaken.put_missed(subscription, missed)
 
     def handled(self, message_ids: Sequence[bytes]) -> None:
         """Settle messages that a program has handled."""
@@ -419,7 +421,7 @@ class ProgramFeed:
         return left > 0
 
     def _dropped(self, subscription: Subscription, message_id: bytes) -> None:
-        self._overtaken.remove(subscription, message_id)
+        self._overtaken.drop(subscription, message_id)
         if message_id in self._holders and not self._is_held_by_another(message_id):
             self.failed(message_id, _OVERFLOWED)
 

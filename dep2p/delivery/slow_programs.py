@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import message_of_record
 from dep2p.delivery.log import MessageLog
+from dep2p.delivery.overtaken_programs import OvertakenPrograms
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.record_entry import RecordEntry
 from dep2p.delivery.sender import PeerSender
@@ -67,6 +68,7 @@ class SlowPrograms:
         self,
         log: MessageLog,
         lanes: dict[Subscription, SubscriptionLane],
+        overtaken: OvertakenPrograms,
         put: PutMessage,
         on_held: Callable[[Subscription, bytes], None],
         release: Callable[[bytes], None],
@@ -75,6 +77,7 @@ class SlowPrograms:
         self._log = log
         self._context = log.context
         self._lanes = lanes
+        self._overtaken = overtaken
         self._put = put
         self._on_held = on_held
         self._release = release
@@ -136,13 +139,18 @@ class SlowPrograms:
         lane = self._lane_of(subscription).stored
         record = TopicRecord(message.topic, message.seqno, message.headers.encoded, message.data, author=author)
         entry = _SlowEntry(record, TTL_MAX_S, lambda _topic: [lane])
-        entry.on_refused = partial(self._miss, subscription, message.id)
+        entry.on_refused = partial(self._refused, subscription, message.id)
+        self._overtaken.add_on_disk(subscription, 1)
         if not (self._log.try_append(entry) and entry.kept):
             entry.on_refused()
 
+    def _refused(self, subscription: Subscription, message_id: bytes) -> None:
+        self._overtaken.add_on_disk(subscription, -1)
+        self._miss(subscription, message_id)
+
     def _miss(self, subscription: Subscription, message_id: bytes) -> None:
         self._context.drops.lose("messages_dropped_slow_program")
-        subscription.put_missed(1)
+        self._overtaken.put_missed(subscription, 1)
         self._release(message_id)
 
     # Into the buffer
@@ -174,6 +182,7 @@ class SlowPrograms:
         if has_room := subscription.is_over or subscription.has_room(len(first.body)):
             await self._give(subscription, first)
             lane.stored.finish([first])
+            self._overtaken.add_on_disk(subscription, -1)
         return has_room
 
     async def _give(self, subscription: Subscription, kept: Receipt) -> None:

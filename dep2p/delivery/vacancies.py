@@ -139,16 +139,25 @@ class ProgramVacancies:
             places.behind[subscription] = count
             self._save(places)
 
-    def vacate(self, subscription: Subscription, left: Iterable[bytes]) -> None:
-        """Count a subscription that has ended, and the messages that it leaves to the others."""
+    def vacate(self, subscription: Subscription, left: Iterable[bytes], lost: int) -> Vacancy:
+        """Count a subscription that has ended, the messages that it leaves to the others, and further ones."""
         places = self._open.pop(subscription)
         places.filled -= 1
-        vacancy = Vacancy(places.name, trio.current_time() + SHUTDOWN_S, passed=dict.fromkeys(left))
+        vacancy = Vacancy(places.name, trio.current_time() + SHUTDOWN_S, lost=lost, passed=dict.fromkeys(left))
         places.vacant.append(vacancy)
         if places.behind.pop(subscription, 0) != vacancy.count:
             self._save(places)
         self._exited.append(vacancy)
         self._context.due.schedule(self)
+        return vacancy
+
+    def reduce(self, vacancy: Vacancy, handled: Iterable[bytes], told: int) -> None:
+        """Forget the messages and gaps that a program has read from its closed subscription."""
+        vacancy.lost -= told
+        for message_id in handled:
+            vacancy.passed.pop(message_id, None)
+        if (places := self._places.get(vacancy.name)) is not None:
+            self._save(places)
 
     # Messages
 

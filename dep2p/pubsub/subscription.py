@@ -72,6 +72,7 @@ class Subscription(BaseSubscription):
     is_program: bool = True
     """False for the MQTT broker, which reads the log by itself."""
     _on_dropped: Callable[[bytes], None] | None = None
+    _on_gap_read: Callable[[int], None] | None = None
 
     def __init__(
         self,
@@ -152,6 +153,7 @@ class Subscription(BaseSubscription):
             if isinstance(item, TopicMessage):
                 self._outcomes.message_returned(item.id)
         self._given.clear()
+        self._on_dropped = None  # it refers to this subscription
         if self.trace is not None:
             for item in self._items:
                 if isinstance(item, TopicMessage):
@@ -177,12 +179,13 @@ class Subscription(BaseSubscription):
         """Whether its program has got a message, and has yet to confirm it. Called by the router's shell."""
         return self._unconfirmed is not None and message_id in self._unconfirmed
 
-    def wrap_outcomes(self, wrap: Callable[[MessageOutcomes], MessageOutcomes]) -> None:
-        """Report what becomes of its messages through a wrapper. Called by the router's shell."""
+    def report_to(self, outcomes: MessageOutcomes, on_gap_read: Callable[[int], None]) -> MessageOutcomes:
+        """Replace who learns what becomes of its messages, and return the earlier one. Called by the router's shell."""
         assert self.group is None
-        self._outcomes = wrap(self._outcomes)
+        earlier, self._outcomes, self._on_gap_read = self._outcomes, outcomes, on_gap_read
         if self._unconfirmed is not None:
-            self._unconfirmed.outcomes = self._outcomes
+            self._unconfirmed.outcomes = outcomes
+        return earlier
 
     def close(self) -> None:
         """Close the subscription: buffered messages are still yielded, then iteration ends. Idempotent."""
@@ -415,7 +418,7 @@ class Subscription(BaseSubscription):
             await self._lot.park()
         if self._lagged:
             count, self._lagged = self._lagged, 0
-            return Lagged(count)
+            self._items.appendleft(Lagged(count))
         item = self._items.popleft()
         if isinstance(item, TopicMessage):
             self._messages -= 1
@@ -428,4 +431,6 @@ class Subscription(BaseSubscription):
                 self._given[task] = item
             if self._is_pausing and self._stays_half_empty():
                 self._resume()
+        elif self._on_gap_read is not None:
+            self._on_gap_read(item.count)
         return item

@@ -163,10 +163,18 @@ def crash_at_image(fleet):
     (fleet.folder / "image").rename(fleet.folder / "reader")
 
 
+BUFFERS = {"large": {}, "dropping": {"buffer_items": 2}, "on disk": {"buffer_bytes": 1}}
+
+
+@pytest.mark.parametrize("buffer", BUFFERS)
 @pytest.mark.parametrize("has_crashed", [False, True])
-def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed):
+def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed, buffer):
     async def story(fleet):
-        async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>"):
+        async with (
+            fleet.running("reader") as node,
+            node.subscribe("a.b") as fast,
+            node.subscribe("a.>", **BUFFERS[buffer]),
+        ):
             await trio.sleep(5)
             await publish(fleet, SENT)
             assert await read(fast, 0.1) == SENT
@@ -181,16 +189,39 @@ def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed):
     in_a_fleet(story)(tmp_path)
 
 
+@pytest.mark.parametrize(("buffer", "is_closed"), [("dropping", False), ("dropping", True), ("on disk", False)])
+def test_one_that_has_caught_up_before_a_crash_gets_no_gap(tmp_path, buffer, is_closed):
+    async def story(fleet):
+        async with (
+            fleet.running("reader") as node,
+            node.subscribe("a.b") as fast,
+            node.subscribe("a.>", **BUFFERS[buffer]) as slow,
+        ):
+            await trio.sleep(5)
+            await publish(fleet, SENT)
+            assert await read(fast, 1) == SENT
+            if is_closed:
+                slow.close()
+            assert (await read(slow, 5))[-1] == SENT[-1]
+            await trio.sleep(1)
+            take_image(fleet)
+        crash_at_image(fleet)
+        async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
+            assert await read(fast, 5) == await read(slow, 5) == []
+
+    in_a_fleet(story)(tmp_path)
+
+
 @in_a_fleet
-async def test_one_that_has_caught_up_before_a_crash_gets_no_gap(fleet):
-    async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
-        await trio.sleep(5)
-        await publish(fleet, SENT)
-        assert await read(fast, 1) == await read(slow, 1) == SENT
-        take_image(fleet)
-    crash_at_image(fleet)
-    async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
-        assert await read(fast) == await read(slow) == []
+async def test_a_gap_lasts_until_its_program_has_read_it(fleet):
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node, node.subscribe("a.b") as first:
+        assert await read(first, 10) == SENT
+    async with fleet.running("reader") as node, node.subscribe("a.>"):
+        await trio.sleep(1)
+    for expected in [Lagged(len(SENT))], []:
+        async with fleet.running("reader") as node, node.subscribe("a.>") as second:
+            assert await read(second, 1) == expected
 
 
 @pytest.mark.parametrize("buffer_items", [2, 100])
@@ -199,15 +230,14 @@ def test_one_that_a_later_program_has_overtaken_gets_a_gap(tmp_path, buffer_item
         async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.>"):
             await trio.sleep(5)
         await publish(fleet, SENT)
-        async with fleet.running("reader") as node, node.subscribe("a.>", buffer_items=buffer_items) as slow:
+        async with fleet.running("reader") as node, node.subscribe("a.>", buffer_items=buffer_items):
             await trio.sleep(10)
             async with node.subscribe("a.b") as fast:
                 assert await read(fast, 5) == SENT
-                told = slow.lagged_total
                 take_image(fleet)
         crash_at_image(fleet)
         async with fleet.running("reader") as node, node.subscribe("a.>") as slow:
-            assert await read(slow) == [Lagged(len(SENT) - told)]
+            assert await read(slow) == [Lagged(len(SENT))]
 
     in_a_fleet(story)(tmp_path)
 
