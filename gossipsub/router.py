@@ -35,7 +35,7 @@ from dep2p.gossipsub.events import (
 from dep2p.gossipsub.gossip.gossip import Gossip
 from dep2p.gossipsub.gossip.idontwant import IDontWant
 from dep2p.gossipsub.hubs.distant import Distant
-from dep2p.gossipsub.hubs.meshes import BusyMeshes, fed_by_others, unmeshed
+from dep2p.gossipsub.hubs.meshes import BusyMeshes, spare_mesh_peers, unmeshed
 from dep2p.gossipsub.hubs.reports import HubReports
 from dep2p.gossipsub.hubs.routing import further_targets, hubs_for
 from dep2p.gossipsub.inbound import Inbound
@@ -286,8 +286,8 @@ class Router:
                     found |= route.mesh if core.is_hub else route.mesh | route.extra
             excess = sum(not state.is_leaf for peer, state in found.items() if peer != sender) - core.params.d_hi
             if core.is_hub and excess > 0 and len(routes) == 1:  # it also feeds the parts that its mesh does not reach
-                spare = [peer for peer in fed_by_others(core, routes[0]) if peer in found and peer != sender]
-                for peer in [each for each in spare if not found[each].is_hub][:excess]:
+                spare = [peer for peer in spare_mesh_peers(core, routes[0]) if peer in found and peer != sender]
+                for peer in spare[:excess]:
                     del found[peer]
         self._busy_meshes.note_traffic(routes)
         return list(found)

@@ -101,7 +101,8 @@ def forget_meshes(member: PeerState) -> None:
 def unmeshed(core: RouterState, topic: TopicState) -> dict[PeerId, PeerState]:
     """Return the subscribed neighbours to which a hub must send: all but those that get messages from these."""
     if topic.unmeshed is None:
-        spared = fed_by_others(core, topic)
+        spared = _fed_by_others(core, topic)
+        topic.fed_by_others = tuple(peer for peer in spared if peer in topic.mesh)
         topic.unmeshed = topic.peers
         if spared:
             others = {peer: state for peer, state in topic.peers.items() if peer not in spared or state.direct}
@@ -109,7 +110,13 @@ def unmeshed(core: RouterState, topic: TopicState) -> dict[PeerId, PeerState]:
     return topic.unmeshed
 
 
-def fed_by_others(core: RouterState, topic: TopicState) -> dict[PeerId, None]:
+def spare_mesh_peers(core: RouterState, topic: TopicState) -> list[PeerId]:
+    """Return the members of a hub's own mesh that it may skip. Hubs and direct peers get every message."""
+    states = unmeshed(core, topic)
+    return [peer for peer in topic.fed_by_others if not (states[peer].is_hub or states[peer].direct)]
+
+
+def _fed_by_others(core: RouterState, topic: TopicState) -> dict[PeerId, None]:
     """Return the neighbours of a hub that get its messages through a few other members of their mesh."""
     found: dict[PeerId, None] = {}
     for group in _groups(topic):

@@ -147,6 +147,7 @@ class TopicState:
         "extra",
         "fanout",
         "fanout_last",
+        "fed_by_others",
         "inline",
         "is_configured",
         "joined",
@@ -181,6 +182,8 @@ class TopicState:
         """Subscribers by the hub that reports them, each with the hops of that report."""
         self.unmeshed: dict[PeerId, PeerState] | None = None
         """On a hub, the cached result of `dep2p.gossipsub.hubs.meshes.unmeshed`."""
+        self.fed_by_others: tuple[PeerId, ...] = ()
+        """Cached together with `unmeshed`."""
 
     def readers(self) -> Iterator[PeerId]:
         """Yield each subscriber, once for each way to it."""

@@ -18,6 +18,7 @@ from dep2p.gossipsub.events import (
     PeerUp,
     Publish,
     RpcReceived,
+    SetDirect,
     SetHub,
     StreamUp,
     WatchTopic,
@@ -180,6 +181,9 @@ def test_a_hub_between_two_meshes_feeds_both_within_d_hi():
     assert set(realm.routers[hub].mesh("t")) == near
     hops = set(realm.routers[hub].next_hops("t", author, 0))
     assert (len(hops & near), len(hops & far)) == (PARAMS.d_hi - PARAMS.d_lo, PARAMS.d_lo)
+    for peer in sorted(near - hops):
+        realm.handle(hub, SetDirect(peer))
+        assert peer in realm.routers[hub].next_hops("t", author, 0)
 
 
 def test_a_leaf_with_ever_new_topics_leaves_bounded_state_and_none_when_it_is_gone():
