@@ -44,7 +44,7 @@ class Publications(Struct):
     failures: dict[int, MqttError] = {}
     """Filled by the shell, by index."""
     store_error: MqttError | None = None
-    """Set by the shell if the disk failed for a message that awaits its acknowledgement."""
+    """Set by the shell if a message that awaits its acknowledgement cannot be stored yet."""
     log_refusals: list[Exception] = []
     """Filled by the log as soon as a commit fails, so that it takes none of the later messages."""
     logged: int = 0
@@ -226,8 +226,12 @@ class MqttConversation:
     def _close_if_refused(self, pending: Publications) -> None:
         """Withhold the acknowledgements, which could not say that a message has failed. A bridge has to go on."""
         for _ack, index in pending.acks:
-            if index in pending.failures and not pending.messages[index].origin:
-                self.outlet.close(pending.failures[index])
+            failure = pending.failures.get(index)
+            if failure is None or pending.messages[index].origin:
+                continue
+            is_delivered = pending.messages[index].retain and failure.reason == ReasonCode.QUOTA_EXCEEDED
+            if not is_delivered:
+                self.outlet.close(failure)
                 return
 
     def _note_published(self, pending: Publications) -> None:

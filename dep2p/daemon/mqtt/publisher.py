@@ -31,7 +31,14 @@ from dep2p.delivery.audience import Audience
 from dep2p.delivery.entry import TopicDraft
 from dep2p.delivery.topic_batches import append_batch
 from dep2p.delivery.topic_entry import TopicEntry
-from dep2p.errors import DeliveryQueueFullError, Dep2pError, QueueFullError, StoreError, StreamClosedError
+from dep2p.errors import (
+    DeliveryQueueFullError,
+    Dep2pError,
+    QueueFullError,
+    SealedContentError,
+    StoreError,
+    StreamClosedError,
+)
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
@@ -50,7 +57,7 @@ _VALUES_BACKLOG_MAX: Final = 256, 262_144
 """Beyond so many messages or bytes in a lane, the keepers carry values of QoS 0: they send only the latest."""
 _ONLY_HERE: Final = Audience(readers=[], capturing=[], patterns=[], present=[])
 """For a message that leaves this node neither by the log nor by gossip."""
-_NOT_KEPT: Final = (StoreError, DeliveryQueueFullError, StreamClosedError)
+_NOT_KEPT: Final = (SealedContentError, StoreError, DeliveryQueueFullError, StreamClosedError)
 
 
 class _Progress(Struct):

@@ -1,12 +1,14 @@
 """The bridge's settings, and what it does with another broker's refusals."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 import trio.testing
 
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.bridge_settings import bridges_of
-from dep2p.errors import ConfigError
+from dep2p.errors import ConfigError, SealedContentError
 from tests.daemon.mqtt.world import RawClient, open_sites, packet
 
 CONNACK = packet(0x20, b"\0\0\3\x13\0\5")
@@ -57,6 +59,16 @@ async def test_the_connection_ends_with_its_cause(autojump_clock, bridged, caplo
     await bridged[1].end_reason()
     await trio.sleep(0.1)
     assert cause in caplog.text
+
+
+async def test_a_message_that_cannot_be_sealed_yet_stays_with_the_other_broker(autojump_clock, bridged):
+    site, cloud = bridged
+    await cloud.send(CONNACK + SUBACK)
+    async with site.node.subscribe("in"):
+        await trio.sleep(1)
+        with patch.object(site.server.site.publisher, "_send", side_effect=SealedContentError("no key")):
+            assert await cloud.publish("in", b"x", 2) is None
+    assert cloud.is_closed
 
 
 @pytest.fixture

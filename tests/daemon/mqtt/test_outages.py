@@ -80,7 +80,8 @@ async def test_a_device_that_has_moved_to_another_site_stays_online(autojump_clo
         assert [await (await each.subscriber("status")).payloads() for each in sites] == [[b"online"]] * 2
 
 
-async def test_a_message_that_cannot_be_retained_is_still_delivered(autojump_clock):
+@pytest.mark.parametrize(("version", "reason"), [(4, 0), (5, 0x97)])
+async def test_a_message_that_cannot_be_retained_is_still_delivered(autojump_clock, version, reason):
     async with (
         open_nodes(2, limits=Limits(retained_items_max=1)) as nodes,
         Site(nodes[0]).running() as one,
@@ -88,11 +89,11 @@ async def test_a_message_that_cannot_be_retained_is_still_delivered(autojump_clo
         nodes[1].subscribe("*") as native,
     ):
         await trio.sleep(5)
-        reader, writer = await other.subscriber("+"), await one.connect()
+        reader, writer = await other.subscriber("+"), await one.connect(version=version)
         reasons = [
             await writer.publish(each, each, qos, retain=True) for each, qos in ((b"a", 1), (b"b", 0), (b"c", 1))
         ]
-        assert reasons == [0, None, 0x97]
+        assert reasons == [0, None, reason]
         assert sorted(await reader.payloads()) == await bodies(native) == [b"a", b"b", b"c"]
 
 
