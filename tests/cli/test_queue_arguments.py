@@ -6,9 +6,12 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 import typer.main
+from msgspec.structs import replace
 
 from dep2p.cli.commands.queue.admin import register
 from dep2p.client import DurableInfo
+from dep2p.protocols.queues.admin import CopyInfo
+from dep2p.protocols.queues.clients.operations import BaseQueues
 from tests.daemon.api.harness import Served, serving
 from tests.queues.admin_cases import HANDLE, prepare, state
 
@@ -236,3 +239,16 @@ def test_the_list_of_durable_names_points_out_the_overtaken_ones(queues: Served,
     assert done.code == 0, done.err
     assert [line.split()[0] for line in done.out.splitlines()] == ["NAME", "old", "new"]
     assert done.err == "retention has removed messages that 'old' had not handled; LAG leaves them out\n"
+
+
+@pytest.mark.parametrize(
+    ("age_s", "shown"), [(None, "not caught up yet"), (2, "0 messages to fetch; caught up 2 s ago")]
+)
+def test_only_a_copy_that_was_compared_has_nothing_to_fetch(queues, cli, monkeypatch, age_s, shown):
+    info = BaseQueues.info
+
+    async def with_a_copy(self, name):
+        return replace(await info(self, name), copies=[CopyInfo(node="hub", behind=0, aligned_age_s=age_s)])
+
+    monkeypatch.setattr(BaseQueues, "info", with_a_copy)
+    assert f"hub: {shown}\n" in cli("--socket", str(queues.socket), "queue", "info", "jobs").out

@@ -327,7 +327,9 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
         run.print(f"history     {found.history_fits_s / 86_400:,.1f} days fit at the present rate")
     for copy in found.copies:
         aligned = "not caught up yet" if copy.aligned_age_s is None else f"caught up {copy.aligned_age_s:,.0f} s ago"
-        state = "; ".join(filter(None, (f"{copy.behind:,} messages to fetch", aligned, copy.problem)))
+        is_counted = copy.behind or copy.aligned_age_s is not None  # a 0 would pass for a complete copy
+        missing = f"{copy.behind:,} messages to fetch" if is_counted else ""
+        state = "; ".join(filter(None, (missing, aligned, copy.problem)))
         run.print(printable(f"other copy  {name_or_id(copy.node)}: {state}"))
     for reader in found.readers:
         state = f"{reader.lag:,} messages behind"
