@@ -28,13 +28,14 @@ async def test_only_under_load_a_commit_waits_for_more_messages(autojump_clock, 
     async with open_sites() as (site,):
         await (await site.subscriber("t", "reader", options=1, **PERSISTENT)).drop()
         client, counters = await site.connect(), site.server.site.store.commit.counters
+        await publish_in_reads(client, 1)  # the first waits for subscribers, so its commit can precede its count
         await publish_in_reads(client, window)
         await trio.sleep(pause_s)
         before = counters["commits"]
         await publish_in_reads(client, *reads)
         assert counters["commits"] - before == commits
         await site.restart()
-        assert len(await (await site.connect("reader", **PERSISTENT)).payloads()) == window + sum(reads)
+        assert len(await (await site.connect("reader", **PERSISTENT)).payloads()) == 1 + window + sum(reads)
 
 
 @pytest.mark.real
