@@ -297,10 +297,10 @@ class TopicReceiver:
         return is_captured and self.broker is None and not any(map(self.is_broker_expected, topics))
 
     def _is_for_broker(self, arrival: Arrival) -> bool:
-        programs = self._programs
-        if arrival.purpose is CopyPurpose.ONLY_CAPTURES:
+        if arrival.purpose is CopyPurpose.ONLY_CAPTURES or arrival.payload is None:
             return False
-        return arrival.payload is not None and not (programs.may_come_by_gossip(arrival) and programs.has_come(arrival))
+        # Only the headers of a record tell the broker to remember the copy from gossip.
+        return arrival.record is not None or not self._programs.has_come(arrival)
 
     async def _capture(self, arrivals: list[Arrival]) -> bool:
         captured = {topic for topic in {each.message.topic for each in arrivals} if self._captures.captures_here(topic)}

@@ -1,4 +1,8 @@
-"""The broker as a reader of the logs of all members: their clients' messages, and reliable publishes of programs."""
+"""The broker as a reader of the logs of all members: their clients' messages, and reliable publishes of programs.
+
+Invariant: of a message that gossip carries too, the sessions get exactly one copy. Either copy is skipped as a repeat
+only if `LaneReader._recent` has the other. That this node has seen a message proves nothing: the broker may ignore it.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
@@ -22,6 +26,7 @@ from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.delivery.arrival import Arrival
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX
@@ -95,7 +100,8 @@ class LaneReader:
         self._stuck: WeakKeyDictionary[MqttSession, int] = WeakKeyDictionary()
         """How many messages each stuck session had finished."""
         self._recent: OrderedDict[bytes, str] = OrderedDict()
-        """The messages of programs with their refusals. A lane repeats them until a program here has handled them."""
+        """The taken messages that may come again, with their refusals: those that gossip carries too, and those of
+        programs, which a lane repeats until a program here has handled them."""
         self._full_places: FIFOCache[bytes, tuple[str, bytes, int]] = FIFOCache(_RECENT_MAX)
         """Where each message was in its lane when it met a full backlog. At another place, it is a replay."""
         self._passed: dict[str, tuple[ReceiveWindow, int]] = {}
@@ -230,7 +236,8 @@ class LaneReader:
     def _is_new(self, arrival: Arrival, route: TopicRoute, message: MqttMessage) -> bool:
         message_id, (key, epoch, number) = arrival.message.id, _place_in_link(arrival)
         if arrival.is_from_client:
-            return self._advance(arrival, is_stored=bool(message.qos and route.targets))
+            is_new_in_lane = self._advance(arrival, is_stored=bool(message.qos and route.targets))
+            return is_new_in_lane and self.claim_copy(message_id, arrival.message.headers)
         if _was_taken(self._federation.restored_cursors, arrival):
             self._remember(message_id, "")  # another link may bring it too
             return False
@@ -242,6 +249,14 @@ class LaneReader:
             return False
         self._remember(message_id, "")
         return True
+
+    def claim_copy(self, message_id: bytes, headers: MessageHeaders) -> bool:
+        """Note that the sessions get a message now. Returns False if they have its other copy, of gossip or a lane."""
+        if OwnHeader.LOGGED_FOR not in headers.own:
+            return True
+        is_first = message_id not in self._recent
+        self._remember(message_id, "")
+        return is_first
 
     def _remember(self, message_id: bytes, refusal: str) -> None:
         self._recent.setdefault(message_id, refusal)

@@ -284,7 +284,7 @@ class RealmBroker:
             needs_confirmation = (is_skipped or is_native) and each.topic not in read
             if needs_confirmation and len(self._unconfirmed) < _UNCONFIRMED_MAX:
                 self._unconfirmed.append(each.id)
-            if is_skipped:
+            if is_skipped or not self._reader.claim_copy(each.id, each.headers):
                 continue
             message = mqtt_message(each.topic, each.body, each.headers, now)
             try:
