@@ -47,6 +47,16 @@ def test_a_pinned_plan_keeps_the_contract(path):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("path", sorted(PINNED.glob("unfixed/*.json")), ids=lambda path: path.stem)
+def test_an_unfixed_plan_has_only_the_breach_that_it_is_named_after(path):
+    breaches = breaches_of(simulate(read_plan(path)))
+    assert breaches, "it passes now: move it to pinned/long"
+    kinds = {each.kind.partition(":")[0].replace(" ", "-") for each in breaches}
+    assert all(map(path.stem.startswith, kinds)), breaches
+    pytest.xfail(breaches[0].text)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("topology", LARGE_TOPOLOGIES)
 def test_a_large_topology_keeps_the_contract(topology):
     assert breaches_of(simulate(plan_of(2, topologies=[topology]))) == []
