@@ -326,6 +326,20 @@ class ProgramFeed:
         arrival.source.settle(arrival, verdict)
         arrival.let_go()
 
+    # Copies that gossip brings before their lanes
+
+    def gossip_delivered(self, message: RpcMessage, author: PeerId, payload: bytes) -> None:
+        """Keep a message for the programs that are not back yet. Only the MQTT broker may have got it."""
+        if not self._logged.programs(message.topic):
+            self.gossip_ignored(message.id)
+        elif not self._vacancies.is_empty:
+            self._vacancies.add(PassedMessage(message, author, payload, None))
+
+    def gossip_ignored(self, message_id: bytes) -> None:
+        """Leave a message to its lane, although this node has seen it."""
+        if message_id not in self._holders:
+            self.unread(message_id)
+
     # What subscriptions report
 
     def report_gap(self, subject: GapSubject, count: int) -> None:

@@ -155,6 +155,8 @@ class LocalReaders:
                 pass
             else:
                 self._counters["messages_delivered"] += self._put(states, message)
+                if OwnHeader.LOGGED_FOR in message.headers.own:
+                    self._report_logged(deliver.message, message)
                 return
         elif not states:
             self._counters["messages_carried"] += 1
@@ -164,6 +166,17 @@ class LocalReaders:
             self._counters["messages_only_captured"] += 1
         if self._joined.outcomes is not None:
             self._joined.outcomes.unread(deliver.message.id)
+
+    def _report_logged(self, signed: RouterMessage, message: TopicMessage) -> None:
+        if self._joined.outcomes is not None and message.sender is not None:
+            self._joined.outcomes.gossip_delivered(signed, message.sender, message.body)
+
+    def note_refused(self, message: RouterMessage) -> None:
+        """Note a message that validation has not accepted. If a lane brings it too, that copy is judged anew."""
+        headers = message.headers
+        has_two_copies = OwnHeader.LOGGED_FOR in headers.own and not self._owner.logged.is_brought(headers)
+        if has_two_copies and self._joined.outcomes is not None:
+            self._joined.outcomes.gossip_ignored(message.id)
 
     def _put(self, states: Sequence[SharedTopic], message: TopicMessage) -> bool:
         """Give a message to the subscriptions, and return whether any of them is chosen for it."""

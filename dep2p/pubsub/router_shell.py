@@ -140,6 +140,7 @@ class RouterShell:
             access=access,
         )
         self.validation.on_asked = self.local.hear_unjudged
+        self.validation.on_refused = self.local.note_refused
         self._receiver: RpcReceiver = RpcReceiver(
             self, self.router, self.links, self.validation, access, self.joined.matching
         )

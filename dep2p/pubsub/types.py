@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from dep2p.api.receipts import ReliablePublish
 from dep2p.gossipsub.events import Verdict
+from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import Acknowledgement, TopicMessage
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.types import PeerId, RealmId
@@ -87,6 +88,8 @@ class ProgramOutcomes(Protocol):
     def handled(self, message_ids: Sequence[bytes]) -> None: ...
     def failed(self, message_id: bytes, reason: str) -> None: ...
     def unread(self, message_id: bytes) -> None: ...
+    def gossip_delivered(self, message: RpcMessage, author: PeerId, payload: bytes) -> None: ...
+    def gossip_ignored(self, message_id: bytes) -> None: ...
 
 
 class ReliableTopics(Protocol):

@@ -109,6 +109,8 @@ class Validation:
         self.by_topic: dict[str, list[Validator]] = {}
         self.on_asked: Callable[[RouterMessage], None] = lambda _message: None
         """Called with each neighbour's message that goes to validators."""
+        self.on_refused: Callable[[RouterMessage], None] = lambda _message: None
+        """Called with each one that is not accepted, unless its signature is wrong."""
 
     def __len__(self) -> int:
         return len(self._waiting) + self._at_work + self._passed
@@ -125,7 +127,7 @@ class Validation:
         if waiting >= share and self._waiting.waiting(peer) >= share:
             self._counters["messages_dropped_peer_over_share"] += 1
             self._say_dropped(peer)
-            self._judge.judged(ticket, Verdict.THROTTLED)
+            self._conclude(ticket, message, Verdict.THROTTLED)
             return
         self._waiting.put(peer, message.author or peer, (ticket, message, peer, has_signature))
         if not self._is_held and waiting + 1 + self._at_work + self._passed > self._high:
@@ -206,7 +208,7 @@ class Validation:
                     return
                 admission = access.admission(message, False)
             # Not REJECT: the neighbour may not know of the change yet, and must not lose score for it.
-            self._judge.judged(ticket, _ACCEPT if admission == "forward" else Verdict.IGNORE)
+            self._conclude(ticket, message, _ACCEPT if admission == "forward" else Verdict.IGNORE)
             return
         validators = self.by_topic.get(message.topic)
         if validators:
@@ -214,6 +216,11 @@ class Validation:
             self._ask(ticket, message, peer, list(validators))
         else:
             self._judge.judged(ticket, _ACCEPT)
+
+    def _conclude(self, ticket: int, message: RouterMessage, verdict: Verdict) -> None:
+        self._judge.judged(ticket, verdict)
+        if verdict is not _ACCEPT:
+            self.on_refused(message)
 
     def _keep_early(self, ticket: int, message: RouterMessage, peer: PeerId, since_s: float | None) -> bool:
         now = trio.current_time()
@@ -281,14 +288,14 @@ class Validation:
             except Exception:
                 logger.exception("a validator of topic %r failed: its message is ignored", message.topic)
                 self._counters["validators_failed"] += 1
-                self._judge.judged(ticket, Verdict.IGNORE)
+                self._conclude(ticket, message, Verdict.IGNORE)
                 return
             if inspect.isawaitable(answer):
                 if validator.running >= validator.concurrency or self._nursery is None:
                     if inspect.iscoroutine(answer):
                         answer.close()
                     self._counters["validations_throttled"] += 1
-                    self._judge.judged(ticket, Verdict.THROTTLED)
+                    self._conclude(ticket, message, Verdict.THROTTLED)
                     return
                 validator.running += 1
                 self._at_work += 1
@@ -298,7 +305,7 @@ class Validation:
                 return
             verdict = _as_verdict(answer)
             if verdict is not Verdict.ACCEPT:
-                self._judge.judged(ticket, verdict)
+                self._conclude(ticket, message, verdict)
                 return
         self._judge.judged(ticket, Verdict.ACCEPT)
 
@@ -326,7 +333,7 @@ class Validation:
             self._at_work -= 1
         if self._access is not None and self._access.admission(signed, False) != "admit":
             verdict = Verdict.IGNORE  # the author lost the right during validation
-        self._judge.judged(ticket, verdict)
+        self._conclude(ticket, signed, verdict)
         self._judge.received_all()
         self._resume_if_low()
 

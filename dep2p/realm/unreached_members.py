@@ -43,7 +43,9 @@ class UnreachedMembers:
 
     def lacks_way(self, peer: PeerId) -> bool:
         """Whether a failed dial is likely to fail again, because neither a relay nor a tunnel leads to the member."""
-        return peer in self._failed_at or not self._table.overlay.has_record(peer)
+        overlay = self._table.overlay
+        expects_records = bool(overlay.hubs) and not overlay.is_leaf  # a newcomer gets them after the readers' tables
+        return peer in self._failed_at or not (overlay.has_record(peer) or expects_records)
 
     def problems(self) -> list[str]:
         """Return a sentence if such a dial has failed lately."""

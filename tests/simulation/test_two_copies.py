@@ -1,13 +1,34 @@
 """A reader that its author has never reached gets a message both by gossip and by the log."""
 
+import itertools
+
 import pytest
 import trio
 
 from dep2p.delivery.audience import ReaderLanes
 from dep2p.delivery.topic_receiver import TopicReceiver
+from dep2p.gossipsub.events import Verdict
+from dep2p.pubsub.validation import Validator
+from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.virtual import simulate
+
+SITE, NEWCOMER = 3, 4
+SESSION, PROGRAM = Actor("session", "mqtt2", SITE, "topic"), Actor("program", "program", SITE, "topic")
+
+
+def numbers_of(history, name, sender="s"):
+    got = (each.message for each in history.events if (each.who, each.what) == (name, "got"))
+    return [number for author, number in got if author == sender]
+
+
+def with_a_newcomer(kind, readers, *earlier, size=0, senders=(), later=(), options=()):
+    """A member joins after 15 s, and publishes five messages at once. Every run ends with a sixth."""
+    steps = *earlier, Step(15, "install", NEWCOMER), Step(15, "send", NEWCOMER, "s", count=5, amount=size), *later
+    senders = Actor("s", kind, NEWCOMER, "topic"), *senders
+    shape = {"machines": 5, "hubs": 4, "latency_s": 0.02, "options": options}
+    return simulate(Plan(0, senders=senders, readers=readers, steps=steps, **shape))
 
 
 @pytest.mark.long_except("mqtt1-readers0", "publish-readers1")
@@ -29,6 +50,49 @@ def test_each_reader_gets_one_copy_when_gossip_is_faster_than_the_log(kind, read
     history = simulate(Plan(0, hubs=2, senders=(Actor("s", kind, 0, "topic"),), readers=actors, steps=steps))
     assert any(seen_before)
     for name in readers:
-        got = [each.message[1] for each in history.events if (each.who, each.what) == (name, "got")]
-        assert got == [1, 2, 3, 4, 5, 6], name
+        assert numbers_of(history, name) == [1, 2, 3, 4, 5, 6], name
     assert breaches_of(history) == []
+
+
+@pytest.mark.long_except("mqtt2-session", "publish-other")
+@pytest.mark.parametrize("first", [SESSION, Actor("other", "program", SITE, "topic")], ids=lambda each: each.name)
+@pytest.mark.parametrize("kind", ["mqtt2", "publish"])
+def test_a_returning_program_gets_what_gossip_has_brought_to_another_reader(kind, first):
+    reboot = Step(0, "stop", SITE, lasts_s=2), Step(1, "crash", SITE, "program", 25)
+    history = with_a_newcomer(kind, (first, PROGRAM), *reboot)
+    assert numbers_of(history, first.name) == numbers_of(history, "program") == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_copy_that_a_full_session_has_dropped_fails_its_receipt_and_can_be_replayed():
+    filling = Step(0, "crash", SITE, "session", 25), Step(1, "send", SITE, "fill", count=10, amount=250_000)
+    history = with_a_newcomer(
+        "publish",
+        (SESSION,),
+        *filling,
+        size=250_000,
+        senders=[Actor("fill", "mqtt1", SITE, "topic")],
+        later=[Step(35, "replay", NEWCOMER)],
+        options=("small-limits",),
+    )
+    receipts = [each.detail for each in history.events if (each.what, each.message) == ("receipt", ("s", 1))]
+    assert receipts[0][:2] == (SITE, "failed")
+    assert numbers_of(history, "session") == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("first_verdict", [Verdict.ACCEPT, Verdict.IGNORE], ids=lambda each: each.name)
+def test_a_validator_neither_strands_nor_reorders_a_newcomers_messages(first_verdict, monkeypatch):
+    calls = itertools.count(1)
+
+    async def validate(_message):
+        call = next(calls)
+        await trio.sleep(0.01 / call)  # so that concurrent calls end in reverse order
+        return first_verdict if call == 1 else Verdict.ACCEPT
+
+    def init_with_validator(self, log, pubsub, *others, init=TopicReceiver.__init__):
+        init(self, log, pubsub, *others)
+        if machine.get() == SITE:
+            pubsub.validators.by_topic["data.topic.s"] = [Validator(validate, 1_024, 10)]
+
+    monkeypatch.setattr(TopicReceiver, "__init__", init_with_validator)
+    assert numbers_of(with_a_newcomer("mqtt2", (PROGRAM,)), "program") == [1, 2, 3, 4, 5, 6]
+    assert next(calls) > 6

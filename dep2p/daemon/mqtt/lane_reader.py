@@ -1,7 +1,8 @@
 """The broker as a reader of the logs of all members: their clients' messages, and reliable publishes of programs.
 
-Invariant: of a message that gossip carries too, the sessions get exactly one copy. Either copy is skipped as a repeat
-only if `LaneReader._recent` has the other. That this node has seen a message proves nothing: the broker may ignore it.
+Invariant: of a message that gossip carries too, a copy is skipped as a repeat only if the sessions have had the other.
+That this node has seen it proves nothing, since the broker may ignore it. Both are remembered in memory, so a restart
+between the two copies repeats the message, and loses nothing.
 """
 
 from collections import OrderedDict
@@ -26,7 +27,7 @@ from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.delivery.arrival import Arrival
-from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
+from dep2p.gossipsub.headers import OwnHeader
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX
@@ -102,6 +103,8 @@ class LaneReader:
         self._recent: OrderedDict[bytes, str] = OrderedDict()
         """The taken messages that may come again, with their refusals: those that gossip carries too, and those of
         programs, which a lane repeats until a program here has handled them."""
+        self._gossiped: FIFOCache[bytes, str] = FIFOCache(_RECENT_MAX)
+        """The same for those that gossip has brought before their lanes."""
         self._full_places: FIFOCache[bytes, tuple[str, bytes, int]] = FIFOCache(_RECENT_MAX)
         """Where each message was in its lane when it met a full backlog. At another place, it is a replay."""
         self._passed: dict[str, tuple[ReceiveWindow, int]] = {}
@@ -237,7 +240,12 @@ class LaneReader:
         message_id, (key, epoch, number) = arrival.message.id, _place_in_link(arrival)
         if arrival.is_from_client:
             is_new_in_lane = self._advance(arrival, is_stored=bool(message.qos and route.targets))
-            return is_new_in_lane and self.claim_copy(message_id, arrival.message.headers)
+            if OwnHeader.LOGGED_FOR not in arrival.message.headers.own:
+                return is_new_in_lane
+            self._remember(message_id, "")
+            return is_new_in_lane and message_id not in self._gossiped
+        if message_id in self._gossiped:
+            self._take_over(arrival, route)
         if _was_taken(self._federation.restored_cursors, arrival):
             self._remember(message_id, "")  # another link may bring it too
             return False
@@ -250,13 +258,22 @@ class LaneReader:
         self._remember(message_id, "")
         return True
 
-    def claim_copy(self, message_id: bytes, headers: MessageHeaders) -> bool:
-        """Note that the sessions get a message now. Returns False if they have its other copy, of gossip or a lane."""
-        if OwnHeader.LOGGED_FOR not in headers.own:
-            return True
-        is_first = message_id not in self._recent
-        self._remember(message_id, "")
-        return is_first
+    def _take_over(self, arrival: Arrival, route: TopicRoute) -> None:
+        """Treat a program's message that gossip has delivered as if its lane had done so."""
+        message_id = arrival.message.id
+        arrival.refusal = self._gossiped.pop(message_id)
+        self._remember(message_id, arrival.refusal)
+        if arrival.refusal:
+            self._full_places[message_id] = arrival.place or _place_in_link(arrival)
+        self._note_taken(arrival, route)
+
+    def has_taken(self, message_id: bytes) -> bool:
+        """Whether a lane has brought a message to the sessions before gossip."""
+        return message_id in self._recent
+
+    def note_gossiped(self, message_id: bytes, *, was_dropped: bool) -> None:
+        """Note that gossip has brought a message before its lane. ``was_dropped``: a session had no room for it."""
+        self._gossiped[message_id] = BACKLOG_FULL if was_dropped else ""
 
     def _remember(self, message_id: bytes, refusal: str) -> None:
         self._recent.setdefault(message_id, refusal)

@@ -268,8 +268,8 @@ class RealmBroker:
     # From pub/sub
 
     def _take(self, messages: list[TopicMessage]) -> None:
-        dispatch, now = self.broker.dispatch, self.clock()
-        headers, author, is_skipped, is_native = None, None, False, False
+        dispatch, counts, now = self.broker.dispatch, self.broker.space.counts, self.clock()
+        headers, author, is_skipped, is_native, is_logged = None, None, False, False, False
         # Where a program subscribes too, its handler confirms the message.
         read = set(filter(self._joined.pubsub.logged.programs, {each.topic for each in messages}))
         gossip, sites = self._reader.gossip, self.broker.federation.sites
@@ -281,10 +281,11 @@ class RealmBroker:
                 is_site = author == self.own or author in sites
                 is_native = not is_site or OwnHeader.MQTT_QOS not in headers.own
                 is_skipped = comes_by_link(headers) if is_site else leaves_out(headers, author, self.own)
-            needs_confirmation = (is_skipped or is_native) and each.topic not in read
+                is_logged = OwnHeader.LOGGED_FOR in headers.own  # the copy of its lane gets the verdict
+            needs_confirmation = (is_skipped or is_native) and not is_logged and each.topic not in read
             if needs_confirmation and len(self._unconfirmed) < _UNCONFIRMED_MAX:
                 self._unconfirmed.append(each.id)
-            if is_skipped or not self._reader.claim_copy(each.id, each.headers):
+            if is_skipped or (is_logged and self._reader.has_taken(each.id)):
                 continue
             message = mqtt_message(each.topic, each.body, each.headers, now)
             try:
@@ -293,8 +294,9 @@ class RealmBroker:
                 continue
             may_be_overtaken = gossip.overtaken and not (is_native or message.retain)
             if may_be_overtaken and gossip.is_overtaken(each):
-                self.broker.space.counts["messages_dropped_overtaken"] += 1
+                counts["messages_dropped_overtaken"] += 1
             elif not route.is_local:
+                dropped = counts["messages_dropped_backlog_full"] if is_logged else 0
                 self._traced.passing_on(each.id)
                 if message.retain:
                     self._values.take_message(route, stamped(message, author, each.seqno or 0, each.headers), now)
@@ -302,6 +304,8 @@ class RealmBroker:
                     dispatch.to_sessions(route, message, None, now)
                 if is_native:
                     self.broker.federation.election.to_own_groups(route, message, each.id, now)
+                if is_logged:
+                    self._reader.note_gossiped(each.id, was_dropped=counts["messages_dropped_backlog_full"] > dropped)
         self._traced.passing_on(b"")
         self._values.door.settle(now)
         if self._unconfirmed:
