@@ -276,7 +276,7 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_messages_missed_at_restart", "drops", "topics",
-        "A program missed messages at this node's restart, because a faster program had confirmed them",
+        "A program may have missed messages at this node's restart, because a faster program had confirmed them",
         "Capture the topic and use durable names. For a large backlog, raise limits.delivery_queue_bytes_max.",
     ),
     ShownCounters(
