@@ -83,9 +83,10 @@ def land(
 
         request = AnalysisRequest(places=(), master=master, memory=memory, conf=conf or (), verbose=verbose)
         table = ReadingsTable(place)
-        with spark_job(request, f"dep2p queue land {queue}", run.say) as spark, _landing_errors(place):
+        # The session's type is unknown where `make check` runs without pyspark.
+        with spark_job(request, f"dep2p queue land {queue}", run.say) as spark, _landing_errors(place):  # pyright: ignore[reportUnknownVariableType]
             run.say(printable(f"landing {queue} in {table.place} as the job {source['groupId']}"))
-            job.land(spark, source, table, schema, None if once else every, partial(_show, run))
+            job.land(spark, source, table, schema, None if once else every, partial(_show, run))  # pyright: ignore[reportUnknownArgumentType]
     run.say("the table is up to date")
 
 
