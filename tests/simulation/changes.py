@@ -1,6 +1,7 @@
 """Carries out the operator's changes. Like a person, it repeats a command that a fault has spoilt."""
 
 import contextlib
+import math
 import shutil
 
 import trio
@@ -17,7 +18,7 @@ _TRIES, _PAUSE_S = 80, 5
 class Changes:
     def __init__(self, world, history, fleet):
         self._world, self._plan, self._fleet = world, history.plan, fleet
-        self._note = history.note
+        self._note, self._faults = history.note, history.faults
         self.by_kind = {
             "install": self._install,
             "removal": self._remove,
@@ -32,15 +33,22 @@ class Changes:
 
     async def _insist(self, number, command, *arguments):
         """Return the result of a command, which gets a client of the machine."""
-        for _ in range(_TRIES):
+        tries = 0
+        while tries < _TRIES:
             try:
                 async with self._fleet.client(number) as client:
                     return await command(client, *arguments)
             except Dep2pError as error:
                 failure = error
+            if not self._is_absent(number):  # a machine that is off for weeks would use up all tries
+                tries += 1
             await trio.sleep(_PAUSE_S)
         self._note(number, "failed", detail=f"a command of the operator: {failure!r}")
         return None
+
+    def _is_absent(self, number):
+        lasting = (each.step for each in self._faults if each.ended_s == math.inf)
+        return any((step.kind, step.machine) == ("absence", number) for step in lasting)
 
     async def _join(self, number, invite):
         await self._fleet.install(number)
