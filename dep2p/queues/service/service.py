@@ -501,16 +501,16 @@ class QueueService:
                 raise StreamClosedError("queues are not running")
             publisher = PeerPublisher(self._broker_directory.to(peer), self._limits, self._counters, self._rng)
             self._publishers[peer] = publisher
-            self._nursery.start_soon(self._run_publisher, peer, publisher)
+            scope = self._publisher_scopes[peer] = trio.CancelScope()  # it may be ended before its task has begun
+            self._nursery.start_soon(self._run_publisher, peer, publisher, scope)
         timeout_s = self._pool.default_timeout_s(peer) if timeout_s is None else timeout_s
         return publisher.publish(name, messages, timeout_s, is_joined)
 
-    async def _run_publisher(self, peer: PeerId, publisher: PeerPublisher) -> None:
-        with trio.CancelScope() as scope:
-            self._publisher_scopes[peer] = scope
+    async def _run_publisher(self, peer: PeerId, publisher: PeerPublisher, scope: trio.CancelScope) -> None:
+        with scope:
             await run_contained(publisher.run, f"publishing to {peer}", publisher.fail)
             if not scope.cancel_called and self._publishers.get(peer) is publisher:
-                del self._publishers[peer]  # the next publish makes another one
+                del self._publishers[peer], self._publisher_scopes[peer]  # the next publish makes another one
 
     async def consume(self, peer: PeerId, name: str, channel: str, options: SubscribeOptions) -> Consumer:
         """Consume from a member's queue."""
