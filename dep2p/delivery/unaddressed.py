@@ -249,7 +249,11 @@ class UnaddressedMessages:
     def _was_needless(self, period: _Period, copy: LostMessage) -> bool:
         """Whether a lost message is a copy of this period, and each reader of its topic has had a copy of its own."""
         lane, number = divmod(copy.number, LANE_SPAN)
-        if lane != period.lane or number < period.first or period.has_named:
+        if lane != period.lane or number < period.first:
+            return False
+        readers = set(self._known.directory.of_topic(copy.topic))
+        # A replayed message may be older than readers that were known when this period began.
+        if period.has_named and not readers.issubset(decode_topic_record(copy.body).served or ()):
             return False
         has_late_reader = any(matches(each, copy.topic) for each in period.late_filters)
-        return bool(self._known.directory.of_topic(copy.topic)) and not has_late_reader
+        return bool(readers) and not has_late_reader
