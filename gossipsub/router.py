@@ -285,8 +285,8 @@ class Router:
                 if route.joined:
                     found |= route.mesh if core.is_hub else route.mesh | route.extra
             excess = sum(not state.is_leaf for peer, state in found.items() if peer != sender) - core.params.d_hi
-            if core.is_hub and excess > 0 and len(routes) == 1:  # it also feeds the parts that its mesh does not reach
-                spare = [peer for peer in spare_mesh_peers(core, routes[0]) if peer in found and peer != sender]
+            if core.is_hub and excess > 0:  # it also feeds the parts that its mesh does not reach
+                spare = [peer for peer in spare_mesh_peers(core, routes) if peer in found and peer != sender]
                 for peer in spare[:excess]:
                     del found[peer]
         self._busy_meshes.note_traffic(routes)

@@ -110,10 +110,16 @@ def unmeshed(core: RouterState, topic: TopicState) -> dict[PeerId, PeerState]:
     return topic.unmeshed
 
 
-def spare_mesh_peers(core: RouterState, topic: TopicState) -> list[PeerId]:
-    """Return the members of a hub's own mesh that it may skip. Hubs and direct peers get every message."""
-    states = unmeshed(core, topic)
-    return [peer for peer in topic.fed_by_others if not (states[peer].is_hub or states[peer].direct)]
+def spare_mesh_peers(core: RouterState, routes: Iterable[TopicState]) -> list[PeerId]:
+    """Return the members of a hub's own meshes that no route of a message needs. Hubs and direct peers are needed."""
+    spare, needed = dict[PeerId, None](), set[PeerId]()
+    for route in routes:
+        for peer, state in unmeshed(core, route).items():
+            if peer in route.fed_by_others and not (state.is_hub or state.direct):
+                spare[peer] = None
+            else:
+                needed.add(peer)
+    return [peer for peer in spare if peer not in needed]
 
 
 def _fed_by_others(core: RouterState, topic: TopicState) -> dict[PeerId, None]:
