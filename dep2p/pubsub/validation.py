@@ -110,7 +110,7 @@ class Validation:
         self.on_asked: Callable[[RouterMessage], None] = lambda _message: None
         """Called with each neighbour's message that goes to validators."""
         self.on_refused: Callable[[RouterMessage], None] = lambda _message: None
-        """Called with each one that is not accepted, unless its signature is wrong."""
+        """Called with each one that has passed the check of its signature, and is not accepted."""
 
     def __len__(self) -> int:
         return len(self._waiting) + self._at_work + self._passed
@@ -127,7 +127,7 @@ class Validation:
         if waiting >= share and self._waiting.waiting(peer) >= share:
             self._counters["messages_dropped_peer_over_share"] += 1
             self._say_dropped(peer)
-            self._conclude(ticket, message, Verdict.THROTTLED)
+            self._judge.judged(ticket, Verdict.THROTTLED)
             return
         self._waiting.put(peer, message.author or peer, (ticket, message, peer, has_signature))
         if not self._is_held and waiting + 1 + self._at_work + self._passed > self._high:
