@@ -28,6 +28,8 @@ _ENTRY_BYTES = 400
 _LIMITS = Limits()
 _REBOOT_S = 15.0
 """A program that exits at most this long before its node remains a reader."""
+_RETURN_S = 60.0
+"""It must subscribe again within this time of the node's return."""
 _SUBSCRIBERS = ("program", "group")
 
 
@@ -216,13 +218,21 @@ class Excuses:
                 continue
             # A leap of time makes a program miss the minute that it has after its node's return.
             is_late = any(each.step.machine != reader.machine for each in self._during(left_s, event.at_s, ["absence"]))
-            if left_s < math.inf and (event.what == "subscribed" or reader.is_roaming or is_late):
+            is_new = event.what == "subscribed" and not self._survives_reboot(reader, left_s, event.at_s)
+            if left_s < math.inf and (is_new or reader.is_roaming or is_late):
                 is_set_up = any(event.at_s < each.at_s for each in self._events["began"])
                 found.append((left_s, event.at_s if is_set_up else self.paths.due_s(machines, event.at_s)))
             left_s = math.inf
         if reader.name in self._plan.targets_of("unsubscribe"):
             found.append((left_s, math.inf))
         return found
+
+    def _survives_reboot(self, reader, left_s, back_s):
+        """Whether a program has gone down with its node, and has subscribed again in time."""
+        if reader.kind != "program" or not math.isfinite(left_s):
+            return False
+        outages = self._during(left_s, left_s, ["stop", "kill", "power-cut"])
+        return any(each.step.machine == reader.machine and back_s < each.ended_s + _RETURN_S for each in outages)
 
     def _has_left(self, message, group):
         reader, sender, (tried_s, accepted_s) = group[0], self._actors[message[0]], self._sent_s(message)

@@ -18,6 +18,11 @@ GAP = (4, "r", "gap", None, Lagged(1))
 REPEATED = [(5, "r", "interrupted"), (7, "r", "got", TWO)]
 HELD_UP = [(6, "s", "tried", ("s", 3), 0), (50, "s", "accepted", ("s", 3)), (51, "r", "got", ("s", 3))]
 LONG_OUTAGE, STRANGERS_OUTAGE = (Fault(Step(0, "kill", machine), 0, 400) for machine in (1, 2))
+REBOOT = Fault(Step(0, "kill", 1), 0, 5)
+
+
+def rebooted(back_s):
+    return [(0, "r", "interrupted"), (back_s, "r", "subscribed")]
 
 
 def reported(machine=0, cause=EXPIRY, receiver=1, name="data.topic0.s", count=1):
@@ -56,6 +61,8 @@ def rules_broken(events, faults, **shape):
         ("needless loss", [SECOND, GAP, reported()], [STRANGERS_OUTAGE]),
         (None, [(1.5, "r", "interrupted"), (9, "r", "subscribed")], []),
         ("needless loss", [SECOND, GAP, (30, "r", "interrupted"), (31, "r", "subscribed")], []),
+        ("needless loss", [*rebooted(30), (31, *SECOND[1:]), GAP], [REBOOT]),
+        (None, rebooted(70), [REBOOT]),
         ("false receipt", [*ACKNOWLEDGED, SECOND, GAP, reported()], [LONG_OUTAGE]),
         ("false receipt", [(1, "s", "receipts", ONE, []), SECOND, GAP], []),
         (None, [*UNASKED, (3, "s", "receipt", ONE, (0, "expired", "")), SECOND, GAP, reported()], [LONG_OUTAGE]),

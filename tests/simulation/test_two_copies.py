@@ -61,6 +61,7 @@ def test_a_returning_program_gets_what_gossip_has_brought_to_another_reader(kind
     reboot = Step(0, "stop", SITE, lasts_s=2), Step(1, "crash", SITE, "program", 25)
     history = with_a_newcomer(kind, (first, PROGRAM), *reboot)
     assert numbers_of(history, first.name) == numbers_of(history, "program") == [1, 2, 3, 4, 5, 6]
+    assert breaches_of(history) == []
 
 
 def test_a_copy_that_a_full_session_has_dropped_fails_its_receipt_and_can_be_replayed():
