@@ -19,6 +19,7 @@ from dep2p.delivery.program_filters import ProgramFilters
 from dep2p.delivery.vacancies import PassedMessage, ProgramVacancies, Vacancy
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.readers.rows import group_key_of
 from dep2p.protocols.delivery.records import NO_GROUP, GapSubject
 from dep2p.pubsub.logged import GroupChoice
@@ -328,12 +329,19 @@ class ProgramFeed:
 
     # Copies that gossip brings before their lanes
 
-    def gossip_delivered(self, message: RpcMessage, author: PeerId, payload: bytes) -> None:
-        """Keep a message for the programs that are not back yet. Only the MQTT broker may have got it."""
-        if not self._logged.programs(message.topic):
+    def put_gossiped(self, chosen: Sequence[Subscription], signed: RpcMessage, message: TopicMessage) -> None:
+        """Give subscriptions a message. As in `_give`, it counts for programs that are slower, or not back yet."""
+        if not self._logged.programs(message.topic):  # only the MQTT broker gets it
             self.gossip_ignored(message.id)
-        elif not self._vacancies.is_empty:
-            self._vacancies.add(PassedMessage(message, author, payload, None))
+        elif message.sender is not None and not self._vacancies.is_empty:
+            self._vacancies.add(PassedMessage(signed, message.sender, message.body, None))
+        is_shared = sum(one.is_program for one in chosen) > 1 or self._vacancies.keeps(message.id)
+        for one in chosen:
+            if is_shared and one.is_program:
+                self._overtaken.add(one, message.id, is_settled=False)
+                one.put_logged(message, partial(self._dropped, one))
+            else:
+                one.put(message)
 
     def gossip_ignored(self, message_id: bytes) -> None:
         """Leave a message to its lane, although this node has seen it."""

@@ -154,9 +154,7 @@ class LocalReaders:
             except SealedContentError:  # the validation has counted it
                 pass
             else:
-                self._counters["messages_delivered"] += self._put(states, message)
-                if OwnHeader.LOGGED_FOR in message.headers.own:
-                    self._report_logged(deliver.message, message)
+                self._counters["messages_delivered"] += self._put(states, deliver.message, message)
                 return
         elif not states:
             self._counters["messages_carried"] += 1
@@ -167,10 +165,6 @@ class LocalReaders:
         if self._joined.outcomes is not None:
             self._joined.outcomes.unread(deliver.message.id)
 
-    def _report_logged(self, signed: RouterMessage, message: TopicMessage) -> None:
-        if self._joined.outcomes is not None and message.sender is not None:
-            self._joined.outcomes.gossip_delivered(signed, message.sender, message.body)
-
     def note_refused(self, message: RouterMessage) -> None:
         """Note a message that validation has not accepted. If a lane brings it too, that copy is judged anew."""
         headers = message.headers
@@ -178,13 +172,16 @@ class LocalReaders:
         if has_two_copies and self._joined.outcomes is not None:
             self._joined.outcomes.gossip_ignored(message.id)
 
-    def _put(self, states: Sequence[SharedTopic], message: TopicMessage) -> bool:
+    def _put(self, states: Sequence[SharedTopic], signed: RouterMessage, message: TopicMessage) -> bool:
         """Give a message to the subscriptions, and return whether any of them is chosen for it."""
         chosen: list[Subscription] = []
         for state in states:
             chosen += state.chosen(message.id, self._joined.groups) if state.groups else state.subscriptions
-        for subscription in chosen:
-            subscription.put(message)
+        if OwnHeader.LOGGED_FOR in message.headers.own and self._joined.outcomes is not None:
+            self._joined.outcomes.put_gossiped(chosen, signed, message)
+        else:
+            for subscription in chosen:
+                subscription.put(message)
         if not chosen and any(state.groups for state in states):
             # Another reader of the group has it: as far as its author is concerned, this node is done with it.
             states[0].message_handled(message.id)

@@ -1,10 +1,12 @@
 """A reader that its author has never reached gets a message both by gossip and by the log."""
 
 import itertools
+from contextvars import copy_context
 
 import pytest
 import trio
 
+from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.delivery.audience import ReaderLanes
 from dep2p.delivery.topic_receiver import TopicReceiver
 from dep2p.gossipsub.events import Verdict
@@ -31,10 +33,14 @@ def with_a_newcomer(kind, readers, *earlier, size=0, senders=(), later=(), optio
     return simulate(Plan(0, senders=senders, readers=readers, steps=steps, **shape))
 
 
-@pytest.mark.long_except("mqtt1-readers0", "publish-readers1")
-@pytest.mark.parametrize("readers", [["mqtt2"], ["mqtt2", "program"], ["mqtt2", "capture", "shared"]])
-@pytest.mark.parametrize("kind", ["mqtt1", "mqtt2", "publish"])
-def test_each_reader_gets_one_copy_when_gossip_is_faster_than_the_log(kind, readers, monkeypatch):
+@pytest.fixture
+def both_ways(monkeypatch):
+    monkeypatch.setattr(ReaderLanes, "needs_gossip", lambda *_: True)
+    monkeypatch.setattr(ReaderLanes, "ignoring_gossip", lambda _, audience, _lanes: audience.workers)
+
+
+@pytest.fixture
+def gossip_first(both_ways, monkeypatch):
     seen_before = []
 
     async def receive_late(self, arrivals, receive=TopicReceiver.receive):
@@ -42,16 +48,52 @@ def test_each_reader_gets_one_copy_when_gossip_is_faster_than_the_log(kind, read
         seen_before.extend(self._pubsub.has_seen(each.message.id) for each in arrivals)
         await receive(self, arrivals)
 
-    monkeypatch.setattr(ReaderLanes, "needs_gossip", lambda *_: True)
-    monkeypatch.setattr(ReaderLanes, "ignoring_gossip", lambda _, audience, _lanes: audience.workers)
     monkeypatch.setattr(TopicReceiver, "receive", receive_late)
-    actors = tuple(Actor(each, each, 1, "topic") for each in readers)
-    steps = (Step(0, "send", 0, "s", count=5),)
-    history = simulate(Plan(0, hubs=2, senders=(Actor("s", kind, 0, "topic"),), readers=actors, steps=steps))
+    yield
     assert any(seen_before)
+
+
+def between_two_members(kind, readers, *faults):
+    steps = tuple(sorted((Step(1, "send", 0, "s", count=5), *faults), key=lambda each: each.at_s))
+    return simulate(Plan(0, hubs=2, senders=(Actor("s", kind, 0, "topic"),), readers=tuple(readers), steps=steps))
+
+
+@pytest.mark.long_except("mqtt1-readers0", "publish-readers1")
+@pytest.mark.parametrize("readers", [["mqtt2"], ["mqtt2", "program"], ["mqtt2", "capture", "shared"]])
+@pytest.mark.parametrize("kind", ["mqtt1", "mqtt2", "publish"])
+def test_each_reader_gets_one_copy_when_gossip_is_faster_than_the_log(kind, readers, gossip_first):
+    history = between_two_members(kind, [Actor(each, each, 1, "topic") for each in readers])
     for name in readers:
         assert numbers_of(history, name) == [1, 2, 3, 4, 5, 6], name
     assert breaches_of(history) == []
+
+
+def test_a_session_gets_one_copy_when_the_log_is_faster_than_gossip(both_ways, monkeypatch):
+    delayed = []
+
+    async def take_late(broker, messages, take=RealmBroker._take):
+        await trio.sleep(0.5)
+        delayed.extend(messages)
+        take(broker, messages)
+
+    def put_off(broker, messages):
+        trio.lowlevel.spawn_system_task(take_late, broker, messages, context=copy_context())
+
+    monkeypatch.setattr(RealmBroker, "_take", put_off)
+    history = between_two_members("publish", [Actor("session", "mqtt2", 1, "topic")])
+    assert delayed
+    assert numbers_of(history, "session") == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.long_except("publish-True")
+@pytest.mark.parametrize("is_stuck", [True, False])
+@pytest.mark.parametrize("kind", ["mqtt2", "publish"])
+def test_the_slower_program_of_a_killed_node_hears_what_it_lacks_of_gossip(kind, is_stuck, gossip_first):
+    readers = Actor("fast", "program", 1, "topic"), Actor("slow", "program", 1, "topic")
+    faults = [Step(0, "stuck", 1, "slow", 10), Step(8.5, "crash", 1, "slow", 5)] if is_stuck else []
+    history = between_two_members(kind, readers, *faults, Step(8, "kill", 1, lasts_s=3))
+    told = sum(each.detail.count for each in history.events if (each.who, each.what) == ("slow", "gap"))
+    assert (numbers_of(history, "slow"), told) == (([6], 5) if is_stuck else ([1, 2, 3, 4, 5, 6], 0))
 
 
 @pytest.mark.long_except("mqtt2-session", "publish-other")
