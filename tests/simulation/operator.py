@@ -178,11 +178,11 @@ class Operator:
 
     async def _weigh(self, client, number):
         """Note the size of a large data directory, a minute after its outbox was found empty."""
-        if self._world.disks.used_bytes(number) > IDLE_STORE_BYTES:
+        if self._world.disks.store_bytes(number) > IDLE_STORE_BYTES:
             outbox = await client.outbox.listing()
             if not outbox.items and not outbox.lost:
                 await trio.sleep(HEALING_S)
-                self._history.note(number, "stored", detail=round(self._world.disks.used_bytes(number), -6))
+                self._history.note(number, "stored", detail=round(self._world.disks.store_bytes(number), -6))
 
     async def _read_last_values(self, client, number):
         for reader in self._fleet.captures_on(number):

@@ -149,6 +149,11 @@ class _Disks:
     def used_bytes(self, number):
         return sum(each.stat().st_size for each in (self._root / str(number)).rglob("*") if each.is_file())
 
+    def store_bytes(self, number):
+        """Leave out the files that `dep2p restore` has set aside for the operator."""
+        set_aside = (self._root / str(number)).glob("replaced-*/**/*")
+        return self.used_bytes(number) - sum(each.stat().st_size for each in set_aside if each.is_file())
+
     def apply(self, number):
         for owner, database in self._databases:
             if owner == number:
