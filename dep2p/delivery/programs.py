@@ -95,7 +95,7 @@ class ProgramFeed:
         self._verdicts = _Verdicts()
         self._awaited: dict[bytes, list[Arrival]] = {}
         self._holders: dict[bytes, int] = {}
-        """How many subscriptions have each message that a lane has brought."""
+        """How many subscriptions have each reliable message."""
         self._overtaken = OvertakenPrograms(self._vacancies)
         self._unread: dict[bytes, None] = {}
         """Messages that came, and that no program has handled or holds."""
@@ -130,6 +130,10 @@ class ProgramFeed:
             return False
         programs = self._logged.programs(arrival.message.topic)  # gossip forgets a message within minutes
         return self._pubsub.has_seen(message_id) or any(one.has_passed_on(message_id) for one in programs)
+
+    def holds_gossiped(self, arrival: Arrival) -> bool:
+        """Whether a program may have a message from gossip, and has yet to finish it."""
+        return arrival.message.id in self._holders and self.may_come_by_gossip(arrival)
 
     @property
     def is_unused(self) -> bool:
@@ -335,10 +339,11 @@ class ProgramFeed:
             self.gossip_ignored(message.id)
         elif message.sender is not None and not self._vacancies.is_empty:
             self._vacancies.add(PassedMessage(signed, message.sender, message.body, None))
-        is_shared = sum(one.is_program for one in chosen) > 1 or self._vacancies.keeps(message.id)
+        if holders := sum(one.is_program for one in chosen):
+            self._holders[message.id] = holders
         for one in chosen:
-            if is_shared and one.is_program:
-                self._overtaken.add(one, message.id, is_settled=False)
+            if one.is_program:
+                self._watch(one, message.id)
                 one.put_logged(message, partial(self._dropped, one))
             else:
                 one.put(message)

@@ -357,7 +357,8 @@ class TopicReceiver:
         is_late = filters.is_overdue(topic) and filters.was_read(topic)
         has_ended_with_node = self._context.is_draining and filters.was_read(topic)
         is_wanted = is_subscribed or filters.is_returning(topic) or is_late or has_ended_with_node
-        return is_wanted and not self._programs.has_come(arrival)
+        # Left with its sender, an unfinished message would follow later ones if its program crashed.
+        return is_wanted and (self._programs.holds_gossiped(arrival) or not self._programs.has_come(arrival))
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Append messages to the lanes of this node's programs; return those that must be tried again."""

@@ -139,3 +139,18 @@ def test_a_validator_neither_strands_nor_reorders_a_newcomers_messages(first_ver
     monkeypatch.setattr(TopicReceiver, "__init__", init_with_validator)
     assert numbers_of(with_a_newcomer("mqtt2", (PROGRAM,)), "program") == [1, 2, 3, 4, 5, 6]
     assert next(calls) > 6
+
+
+def test_a_program_that_crashes_with_a_gossiped_message_gets_it_again_before_later_ones():
+    stuck, crash = Step(14, "stuck", SITE, "program", 11), Step(22, "crash", SITE, "program", 5)
+    history = with_a_newcomer("mqtt2", (PROGRAM, SESSION), stuck, later=[crash])
+    assert numbers_of(history, "program") == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.long_except("publish")
+@pytest.mark.parametrize("kind", ["mqtt2", "publish"])
+def test_a_program_gets_no_repeat_when_another_one_crashes_with_a_gossiped_message(kind):
+    readers = PROGRAM, Actor("other", "program", SITE, "topic")
+    stuck = (Step(14, "stuck", SITE, each.name, 12) for each in readers)
+    history = with_a_newcomer(kind, readers, *stuck, later=[Step(22, "crash", SITE, "other", 10)])
+    assert numbers_of(history, "program") == [1, 2, 3, 4, 5, 6]
