@@ -34,6 +34,8 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """The subscribers that gossip would reach."""
     groups: Mapping[bytes, Sequence[PeerId]] = {}
     """The workers of each group. One of them gets a copy as its job."""
+    served_groups: tuple[bytes, ...] | None = None
+    """See `BrokerShares.served`."""
     plain: frozenset[PeerId] = frozenset()
     """The readers that lose the message first when space runs short."""
     lapsed: Sequence[PeerId] = ()

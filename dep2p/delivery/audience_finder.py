@@ -6,9 +6,8 @@ moment.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from dep2p.base.topic_patterns import matches
 from dep2p.delivery.audience import Audience
@@ -16,7 +15,7 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.succession import CaptureSuccession
 from dep2p.delivery.touch import RealmTouch
 from dep2p.gossipsub.topic_types import WaitFor
-from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address, with_kinds
+from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address
 from dep2p.protocols.delivery.readers.rows import (
     ORDERED_KINDS,
     ReaderKind,
@@ -30,8 +29,14 @@ from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.types import PeerId
 
-_READERS_OF_CLIENTS: Final = frozenset(ReaderKind) - {ReaderKind.SHARE}
-"""A client's broker owns its jobs for shared subscriptions, and stores them in the commit of its sessions."""
+
+class BrokerShares(Struct, frozen=True):
+    """A broker stores a client's jobs for the shared subscriptions that it knows. The log serves the others."""
+
+    served: tuple[bytes, ...]
+    """The keys of those that the broker has given the message to."""
+    may_have_missed: Callable[[PeerId, str], bool]
+    """Whether a site's subscription may be news to the broker, rather than one that it knows to have ended."""
 
 
 class ProgramPublish(Struct, frozen=True):
@@ -116,12 +121,13 @@ class AudienceFinder:
         sites: Sequence[PeerId],
         is_left_out: Callable[[PeerId], bool],
         is_read_here: bool,
+        shares: BrokerShares | None,
     ) -> Audience:
         """Return the audience of an MQTT client's message. ``sites``: those whose clients are known to want it."""
         is_in_touch = self._touch.knows(topic)
         viewers = self.viewing(topic)
         early = [peer for peer in self._subscribers.present(topic) if peer not in viewers] if is_in_touch else None
-        members = with_kinds(self._members(topic, early, is_read_here), _READERS_OF_CLIENTS)
+        members = [self._without_served_shares(each, shares) for each in self._members(topic, early, is_read_here)]
         found, vacancies = self._address(members, ttl_s), self._succession.vacancies(topic)
         wanting = dict.fromkeys([*sites, *found.readers] if is_in_touch else found.readers)
         readers = [peer for peer in wanting if peer in found.capturing or peer == self._own or not is_left_out(peer)]
@@ -133,6 +139,7 @@ class AudienceFinder:
             patterns=list(dict.fromkeys(patterns)),
             present=self._present(topic, readers, found.viewers),
             groups=found.workers,
+            served_groups=None if shares is None else shares.served,
             plain=frozenset([*found.plain, *vacant]).difference(sites),
             closing=[peer for peer in found.closing if peer not in readers],
             is_from_client=True,
@@ -140,6 +147,15 @@ class AudienceFinder:
             is_provisional=not is_in_touch,
             version=self.version,
         )
+
+    def _without_served_shares(self, member: TopicMember, shares: BrokerShares | None) -> TopicMember:
+        def is_missed(row: ReaderRow) -> bool:
+            if shares is None or member.peer == self._own or row.group_key in shares.served:
+                return False
+            return shares.may_have_missed(member.peer, row.group)
+
+        rows = [row for row in member.rows if row.kind is not ReaderKind.SHARE or is_missed(row)]
+        return structs.replace(member, rows=rows)
 
     def reading_now(self, name: str) -> frozenset[PeerId]:
         """Return the other members that are up, and on which a program or a client reads a topic or pattern."""

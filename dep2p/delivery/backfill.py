@@ -214,6 +214,8 @@ class Backfill:
                     continue
                 copied.add(record.seqno)
             if isinstance(rule, LateGroup) or record.is_from_client == (target.lane == CLIENT_LANE):
-                record = structs.replace(record, run=run, sent_to=sent_to(record.topic), served=None)
+                record = structs.replace(
+                    record, run=run, sent_to=sent_to(record.topic), served=None, served_groups=None
+                )
                 copies.append(_Copy(each, copy_of_receipt(each, target.peer, target.lane, encode_topic_record(record))))
         return copies

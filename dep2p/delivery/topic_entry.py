@@ -162,7 +162,8 @@ class TopicEntry(LogEntry):
         for lane in self._passed_captures(of_readers):
             copies.append(_Copy(lane.peer, _ONLY_CAPTURES))
         if audience.is_provisional:
-            copies.append(_Copy(lanes[-1].peer, {}))
+            served = audience.served_groups
+            copies.append(_Copy(lanes[-1].peer, {} if served is None else {"served_groups": served}))
         return copies
 
     def _publish(self, draft: TopicDraft, lanes: Sequence[PeerSender], has_jobs: bool) -> TopicRecord:

@@ -15,7 +15,7 @@ from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.audience import Audience
-from dep2p.delivery.audience_finder import ProgramPublish
+from dep2p.delivery.audience_finder import BrokerShares, ProgramPublish
 from dep2p.delivery.entry import AppendedPublishes, TopicDraft
 from dep2p.delivery.job_feed import JobFeed
 from dep2p.delivery.member_routes import MemberRoutes
@@ -432,11 +432,16 @@ class DeliveryTopics:
             await self.touch.learn(topic, _CLIENT_ASK_S)
 
     def audience_of_client(
-        self, topic: str, ttl_s: float, sites: Sequence[PeerId], is_left_out: Callable[[PeerId], bool]
+        self,
+        topic: str,
+        ttl_s: float,
+        sites: Sequence[PeerId],
+        is_left_out: Callable[[PeerId], bool],
+        shares: BrokerShares | None = None,
     ) -> Audience:
         """Return the readers of a client's message: the ``sites``, all captures, and subscribers not left out."""
         is_read_here = bool(self._pubsub.logged.programs(topic, with_groups=False)) or self._is_program_returning(topic)
-        return self._finder.of_client(topic, ttl_s, sites, is_left_out, is_read_here)
+        return self._finder.of_client(topic, ttl_s, sites, is_left_out, is_read_here, shares)
 
     async def entry_of_client(
         self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float

@@ -24,7 +24,7 @@ from dep2p.protocols.delivery.lanes import LANE_SPAN, PRECAUTION_LANE, UNASKED_L
 from dep2p.protocols.delivery.late_readers import LateGroup, LateReaders, UnnamedReaders
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.readers.directory import MemberReaders
-from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow, RowState
+from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow, RowState, rows_of_topic
 from dep2p.protocols.delivery.readers.scope import is_in_scope, widened
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
 from dep2p.types import PeerId
@@ -54,6 +54,8 @@ class _Period(Struct):
     """Whether a message names the members that have it: it was replayed, or accepted by release 0.5.0."""
     named_until: dict[PeerId, int] = {}
     """The number below which each member has been given those."""
+    group_named_until: dict[bytes, int] = {}
+    """The same for each group."""
     late_filters: set[str] = set()
     """Those of the readers that have got a backfill."""
     owed_gaps: list[PeerId] = []
@@ -171,11 +173,19 @@ class UnaddressedMessages:
     def lost(self, message: Receipt) -> None:
         """Count a lost message for the readers that are not known yet, and write into it which members have it."""
         record = decode_topic_record(message.body)
+        if record.served is not None and record.served_groups is not None:  # it was counted before its replay
+            return
         if record.served is None:
+            groups = tuple(sorted(self._groups_of(message.topic).union(record.served_groups or ())))
             known = self._known.directory.of_topic(message.topic)
-            record = structs.replace(record, served=tuple(dict.fromkeys([message.peer, *known])))
+            record = structs.replace(record, served=tuple(dict.fromkeys([message.peer, *known])), served_groups=groups)
             message.body = encode_topic_record(record)
         self._context.gaps.add_unasked(message.topic, [PeerId(each) for each in record.served or ()])
+
+    def _groups_of(self, topic: str) -> set[bytes]:
+        directory = self._known.directory
+        rows = (row for member in directory.of_topic(topic) for row in directory.get(member).rows)
+        return {row.group_key for row in rows_of_topic(rows, topic) if row.is_worker}
 
     # New readers
 
@@ -229,6 +239,11 @@ class UnaddressedMessages:
         period.named_until[member] = source.core.next_number
         for target, selection in self._lanes.of_rows(member, rows):
             self._backfill.plan(source, target, UnnamedReaders(selection), first=first)
+        for row in (each for each in rows if each.is_worker):
+            first = period.group_named_until.get(row.group_key, period.first)
+            period.group_named_until[row.group_key] = source.core.next_number
+            target = self._lanes.job_lane(member, row.group_key)
+            self._backfill.plan(source, target, LateGroup(row, is_for_named=True), first=first)
 
     def _end_if_in_touch(self) -> None:
         period, directory, gaps = self._period, self._known.directory, self._context.gaps
@@ -253,7 +268,10 @@ class UnaddressedMessages:
             return False
         readers = set(self._known.directory.of_topic(copy.topic))
         # A replayed message may be older than readers that were known when this period began.
-        if period.has_named and not readers.issubset(decode_topic_record(copy.body).served or ()):
-            return False
+        if period.has_named:
+            record = decode_topic_record(copy.body)
+            unserved_groups = self._groups_of(copy.topic).difference(record.served_groups or ())
+            if unserved_groups or readers.difference(record.served or ()):
+                return False
         has_late_reader = any(matches(each, copy.topic) for each in period.late_filters)
         return bool(readers) and not has_late_reader

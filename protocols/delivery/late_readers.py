@@ -79,14 +79,23 @@ class LateGroup(Struct, frozen=True, tag="group"):
     """The same for the first worker that is learnt of a group."""
 
     row: ReaderRow
+    is_for_named: bool = False
+    """Whether it selects the messages of `UnnamedReaders`, instead of the others."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
-        if record.is_from_client and self.row.kind is ReaderKind.SHARE:  # its broker has chosen the worker
-            return None
-        if record.served is None and matches(self.row.filter, record.topic):
+        is_selected = (record.served is not None) == self.is_for_named and matches(self.row.filter, record.topic)
+        if is_selected and not self._has_job(record, member):
             return structs.replace(record, group=self.row.group_key)
         return None
+
+    def _has_job(self, record: TopicRecord, member: PeerId) -> bool:
+        if self.is_for_named and record.group is None:  # its workers take the readers' copy
+            return True
+        if record.served_groups is not None:
+            return self.row.group_key in record.served_groups
+        is_left_to_broker = record.is_from_client and self.row.kind is ReaderKind.SHARE
+        return is_left_to_broker or member in (record.served or ())
 
 
 class UnnamedReaders(Struct, frozen=True, tag="unnamed"):
@@ -96,7 +105,7 @@ class UnnamedReaders(Struct, frozen=True, tag="unnamed"):
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
-        rows = self.selection.of(record.topic)
+        rows = [each for each in self.selection.of(record.topic) if record.group is None or not each.is_worker]
         if rows and record.served is not None and member not in record.served:
             return _for_rows(record, rows)
         return None

@@ -71,6 +71,8 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     purpose: CopyPurpose = CopyPurpose.READERS
     group: Annotated[bytes, Meta(max_length=8)] | None = None
     """The key of the group whose job it is, and of no other reader. None: the groups choose by ``sent_to``."""
+    served_groups: tuple[bytes, ...] | None = None
+    """In a copy for unknown readers, the keys of groups that have the job; None if not recorded. It is never sent."""
 
 
 class GapSubject(Struct, frozen=True):

@@ -35,6 +35,8 @@ class Publications(Struct):
     messages: list[MqttMessage] = []
     updated: dict[int, list[PeerId] | None] = {}
     """The sites that get a message in an update, by index; see `BrokerRealm.publish_soon`."""
+    shares: dict[int, tuple[str, ...]] = {}
+    """The shared subscriptions that have got a message of QoS 1 or 2, by index."""
     packets: dict[int, tuple[int, int]] = {}
     """The partition of a persistent session and the packet id of its QoS 2 message, by index."""
     released: list[tuple[int, int]] = []
@@ -82,6 +84,8 @@ def _note_receivers(
 ) -> None:
     if updated:
         pending.updated[len(pending.names)] = [site.peer for site in updated]
+    if route.groups:
+        pending.shares[len(pending.names)] = tuple([group.text for group in route.groups])
     if packet.message.qos != 2:
         return
     pending.index_by_id[packet.packet_id] = len(pending.names)

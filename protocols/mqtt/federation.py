@@ -99,7 +99,7 @@ class Federation:
         self._table.remove(site.record.interest.names, site)
         for text in site.record.interest.shares:
             self._table.leave_group(text, site)
-        site.record.interest = interest
+        site.record.interest, site.has_told_interest = interest, True
         site.is_leaf |= bool(interest.hub)
         site.is_indirect = bool(interest.hub) and self._realm.is_leaf(self._realm.own)
         self._table.add(interest.names, site)

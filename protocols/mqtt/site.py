@@ -133,6 +133,8 @@ class MqttSite:
         self.earlier_wills: dict[int, Will] = {}
         """The retained wills from before this start. It may have withdrawn them, so only its removal revives them."""
         self._wills_bytes = 0
+        self.has_told_interest: bool = False
+        """Whether it has said what its clients subscribe to."""
         self.lacks_interest: bool = True
         self.interests_sent: int = 0
         self.interests_confirmed: int = 0

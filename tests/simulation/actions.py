@@ -1,5 +1,7 @@
 """What an operator does during the faults. Each function adds one action to a draft, and messages around it. Pure."""
 
+from random import Random
+
 from tests.simulation.plan import DAY_S, ROLLBACKS
 
 _REPLACEABLE = ("publish", "mqtt0", "mqtt1", "mqtt2", "program")
@@ -76,6 +78,8 @@ def _install(draft, offline_s):
     (other,), site, at_s = draft.machines(1), draft.new_machine(), draft.moment_s()
     sender = draft.publisher(site)
     draft.subscriber(other, sender)
+    if worker := Random(f"worker {draft.plan.seed}").choice(["shared", "group", None]):
+        draft.reader(worker, other, sender)
     draft.step(at_s, "install", site, offline_s)
     draft.send(sender, at_s, at_s + offline_s / 2, at_s + offline_s + 3)
     return sender

@@ -26,8 +26,10 @@ from dep2p.daemon.mqtt.headers import (
 )
 from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
+from dep2p.daemon.mqtt.shared_jobs import share_keys
 from dep2p.daemon.mqtt.trace_events import trace_jobs
 from dep2p.delivery.audience import Audience
+from dep2p.delivery.audience_finder import BrokerShares
 from dep2p.delivery.entry import TopicDraft
 from dep2p.delivery.topic_batches import append_batch
 from dep2p.delivery.topic_entry import TopicEntry
@@ -58,6 +60,13 @@ _VALUES_BACKLOG_MAX: Final = 256, 262_144
 _ONLY_HERE: Final = Audience(readers=[], capturing=[], patterns=[], present=[])
 """For a message that leaves this node neither by the log nor by gossip."""
 _NOT_KEPT: Final = (SealedContentError, StoreError, DeliveryQueueFullError, StreamClosedError)
+_Shares = tuple[str, ...] | None
+
+
+def _served_shares(batch: Publications, index: int) -> _Shares:
+    """Return the shared subscriptions that have a message. None: no other is owed it, as with QoS 0 or a will."""
+    is_acknowledged = batch.acks and batch.messages[index].qos
+    return batch.shares.get(index, ()) if is_acknowledged else None
 
 
 class _Progress(Struct):
@@ -70,7 +79,7 @@ class _Progress(Struct):
     """See `RealmPublisher._unwanted`."""
     sent: int = 0
     """The messages before this one have gone to the log or to gossip, or have failed."""
-    audiences: dict[str, Audience] = {}
+    audiences: dict[tuple[str, _Shares], Audience] = {}
     follows_log: bool = False
     """Whether QoS 0 goes through the log, because in gossip it could overtake the client's earlier messages."""
     is_order_checked: bool = False
@@ -276,10 +285,10 @@ class RealmPublisher:
 
     async def _audience_in(self, progress: _Progress, index: int) -> Audience:
         """Find the audience of a topic once for each batch."""
-        name = progress.batch.names[index]
-        if name not in progress.audiences:
-            progress.audiences[name] = await self._audience(name, progress.batch.messages[index])
-        return progress.audiences[name]
+        name, served = key = progress.batch.names[index], _served_shares(progress.batch, index)
+        if key not in progress.audiences:
+            progress.audiences[key] = await self._audience(name, progress.batch.messages[index], served)
+        return progress.audiences[key]
 
     async def _append_run(self, progress: _Progress, audience: Audience | None) -> bool:
         """Append the next ordinary messages that have this audience, and return whether the log took any."""
@@ -440,26 +449,34 @@ class RealmPublisher:
             for name, message in dict(zip(batch.names, batch.messages, strict=True)).items():
                 route = self._dispatch.table.route(message.topic)
                 if not self._sites_of(message) and (route.sites or self._declining(name, message)):
-                    audience = await self._audience(name, message)
+                    audience = await self._audience(name, message, None)
                     may_be_kept = audience.is_provisional or audience.capturing or audience.groups
                     if not may_be_kept and {*audience.readers, *audience.present} <= {self._own}:
                         found.add(name)
         return found
 
-    async def _audience(self, name: str, message: MqttMessage) -> Audience:
+    async def _audience(self, name: str, message: MqttMessage, served: _Shares) -> Audience:
         await self._topics.prepare_for_client(name)
-        return self._audience_now(name, message)
+        return self._audience_now(name, message, served)
 
-    def _audience_now(self, name: str, message: MqttMessage) -> Audience:
+    def _audience_now(self, name: str, message: MqttMessage, served: _Shares) -> Audience:
         realm, declining = self._dispatch.realm, self._declining(name, message)
 
         def is_left_out(peer: PeerId) -> bool:
             return peer in declining or not realm.allows(peer, RightKind.SUBSCRIBE, name)
 
+        def may_have_missed(peer: PeerId, text: str) -> bool:
+            site, groups = self._sites.get(peer), self._dispatch.table.route(message.topic).groups
+            is_unheard = site is None or not site.has_told_interest
+            is_just_back = site is not None and not site.is_up and self._topology.is_reachable(peer)
+            is_news = is_unheard or is_just_back or any(each.text == text for each in groups)
+            return is_news and realm.allows(peer, RightKind.SUBSCRIBE, name)
+
+        shares = None if served is None else BrokerShares(share_keys(served), may_have_missed)
         sites = [each.peer for each in self._sites_of(message)]
         if sites and message.retain:
             sites += self._keeping_hubs(message)
-        audience = self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out)
+        audience = self._topics.audience_of_client(name, self._ttl_s, sites, is_left_out, shares)
         return replace(audience, present=[peer for peer in audience.present if peer not in declining])
 
     def _reachable_of(self, audience: Audience) -> Audience:
@@ -512,7 +529,7 @@ class RealmPublisher:
         entry = await self._topics.entry_of_client(audience, name, message.payload, headers, ttl_s)
         entry.origin = self
         if audience is not _ONLY_HERE and (message.qos or message.will_id):
-            entry.readdress = partial(self._audience_now, name, message)
+            entry.readdress = partial(self._audience_now, name, message, _served_shares(batch, index))
         if message.qos:
             entry.refusals = batch.log_refusals
         elif not message.will_id:

@@ -40,6 +40,11 @@ def _rows_of(text: str, state: RowState = RowState.OPEN) -> list[ReaderRow]:
     return [ReaderRow(name, ReaderKind.SHARE, state, text) for name in parse_filter(text).names if not is_local(name)]
 
 
+def share_keys(texts: Sequence[str]) -> tuple[bytes, ...]:
+    """Return the keys that the log has for shared subscriptions."""
+    return tuple(row.group_key for text in texts for row in _rows_of(text))
+
+
 def _job_id(arrival: Arrival, row: ReaderRow) -> int:
     given = arrival.message.headers.own.get(OwnHeader.MQTT_JOB) if arrival.is_from_client else None
     return int.from_bytes(given[:8]) if isinstance(given, bytes) else job_id_of(arrival.message.id, row.group)
