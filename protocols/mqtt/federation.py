@@ -77,6 +77,7 @@ class Federation:
             self._space, peer, replace(record, interest=SiteInterest()), random_id(self._rng)
         )
         self._set_interest(site, record.interest)
+        site.has_told_interest = record.interest != SiteInterest()
         self.start_over(site)
         return site
 
@@ -99,7 +100,7 @@ class Federation:
         self._table.remove(site.record.interest.names, site)
         for text in site.record.interest.shares:
             self._table.leave_group(text, site)
-        site.record.interest, site.has_told_interest = interest, True
+        site.record.interest = interest
         site.is_leaf |= bool(interest.hub)
         site.is_indirect = bool(interest.hub) and self._realm.is_leaf(self._realm.own)
         self._table.add(interest.names, site)
@@ -311,6 +312,7 @@ class Federation:
             self.start_over(site)
 
     def _take_interest(self, site: MqttSite, interest: SiteInterest | None, now: float) -> None:
+        site.has_told_interest |= interest is not None
         if interest is None or interest == (before := site.record.interest):
             return
         # Its workers may have ended with a crash, or with a stop that it has not finished yet.
