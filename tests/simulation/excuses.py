@@ -515,11 +515,13 @@ class Excuses:
         return self.paths.due_s(path, since_s, within_s + self._turns_s(message), have_met=have_met)
 
     def _enrolled_s(self, machines):
-        """Return by when the admin must have admitted those of some machines that were installed during the faults."""
-        if "governed" not in self._plan.options or len(machines) == 1:
-            return -math.inf
-        installs = [each for each in self._during(0, kinds=["install"]) if each.step.machine in machines]
-        return max((self.paths.due_s({0, each.step.machine}, each.began_s) for each in installs), default=-math.inf)
+        """Return by when those of some machines that were installed during the faults must have been admitted."""
+        admins, due_s = [0] * ("governed" in self._plan.options), -math.inf
+        for install in self._during(0, kinds=["install"]) if len(machines) > 1 else ():
+            if (number := install.step.machine) in machines:
+                needed = {number, self._plan.introducer_of(number), *admins}
+                due_s = max(due_s, self.paths.due_s(needed, install.began_s))
+        return due_s
 
     def _at_bounds(self, message):
         """Return the receivers of a message that may have been at a bound, with all their readers."""

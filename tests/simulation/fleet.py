@@ -90,8 +90,7 @@ class Fleet:
             return Realm.governed(REALM, admin=self.peers[0], authority=Identity.generate()), ()
         if number == 0:
             return Realm.generate(REALM), ()
-        first = number - 1 if plan.topology == "line" else number % plan.hubs if plan.is_hidden(number) else 0
-        async with self.client(first) as hub:
+        async with self.client(plan.introducer_of(number)) as hub:
             addrs = await hub.listen_addrs()
         async with self.client(0) as admin:
             if "governed" in plan.options:

@@ -188,6 +188,12 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
             return machine >= self.hubs
         return self.topology == "lan" and machine == 3
 
+    def introducer_of(self, number):
+        """Return the only machine whose address a new member is given."""
+        if self.topology == "line":
+            return number - 1
+        return number % self.hubs if self.is_hidden(number) else 0
+
     def is_hidden(self, machine):
         """Whether it is behind a router, so that others need a relay to dial it."""
         return machine >= self.hubs and self.topology in ("leaves", "nat", "chain")
