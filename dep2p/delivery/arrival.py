@@ -73,6 +73,8 @@ class Arrival(Struct, eq=False):
     """Whether it has come before on another link."""
     refusal: str = ""
     """Why one of its readers here will never get it."""
+    is_unreadable: bool = False
+    """Whether that is a seal which this node cannot open, so that no program will get it either."""
     departure: str = ""
     """Why the reader that it was sent for will not return. It is a refusal only if there is no other reader."""
     payload: bytes | None = None

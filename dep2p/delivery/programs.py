@@ -47,6 +47,13 @@ class _Verdict(NamedTuple):
     kind: TopicVerdict
     reason: str = ""
 
+    def settle(self, arrival: Arrival) -> None:
+        """Tell the sender. Another reader's refusal has waited for this, since it makes the sender let go."""
+        if arrival.refusal:
+            arrival.source.settle(arrival, "rejected", arrival.refusal)
+        else:
+            arrival.source.settle(arrival, self.kind, self.reason)
+
 
 _HANDLED: Final = _Verdict("handled")
 
@@ -197,10 +204,7 @@ class ProgramFeed:
         known = self._verdicts.of(arrival.message.id)
         if known is None:
             return False
-        if arrival.refusal:
-            arrival.source.settle(arrival, "rejected", arrival.refusal)
-        else:
-            arrival.source.settle(arrival, known.kind, known.reason)
+        known.settle(arrival)
         if known.kind == "rejected":
             self._allow_replay(arrival.message.id)
         return True
@@ -317,9 +321,6 @@ class ProgramFeed:
             self._overtaken.add(subscription, message_id, is_settled=not holders)
 
     def _await(self, arrival: Arrival, verdict: TopicVerdict) -> None:
-        if arrival.refusal:
-            arrival.source.settle(arrival, "rejected", arrival.refusal)
-            return
         if len(self._awaited) >= _AWAITED_MAX:
             self._context.counts["topic_questions_forgotten"] += _AWAITED_MAX // 16
             self._awaited = dict(islice(self._awaited.items(), _AWAITED_MAX // 16, None))
@@ -438,7 +439,7 @@ class ProgramFeed:
             self._holders.pop(message_id, None)
             self._origins.pop(message_id, None)
             for arrival in self._awaited.pop(message_id, ()):
-                arrival.source.settle(arrival, verdict.kind, verdict.reason)
+                verdict.settle(arrival)
         if self._room.tasks:
             self._room.wake_all()
 

@@ -58,6 +58,9 @@ class BrokerReader(Protocol):
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
 
+    def note_unwanted(self, arrival: Arrival) -> None:
+        """Set the ``departure`` of a message that no session wants, if its client has moved."""
+
     def take_jobs(self, jobs: Sequence[Arrival]) -> None:
         """Give jobs to their shared subscriptions, once each, and set the ``refusal`` of those that are not taken."""
 
@@ -153,7 +156,11 @@ class TopicReceiver:
         for each in arrivals:
             if source.is_over:
                 return
-            if each.job_of:
+            if each.place is not None and (outcome := self.forwarded.outcome_of(*each.place)) is not None:
+                # A program has finished the copy from another route during the commit.
+                reason = each.refusal or outcome
+                source.settle(each, "rejected" if reason else "handled", reason)
+            elif each.job_of:
                 await self._jobs.offer(each, each.job_of)
             elif each.purpose is CopyPurpose.ONLY_CAPTURES:
                 source.settle(each, "kept" if each.is_kept else "rejected", each.refusal)
@@ -172,7 +179,7 @@ class TopicReceiver:
 
     def has_handled(self, key: str, run: bytes, number: int) -> bool:
         """See `ArrivalReader`."""
-        return self.forwarded.has_handled(key, run, number)
+        return self.forwarded.outcome_of(key, run, number) == ""
 
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
         """Tell subscriptions, once, how many messages of each topic a sender has given up. See `ArrivalReader`."""
@@ -255,7 +262,7 @@ class TopicReceiver:
         except PublishRefusedError:
             return "a validator of the topic refused it"
         except SealedContentError as error:
-            arrival.refusal = str(error)
+            arrival.refusal, arrival.is_unreadable = str(error), True
         return arrival.refusal if is_judged else ""
 
     # Shared subscriptions
@@ -289,6 +296,9 @@ class TopicReceiver:
         """Have both commit messages. Returns False if that must be repeated, which neither takes for new messages."""
         broker = self.broker
         if broker is not None:
+            for each in arrivals:
+                if each.payload is None and not self._is_read_here(each):  # so it has stayed sealed
+                    broker.note_unwanted(each)
             await broker.take([each for each in arrivals if self._is_for_broker(each)])
         is_captured = await self._capture([each for each in arrivals if each.purpose is not CopyPurpose.NO_CAPTURES])
         if broker is not None:
@@ -396,10 +406,10 @@ class TopicReceiver:
     def _settle_unread(self, arrival: Arrival) -> None:
         """Settle a message that no program has taken."""
         message, settle = arrival.message, arrival.source.settle
-        if arrival.refusal:
-            settle(arrival, "rejected", arrival.refusal)
-        elif self._programs.is_awaited(arrival):
+        if self._programs.is_awaited(arrival) and not arrival.is_unreadable:
             settle(arrival, "unsubscribed")
+        elif arrival.refusal:
+            settle(arrival, "rejected", arrival.refusal)
         elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
             self._programs.forget(arrival)
             if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):

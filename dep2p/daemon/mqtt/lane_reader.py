@@ -137,6 +137,13 @@ class LaneReader:
         await self._take_in_order(arrivals)
         self._values.door.settle(self._clock())
 
+    def note_unwanted(self, arrival: Arrival) -> None:
+        """See `BrokerReader`."""
+        message, published_s = arrival.message, self._clock() - arrival.age_s
+        if not arrival.is_from_client and self._failover.was_for_moved_client(message.topic, published_s):
+            arrival.departure = _MOVED
+            self._remember(message.id, _MOVED)  # it may wait for a program, and the client may return
+
     def take_jobs(self, jobs: Sequence[Arrival]) -> None:
         """See `BrokerReader`."""
         for each in jobs:
@@ -161,11 +168,7 @@ class LaneReader:
                 self._traced.arrived(native.id, native.topic, now - arrival.age_s)
             if not self._is_followed(native.topic):
                 self._pass(arrival)
-                if not arrival.is_from_client and self._failover.was_for_moved_client(
-                    native.topic, now - arrival.age_s
-                ):
-                    arrival.departure = _MOVED
-                    self._remember(native.id, _MOVED)  # it may wait for a program, and the client may return
+                self.note_unwanted(arrival)
                 continue
             arrival.is_kept = True
             if self._comes_otherwise(arrival):

@@ -204,10 +204,10 @@ class ForwardedMessages:
 
     # Outcomes
 
-    def has_handled(self, key: str, run: bytes, number: int) -> bool:
-        """See `ArrivalReader`."""
+    def outcome_of(self, key: str, run: bytes, number: int) -> str | None:
+        """Return `RunOutcomes.of` for a message of an author's lane."""
         is_known = key in self._changed or bool(self._notes.get(key))
-        return is_known and self._outcomes(key).of(run, number) == ""
+        return self._outcomes(key).of(run, number) if is_known else None
 
     def _outcomes(self, key: str) -> RunOutcomes:
         if key not in self._changed:
