@@ -200,6 +200,9 @@ class _Judge:
                     told = 0  # like a message, a gap may repeat
                 told, before_s = told + gap.detail.count, gap.at_s
                 lacked.update(each for each in sent if self._may_lack(each, gap.at_s, arrivals, group))
+                for twin, back_s in self._excuses.gap_sharers(gap):
+                    its = self._arrivals((twin,))
+                    lacked.update(each for each in sent if self._may_lack(each, back_s, its, (twin,)))
                 if told > len(lacked) and not self._excuses.paths.during(0, gap.at_s, ROLLBACKS):
                     yield Breach(f"false gap: {reader.kind}", f"{gap}, but it lacked {len(lacked)} and was told {told}")
 

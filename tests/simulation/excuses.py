@@ -4,6 +4,7 @@ import math
 from bisect import bisect_left, bisect_right
 from functools import cache
 from itertools import accumulate
+from operator import attrgetter
 
 from dep2p.base.limits import Limits
 from dep2p.config.mqtt import MqttConfig
@@ -445,6 +446,18 @@ class Excuses:
         if (sender.kind, group[0].kind) != ("mqtt0", "program"):
             return False
         return self.paths.is_broken(self.machines(sender, group), sent_s, sent_s + NEWS_S)
+
+    def gap_sharers(self, gap):
+        """For a gap at a program's return, yield the others with its filter, and when their node was back."""
+        reader = self._actors[gap.who]
+        returns = (*self._events[gap.who, "resumed"], *self._events[gap.who, "subscribed"])
+        if reader.kind != "program" or not any(0 <= gap.at_s - each.at_s < 1 for each in returns):
+            return
+        place = attrgetter("kind", "machine", "channel", "only_topic")
+        twins = [each for each in self._plan.readers if each != reader and place(each) == place(reader)]
+        for outage in self._during(gap.at_s - _RETURN_S, gap.at_s, set(DAEMON_STEPS) - {"freeze"}):
+            if outage.step.machine == reader.machine:
+                yield from ((each, outage.ended_s) for each in twins)
 
     def may_warn(self, gap):
         """Whether a gap only says that a capture of plain publishes was down, which has no means to count them."""
