@@ -92,7 +92,14 @@ class DeliveryInbound:
         indexes = [index for index, each in enumerate(asked.places) if self._has_handled(peer, each)]
         has_read_gaps = bool(asked.gaps_id) and self.topics.report_gaps(peer, asked.gaps, asked.gaps_id)
         is_final = not any(each.key in keys for each in self._receiving[peer])
-        return PlacesHandled(indexes, is_final, has_read_gaps)
+        undecided = [index for index, each in enumerate(asked.places) if self._is_undecided(peer, each)]
+        return PlacesHandled(indexes, is_final, has_read_gaps, undecided)
+
+    def _is_undecided(self, peer: PeerId, place: SentPlace) -> bool:
+        window = self._windows.get(peer, {}).get(place.lane)
+        if window is None or window.epoch != place.epoch or self._has_handled(peer, place):
+            return False
+        return window.is_undecided(place.number) and bool(self.links_of(peer, window))
 
     def _has_handled(self, peer: PeerId, place: SentPlace) -> bool:
         window = self._windows.get(peer, {}).get(place.lane)

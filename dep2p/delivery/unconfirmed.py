@@ -103,7 +103,8 @@ class UnconfirmedLosses:
                     return
                 with suppress(Dep2pError):
                     connection = await self._gate.connect(peer, timeout_s=self._gate.dial_timeout_s)
-                    is_answered = await self.ask(connection, is_last=count == _ROUNDS_MAX)
+                    is_last = count == _ROUNDS_MAX
+                    is_answered = await self.ask(connection, is_last=is_last, may_wait=not is_last)
                     if is_answered and (count > _CARRIER_ROUNDS or self._log.is_caught_up(peer)):
                         await self._tell_gaps(connection)
         finally:
@@ -120,8 +121,11 @@ class UnconfirmedLosses:
             if answer is not None and answer.has_read_gaps:
                 gaps.confirm(peer, report)
 
-    async def ask(self, connection: Connection, *, is_last: bool = False) -> bool:
-        """Ask once, if there is a question. Returns False if some losses have got no answer: they stay listed."""
+    async def ask(self, connection: Connection, *, is_last: bool = False, may_wait: bool = False) -> bool:
+        """Ask once, if there is a question. Returns False if some losses have got no answer: they stay listed.
+
+        ``may_wait``: keep undecided messages out of the gap. A new link must not, since it ends the one that has them.
+        """
         peer, context = connection.peer, self._context
         if _NOTE + peer not in context.notes:
             return True
@@ -140,10 +144,13 @@ class UnconfirmedLosses:
                 if index in handled and message.id in listed:
                     listed.remove(message.id)
                     self._log.take_back_loss(message)
+            undecided = set(answer.undecided if may_wait else ())
+            doubted -= Counter(context.gaps.key_of(each) for at, each in enumerate(asked.values()) if at in undecided)
+            context.gaps.doubted[peer] -= doubted
             if context.notes.get(_NOTE + peer) != noted:  # more were lost while the answer was on its way
-                context.gaps.doubted[peer] -= doubted
                 return False
-            context.gaps.doubted.pop(peer, None)
+            if not undecided:
+                del context.gaps.doubted[peer]
             if answer.is_final or is_last:
                 context.note(_NOTE + peer, None)
             return True

@@ -91,6 +91,13 @@ class ReceiveWindow:
             return number in self._done
         return not any(low <= number <= high for low, high in self._skipped)
 
+    def is_undecided(self, number: int) -> bool:
+        """Whether a message awaits its result, or may still come. A link brings none after a later one."""
+        if number in self._working or number in self._waiting:
+            return True
+        last_handled = next(reversed(self._done), self.floor)
+        return number > last_handled and number not in self._rejected
+
     def begin_next(self, number: int) -> bool:
         """Do as `begin` for a message that has just the next number, the usual case. Returns False for others."""
         if number != self.floor + 1 or self._working or self._rejected or self._waiting or self._done:

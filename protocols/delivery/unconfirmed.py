@@ -37,3 +37,5 @@ class PlacesHandled(Struct, array_like=True, frozen=True):
     """False while one of those lanes has a link, whose handlers may still finish."""
     has_read_gaps: bool = False
     """Whether they have come before, and have left the buffers of their programs."""
+    undecided: Annotated[list[int], Meta(max_length=ASKED_MAX)] = []
+    """The indexes of those that an open link may still bring, or has brought without a result so far."""
