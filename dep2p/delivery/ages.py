@@ -33,6 +33,7 @@ class MessageAges:
         self._on_downtime = on_downtime
         self._asleep_s = asleep_s()
         self._clock = AgeClock(stored, self.started_s + self._asleep_s, time.time())
+        self.downtime_s: float = self._clock.downtime_s
         self._looked_s = self._stored_s = -math.inf
         self.store()
 

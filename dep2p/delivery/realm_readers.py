@@ -139,6 +139,7 @@ class RealmReaders:
 
     def _on_loaded(self) -> None:
         self.inferred.on_loaded()
+        self.known.discount_downtime()
         self.known.review_all()
         self.touch.start()
 

@@ -40,7 +40,9 @@ class AgeClock:
 
     def __init__(self, stored: AgeClockState | None, running_s: float, unix_s: float) -> None:
         self.state: AgeClockState = stored or AgeClockState(unix_s)
-        self.state.time_s += self._measure_downtime_s(unix_s)
+        self.downtime_s: float = self._measure_downtime_s(unix_s)
+        """The time between the stored state and this start."""
+        self.state.time_s += self.downtime_s
         self.state.machine_offset_s = self.state.time_s - unix_s
         self._base_s = self.state.time_s - running_s
 

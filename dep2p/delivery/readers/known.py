@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 import trio
-from msgspec import Struct, msgpack
+from msgspec import Struct, msgpack, structs
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.errors import ProtocolError
@@ -102,6 +102,19 @@ class KnownReaders:
         finally:
             for end in ends:
                 end()
+
+    def discount_downtime(self) -> None:
+        """Count the time that a realm's only hub was off as nobody's absence.
+
+        Its leaves could not come back meanwhile, and it keeps no copies for late readers, as other nodes do.
+        """
+        if self._topology.expects_informant():
+            return
+        ages = self._context.ages
+        for member, listing in list(self.directory.members.items()):
+            if listing.away_since_s is not None:
+                since_s = min(listing.away_since_s + ages.downtime_s, ages.now_s())
+                self.directory.set(member, structs.replace(listing, away_since_s=since_s))
 
     def review_soon(self) -> None:
         """Note that any member may have come or gone."""
