@@ -34,6 +34,7 @@ from dep2p.protocols.delivery.records import RECORDS_MAX
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
+from dep2p.protocols.mqtt.refused_places import was_refused, with_refusal
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.topics import parse_filter
@@ -47,6 +48,8 @@ _MOVED: Final = "its MQTT client had moved to another site"
 _RECENT_MAX: Final = 32_768
 _SPAN: Final = "/span"
 """Ends the name of a cursor whose epoch is a span's first number, followed by its run."""
+_REFUSED: Final = "/refused"
+"""Ends the name of a cursor whose epoch is the result of `with_refusal`."""
 _NUMBER_BYTES: Final = 8
 
 
@@ -71,6 +74,12 @@ def _was_taken(cursors: dict[str, tuple[bytes, int]], arrival: Arrival) -> bool:
     key, epoch, number = _place_in_link(arrival)
     stored_epoch, stored_number = cursors.get(key, (b"", 0))
     return epoch == stored_epoch and number <= stored_number
+
+
+def _was_refused(cursors: dict[str, tuple[bytes, int]], arrival: Arrival) -> bool:
+    lane, numbering, number = arrival.place or _place_in_link(arrival)
+    stored, _last = cursors.get(lane + _REFUSED, (b"", 0))
+    return was_refused(stored, numbering, number)
 
 
 class LaneReader:
@@ -220,9 +229,6 @@ class LaneReader:
     def _note_taken(self, arrival: Arrival, route: TopicRoute) -> None:
         """Commit the place of a program's message with its deliveries, if the sessions have all before it."""
         window, number = self._passed.get(arrival.source.key, (None, 0))
-        if arrival.refusal:
-            self._pass(arrival)
-            return
         if arrival.place is not None:
             lane, run, last = arrival.place
             span = _span_of(self._federation.cursors, lane, run)
@@ -251,6 +257,8 @@ class LaneReader:
             self._take_over(arrival, route)
         if _was_taken(self._federation.restored_cursors, arrival):
             self._remember(message_id, "")  # another link may bring it too
+            if _was_refused(self._federation.restored_cursors, arrival):
+                self._refuse(arrival)
             return False
         if message_id in self._full_places and self._full_places[message_id] != (arrival.place or (key, epoch, number)):
             del self._full_places[message_id]
@@ -261,13 +269,22 @@ class LaneReader:
         self._remember(message_id, "")
         return True
 
+    def _refuse(self, arrival: Arrival) -> None:
+        """Note that a session had no room for a program's message. That is committed with its other deliveries."""
+        message_id, cursors = arrival.message.id, self._federation.cursors
+        arrival.refusal = self._recent[message_id] = BACKLOG_FULL
+        lane, numbering, number = self._full_places[message_id] = arrival.place or _place_in_link(arrival)
+        if not _was_refused(cursors, arrival):
+            stored, _last = cursors.get(lane + _REFUSED, (b"", 0))
+            self._federation.advance(lane + _REFUSED, with_refusal(stored, numbering, number), number, is_stored=True)
+
     def _take_over(self, arrival: Arrival, route: TopicRoute) -> None:
         """Treat a program's message that gossip has delivered as if its lane had done so."""
         message_id = arrival.message.id
         arrival.refusal = self._gossiped.pop(message_id)
         self._remember(message_id, arrival.refusal)
         if arrival.refusal:
-            self._full_places[message_id] = arrival.place or _place_in_link(arrival)
+            self._refuse(arrival)
         self._note_taken(arrival, route)
 
     def has_taken(self, message_id: bytes) -> bool:
@@ -306,8 +323,7 @@ class LaneReader:
                     route, message, arrival.message.id, now, is_late, arrival.may_reach, origin
                 )
             if counts["messages_dropped_backlog_full"] > dropped:
-                arrival.refusal = self._recent[arrival.message.id] = BACKLOG_FULL
-                self._full_places[arrival.message.id] = arrival.place or _place_in_link(arrival)
+                self._refuse(arrival)
             if arrival.record is not None:
                 self._note_taken(arrival, route)
         self._traced.passing_on(b"")

@@ -1,0 +1,45 @@
+"""Which messages of a lane a full session has dropped, in the form in which a broker stores that. Pure.
+
+A lane repeats a message until the node's programs have handled it too, perhaps after a restart. The sessions must then
+not get it again, and its sender must still hear of the refusal.
+
+>>> stored = with_refusal(with_refusal(b"", b"run", 4), b"run", 6)
+>>> [was_refused(stored, b"run", number) for number in (4, 5, 6)]
+[True, False, True]
+"""
+
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+_SPANS_MAX: Final = 256
+"""Beyond this, the oldest two become one: a receipt may then fail needlessly, but does not succeed falsely."""
+
+
+class _Span(Struct, array_like=True):
+    numbering: bytes
+    low: int
+    high: int
+
+
+def _spans(stored: bytes) -> list[_Span]:
+    return msgpack.decode(stored, type=list[_Span]) if stored else []
+
+
+def with_refusal(stored: bytes, numbering: bytes, number: int) -> bytes:
+    """Add a message. ``numbering`` is its run, or the epoch of its link."""
+    spans = _spans(stored)
+    if spans and (spans[-1].numbering, spans[-1].high + 1) == (numbering, number):
+        spans[-1].high = number
+    else:
+        spans.append(_Span(numbering, number, number))
+    if len(spans) > _SPANS_MAX:
+        oldest = spans.pop(0)
+        if oldest.numbering == spans[0].numbering:
+            spans[0].low = min(oldest.low, spans[0].low)
+    return msgpack.encode(spans)
+
+
+def was_refused(stored: bytes, numbering: bytes, number: int) -> bool:
+    """Whether `with_refusal` has added a message."""
+    return any(each.numbering == numbering and each.low <= number <= each.high for each in _spans(stored))
