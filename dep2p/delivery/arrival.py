@@ -148,6 +148,9 @@ class ArrivalReader(Protocol):
         """Whether a message of an author's lane was handled, by whichever route it came."""
         ...
 
+    def count_gaps(self, author: PeerId, gaps: dict[str, int]) -> None:
+        """Tell programs of lost messages that nobody will report again."""
+
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
         """Pass on the `RecordBatch.gaps` of an author's lane. Returns `PlacesHandled.has_read_gaps`."""
         ...

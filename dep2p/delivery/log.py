@@ -20,6 +20,7 @@ from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.bounds import LogBounds
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry, SingleEntry
+from dep2p.delivery.gaps import makes_gap
 from dep2p.delivery.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.receive_link import STORE_RETRY_S
@@ -55,8 +56,8 @@ from dep2p.protocols.delivery.lanes import (
     split_key,
 )
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON, CopyPurpose, decode_topic_record
-from dep2p.protocols.delivery.sender import NOT_TAKEN, DeliveryPolicy
+from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON
+from dep2p.protocols.delivery.sender import DeliveryPolicy
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.protocols.rights.right_set import RightKind, denial_text
@@ -550,7 +551,7 @@ class MessageLog:
             message.reason = EXPIRED_WHILE_OFF
         if message.lane == UNASKED_LANE:
             self.unaddressed.lost(message)
-        elif _makes_gap(message) and (not message.was_refused or self._lacked_right(message)):
+        elif makes_gap(message) and (not message.was_refused or self._lacked_right(message)):
             self.context.gaps.add(message.peer, self.context.gaps.key_of(message))
         lost = LostMessage(
             peer=message.peer,
@@ -593,7 +594,7 @@ class MessageLog:
     def take_back(self, message: LostMessage) -> None:
         """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""
         self.lost.remove([message])
-        if _makes_gap(message):
+        if makes_gap(message):
             self.context.gaps.remove(PeerId(message.peer), {self.context.gaps.key_of(message): 1})
 
     def take_back_loss(self, message: LostMessage) -> None:
@@ -614,18 +615,6 @@ class MessageLog:
             from dep2p.delivery.trace_events import trace_hold
 
             trace_hold(self.context.trace_log, message, state, self.context.realm_id)
-
-
-def _makes_gap(message: Receipt | LostMessage) -> bool:
-    """Whether a lost message was for subscriptions that were there to take it."""
-    if not message.topic or message.reason == NOT_TAKEN:
-        return False
-    if message.head:
-        return True
-    from dep2p.protocols.delivery.readers.rows import is_share_key
-
-    record = decode_topic_record(message.body)
-    return record.purpose is not CopyPurpose.ONLY_CAPTURES and not is_share_key(record.group or b"")
 
 
 def _harmless_end(message: Receipt) -> str:

@@ -152,7 +152,7 @@ class ProgramFeed:
         topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
         if self.filters.is_returning(topic):
             return True
-        is_owed_to_program = was_returned or arrival.is_for_programs
+        is_owed_to_program = was_returned or arrival.is_for_programs or self._context.is_draining
         return is_owed_to_program and self.filters.was_read(topic)
 
     def forget(self, arrival: Arrival) -> None:

@@ -594,7 +594,7 @@ class ReceiveLink:
         message is too old: an app that is not running is like a node that is not connected."""
         window = self.window
         assert window is not None
-        window.wait(number)
+        window.leave(number)
         self._says_received = True
         self._counters["messages_left_no_handler" if wanted[0] == "handler" else "messages_left_no_subscription"] += 1
         if wanted in self._wanted or len(self._wanted) >= _WANTED_MAX:

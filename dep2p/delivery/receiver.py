@@ -1,5 +1,6 @@
 """The receiving end of reliable delivery in one realm: the links of all senders, and the window of each lane."""
 
+from collections import Counter
 from typing import Final
 
 from dep2p.delivery.arrival import ArrivalReader
@@ -91,19 +92,36 @@ class DeliveryInbound:
         keys = {lane_key(peer, each.lane) for each in asked.places}
         indexes = [index for index, each in enumerate(asked.places) if self._has_handled(peer, each)]
         has_read_gaps = bool(asked.gaps_id) and self.topics.report_gaps(peer, asked.gaps, asked.gaps_id)
+        self._report_left(peer, asked)
         is_final = not any(each.key in keys for each in self._receiving[peer])
         undecided = [index for index, each in enumerate(asked.places) if self._is_undecided(peer, each)]
         return PlacesHandled(indexes, is_final, has_read_gaps, undecided)
 
-    def _is_undecided(self, peer: PeerId, place: SentPlace) -> bool:
+    def _window_of(self, peer: PeerId, place: SentPlace) -> ReceiveWindow | None:
         window = self._windows.get(peer, {}).get(place.lane)
-        if window is None or window.epoch != place.epoch or self._has_handled(peer, place):
+        return window if window is not None and window.epoch == place.epoch else None
+
+    def _report_left(self, peer: PeerId, asked: PlacesAsked) -> None:
+        """Turn the messages that have expired while they waited for a program into its gap."""
+        counts = Counter[str]()
+        for place in asked.places:
+            window = self._window_of(peer, place)
+            if place.gap_key is None or window is None or self._has_handled(peer, place):
+                continue
+            if window.forget_left(place.number):
+                counts[place.gap_key] += 1
+        if counts:
+            self.topics.count_gaps(peer, counts)
+
+    def _is_undecided(self, peer: PeerId, place: SentPlace) -> bool:
+        window = self._window_of(peer, place)
+        if window is None or self._has_handled(peer, place):
             return False
         return window.is_undecided(place.number) and bool(self.links_of(peer, window))
 
     def _has_handled(self, peer: PeerId, place: SentPlace) -> bool:
-        window = self._windows.get(peer, {}).get(place.lane)
-        if window is not None and window.epoch == place.epoch and window.has_handled(place.number):
+        window = self._window_of(peer, place)
+        if window is not None and window.has_handled(place.number):
             return True
         return bool(place.run) and self.topics.has_handled(lane_key(peer, place.lane), place.run, place.number)
 

@@ -43,6 +43,7 @@ from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership
+from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.delivery.forwarding.reader import ForwardedMessages
@@ -190,10 +191,15 @@ class TopicReceiver:
         if (sender, gaps_id) in self._told_gaps:
             return not any(one.has_unread_gap() for each in counts for one in self._programs.concerned_by(each))
         self._told_gaps[sender, gaps_id] = None
-        for subject, count in counts.items():
-            if not self._rights.lacks(sender, RightKind.PUBLISH, subject.topic):
-                self._programs.report_gap(subject, count)
+        self.count_gaps(sender, gaps)
         return False
+
+    def count_gaps(self, author: PeerId, gaps: dict[str, int]) -> None:
+        """See `ArrivalReader`."""
+        for key, count in gaps.items():
+            subject = GapSubject.parse(key)
+            if not self._rights.lacks(author, RightKind.PUBLISH, subject.topic):
+                self._programs.report_gap(subject, count)
 
     # Checks
 

@@ -14,6 +14,7 @@ import trio
 from msgspec import Struct, msgpack
 
 from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.gaps import is_for_subscriptions, makes_gap
 from dep2p.delivery.lost_list import LostList
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
@@ -74,7 +75,7 @@ class UnconfirmedLosses:
     def add(self, lane: PeerSender, message: Receipt) -> None:
         """Note a lost message that may have arrived."""
         number = message.number
-        if lane.link is not None and message.tries:
+        if lane.link is not None and message.tries and makes_gap(message):
             self._context.gaps.doubted[lane.peer][self._context.gaps.key_of(message)] += 1
         spans, epoch = self._spans(lane.peer), lane.core.epoch if number < lane.core.epoch_end else b""
         span = next((each for each in spans if (each.lane, each.epoch) == (lane.lane, epoch)), None)
@@ -144,8 +145,9 @@ class UnconfirmedLosses:
                 if index in handled and message.id in listed:
                     listed.remove(message.id)
                     self._log.take_back_loss(message)
-            undecided = set(answer.undecided if may_wait else ())
-            doubted -= Counter(context.gaps.key_of(each) for at, each in enumerate(asked.values()) if at in undecided)
+            indexes = set(answer.undecided if may_wait else ())
+            undecided = [each for index, each in enumerate(asked.values()) if index in indexes and makes_gap(each)]
+            doubted -= Counter(map(context.gaps.key_of, undecided))
             context.gaps.doubted[peer] -= doubted
             if context.notes.get(_NOTE + peer) != noted:  # more were lost while the answer was on its way
                 return False
@@ -162,7 +164,9 @@ class UnconfirmedLosses:
             run = b"" if message.head else decode_topic_record(message.body).run
             epochs = [each.epoch for each in spans if each.lane == lane and each.low <= number <= each.high]
             if epochs and len(found) < ASKED_MAX:
-                found[SentPlace(lane, number, epochs[-1], run)] = message
+                is_uncounted = is_for_subscriptions(message) and not makes_gap(message)
+                gap_key = self._context.gaps.key_of(message) if is_uncounted else None
+                found[SentPlace(lane, number, epochs[-1], run, gap_key)] = message
         return found
 
     async def _request(self, connection: Connection, question: PlacesAsked) -> PlacesHandled | None:

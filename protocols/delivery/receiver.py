@@ -35,7 +35,8 @@ class ReceiveWindow:
         for low, high in done:
             self._done.update(dict.fromkeys(range(low, high + 1)))
         self._working: dict[int, None] = {}
-        self._waiting: dict[int, None] = {}
+        self._waiting: dict[int, bool] = {}
+        """True for a message that no program holds."""
         self._rejected: dict[int, str] = {}
         self._skipped: list[tuple[int, int]] = []
         """Rising ranges from 0 on, which cover every number up to the floor that no handler has taken."""
@@ -65,7 +66,7 @@ class ReceiveWindow:
                 self._rejected = {number: why for number, why in self._rejected.items() if number > hello.settled}
             self.floor = hello.settled
             if self._waiting:
-                self._waiting = {number: None for number in self._waiting if number > self.floor}
+                self._waiting = {number: left for number, left in self._waiting.items() if number > self.floor}
         self._raise_floor()
 
     def _skip_until(self, settled: int) -> None:
@@ -94,7 +95,7 @@ class ReceiveWindow:
     def is_undecided(self, number: int) -> bool:
         """Whether a message awaits its result, or may still come. A link brings none after a later one."""
         if number in self._working or number in self._waiting:
-            return True
+            return not self._waiting.get(number)
         last_handled = next(reversed(self._done), self.floor)
         return number > last_handled and number not in self._rejected
 
@@ -158,7 +159,16 @@ class ReceiveWindow:
         """Note that a message is here and that another part handles it: `finish` follows. Sent again, it is checked
         again."""
         self._working.pop(number, None)
-        self._waiting[number] = None
+        self._waiting[number] = False
+
+    def leave(self, number: int) -> None:
+        """Do as `wait` for a message that no program holds, so that only its sender has it."""
+        self._working.pop(number, None)
+        self._waiting[number] = True
+
+    def forget_left(self, number: int) -> bool:
+        """Note that the sender has given up a message. Returns True, once, if `leave` had left it there."""
+        return self._waiting.get(number, False) and self._waiting.pop(number)
 
     @property
     def has_working(self) -> bool:

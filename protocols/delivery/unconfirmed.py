@@ -18,6 +18,8 @@ class SentPlace(Struct, array_like=True, frozen=True):
     number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
     epoch: _Name
     run: _Name
+    gap_key: str | None = None
+    """Set if the author's gaps leave the message out. The reader then counts it, unless a program has it."""
 
 
 class PlacesAsked(Struct, array_like=True, frozen=True):
