@@ -31,6 +31,9 @@ async def subjects(run: Run) -> list[Result]:
         ours = [await on_daemons(crew, stack) for _ in sizes]
         for pair in (nats, *ours):
             await pair.server.call("hear_pattern")
+        for pair in ours:
+            await pair.client.call("greet_pattern")
+            await pair.server.call("reach", count=1)
         before_kb = {pid: process_rss_kb(pid) for pair in ours for pid in pair.broker_pids}
         measures = [
             partial(_measure, side, size, messages)

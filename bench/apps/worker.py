@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 import anyio.to_thread
@@ -68,6 +68,16 @@ class AppCommands:
     async def hear_pattern(self) -> None:
         """Count the messages of `spread`."""
         await self._program.hear("sensors.*.temp")
+
+    async def greet_pattern(self) -> None:
+        """Publish one message, as soon as the subscription of `hear_pattern` has reached this program's daemon."""
+        from dep2p.errors import NoPeersSubscribedError
+
+        while True:
+            with suppress(NoPeersSubscribedError):
+                await self.spread(subjects=1, count=1)
+                return
+            await asyncio.sleep(0.05)
 
     async def spread(self, subjects: int, count: int) -> dict[str, float]:
         """Publish on so many topics in turn, from where the last call ended."""
