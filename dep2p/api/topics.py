@@ -13,7 +13,7 @@ from dep2p.base.arguments import checked_by_subclasses, unchecked
 from dep2p.base.encoding.bodies import Payload, T, decoder_of, encode_message
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.handler_path import report_failure
-from dep2p.errors import Dep2pError, HandlerError, NotInRealmError
+from dep2p.errors import Dep2pError, HandlerError, NotInRealmError, is_deliberate
 from dep2p.errors.outside_text import one_line, sendable
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -198,6 +198,10 @@ class BaseSubscription(ABC):
     async def _reject(self, reason: str) -> None:
         """Fail the receipt of the message in hand, if it was published reliably."""
 
+    async def _skip(self, reason: str) -> None:
+        """Do `_reject` for a handler that has decided against its message. A durable name counts that as handled."""
+        await self._reject(reason)
+
 
 def rejection_reason(text: str) -> str:
     """Shorten the text of a handler's failure, since the node remembers those of thousands of messages."""
@@ -248,7 +252,8 @@ async def handle_messages(messages: BaseSubscription, handler: Handler, topic: s
                 await handler(message)
             except Exception as error:
                 text = report_failure(logger, "topic", topic, error)
-                await messages._reject(rejection_reason(text))  # pyright: ignore[reportPrivateUsage]
+                give_up = messages._skip if is_deliberate(error) else messages._reject  # pyright: ignore[reportPrivateUsage]
+                await give_up(rejection_reason(text))
                 if message.wants_answer:
                     with suppress(Dep2pError):  # the author is gone
                         await message.fail(text)

@@ -410,6 +410,10 @@ class ClientSubscription(BaseSubscription):
         if self._reader is not None and not self._transport.lacks(HANDLER_FEEDS):
             await self._reader.confirm(len(self._ready), reason)
 
+    async def _skip(self, reason: str) -> None:
+        if not self._is_durable:
+            await self._reject(reason)
+
     def close(self) -> None:
         """End the subscription and its iteration. Idempotent."""
         self._is_over = True

@@ -76,6 +76,7 @@ class HandlerError(WireError):
     """
 
     code = ErrorCode.HANDLER_FAILED
+    _is_received = False
 
     def __init__(self, *args: object, app_code: str | None = None, **of_other_bases: object) -> None:
         if app_code is not None:
@@ -121,7 +122,15 @@ class InvalidBodyError(HandlerError):
 def handler_error(text: str) -> HandlerError:
     """Return the error for the text of a handler's failure."""
     error = HandlerError(text)
+    error._is_received = True  # pyright: ignore[reportPrivateUsage]
     return InvalidBodyError(text) if error.app_code == InvalidBodyError.OF_MESSAGE else error
+
+
+def is_deliberate(error: Exception) -> bool:
+    """Return whether a handler has raised a HandlerError itself, and not met one in a call or in decoding a body."""
+    if not isinstance(error, HandlerError) or isinstance(error, InvalidBodyError | StreamClosedError):
+        return False
+    return not error._is_received  # pyright: ignore[reportPrivateUsage]
 
 
 class RequestTimeoutError(WireError, TimeoutError):

@@ -87,6 +87,9 @@ class HistorySubscription(Subscription):
         with trio.CancelScope(shield=True):
             await self._feeder.stop()
 
+    async def _skip(self, reason: str) -> None:
+        """Let the message count as handled: no receipt waits for a reader of history."""
+
     async def room(self) -> None:
         """Wait until the buffer takes more. A closed one never does, so that its reader comes to an end."""
         while self.holds_publishers or self._is_over:

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
-from dep2p import HandlerError, Identity, Realm, sync
+from dep2p import HandlerError, Identity, Realm, TopicMessage, sync
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.capture.test_capture import all_of
@@ -57,6 +57,19 @@ async def capturing_client(backlog=0, **options):
             await client.publish("sensors.a", b"%d" % number)
         await trio.sleep(1)
         yield client
+
+
+@asynccontextmanager
+async def two_clients(**options):
+    network, realm = MemoryNetwork(), Realm.generate("team")
+    one, two = network.host(), network.host()
+    async with (
+        Client.embedded(realm, host=one, identity=one.identity, **options) as first,
+        Client.embedded(realm, host=two, identity=two.identity, **options) as second,
+    ):
+        await second.connect((await first.listen_addrs())[0])
+        await trio.sleep(1)
+        yield first, second
 
 
 async def test_progress_within_a_backlog_is_saved_as_it_goes_and_after_an_error(autojump_clock):
@@ -195,3 +208,25 @@ async def test_what_ended_unread_with_its_only_capture_is_a_loss_of_the_durable_
             assert (await all_of(messages, 100))[-1] == b"last"
         losses = (await desk.status()).losses
         assert ["no capturing member had them" in each.text for each in losses] == ([True] if unread else [])
+
+
+@pytest.mark.parametrize("failure", ["its own", "of a request", "of the body"])
+async def test_only_a_handlers_own_handler_error_skips_without_a_loss(autojump_clock, failure):
+    async with two_clients() as (client, other):
+        await client.queues.of("team").create("readings", {"capture": "sensors.>"})
+
+        @other.on_request("store")
+        async def refuse(request):
+            raise HandlerError("the database is down")
+
+        @client.on_message("sensors.>", durable="x", retry_delay_s=5)
+        async def handle(message: TopicMessage[int]):
+            if failure == "of a request":
+                await client.request(await other.peer_id(), "store", b"")
+            raise HandlerError("no reading")
+
+        await other.handlers_ready()
+        await client.publish_reliably("sensors.a", b"x" if failure == "of the body" else b"1")
+        await trio.sleep(3)
+        assert [each.lag for each in await client.queues.of("team").durables("readings")] == [0]
+        assert len((await client.status()).losses) == (failure != "its own")
