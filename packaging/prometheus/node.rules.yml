@@ -119,6 +119,7 @@ groups:
         expr: >-
           max by (realm, member, peer, kind, cause, severity)
           (dep2p_member_findings unless on (instance) dep2p_uptime_seconds < 90)
+        for: 45s
         annotations:
           summary: The member {{ $labels.member }} needs attention ({{ $labels.kind }} {{ $labels.cause }})
           description: "Run `dep2p check --realm` on a hub, then `dep2p check` on that member."

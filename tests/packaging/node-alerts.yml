@@ -62,6 +62,7 @@ tests:
     input_series:
       - { series: 'dep2p_uptime_seconds{instance="restarted"}', values: '9000 0+60x7' }
       - { series: 'dep2p_member_findings{instance="restarted",member="south",kind="down"}', values: '_ 1 1 stale' }
+      - { series: 'dep2p_member_findings{instance="hub",member="west",kind="delays"}', values: '_ _ 1 stale' }
       - { series: 'dep2p_findings{instance="hub",kind="disk",severity="warning"}', values: '1x5 stale' }
       - { series: 'dep2p_member_findings{instance="hub",member="north",kind="store",severity="critical"}', values: '1x5 stale' }
       - { series: 'dep2p_member_findings{instance="spare",member="north",kind="store",severity="critical"}', values: '1x5 stale' }
