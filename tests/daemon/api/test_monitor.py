@@ -150,6 +150,16 @@ async def test_rates_and_history_follow_a_topic_until_no_viewer_is_left(autojump
         assert not monitor.is_running
 
 
+async def test_regular_checks_get_rates_without_keeping_the_monitor_busy(autojump_clock) -> None:
+    async with watched() as (_, _, control):
+        monitor = NodeMonitor(control)
+        await monitor.view(MonitorQuery())
+        await trio.sleep(10)
+        assert not monitor.is_running
+        await trio.sleep(90)
+        assert (await monitor.view(MonitorQuery())).figures.in_per_s == 0
+
+
 async def test_a_sample_is_bounded_counts_the_rest_and_is_no_reader(autojump_clock: trio.testing.MockClock) -> None:
     async with watched() as (ann, bob, _):
         async with topic_samples(ann, "chat", None, public=False) as next_sample:

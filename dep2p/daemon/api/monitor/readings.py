@@ -19,7 +19,8 @@ _SPAN_MAX_S: Final = 60.0
 class CountRates:
     """Turns monotonic counts into rates, however many viewers read them."""
 
-    def __init__(self) -> None:
+    def __init__(self, span_max_s: float = _SPAN_MAX_S) -> None:
+        self._span_max_s = span_max_s
         self._last: dict[Hashable, tuple[float, float, float | None]] = {}
         self._swept_s = float("-inf")
 
@@ -33,7 +34,7 @@ class CountRates:
             span_s = now - last[0]
             if span_s < _SPAN_MIN_S:
                 return last[2]
-            if count >= last[1] and span_s <= _SPAN_MAX_S:
+            if count >= last[1] and span_s <= self._span_max_s:
                 rate = round((count - last[1]) / span_s, 2)
         self._last[key] = (now, count, rate)
         return rate
@@ -42,7 +43,7 @@ class CountRates:
         """Forget the counts of things that are gone."""
         if now - self._swept_s >= _SPAN_MAX_S:
             self._swept_s = now
-            self._last = {key: last for key, last in self._last.items() if now - last[0] <= _SPAN_MAX_S}
+            self._last = {key: last for key, last in self._last.items() if now - last[0] <= self._span_max_s}
 
 
 class FigureHistory:

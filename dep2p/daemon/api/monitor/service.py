@@ -1,4 +1,4 @@
-"""The monitor of one daemon. It starts with the first view and stops 15 minutes after the last one.
+"""The monitor of one daemon. It starts with the first view, and stops 15 minutes after the last table or plot.
 
 Its cost has a budget: rows are read again only after 100 to 400 times the processor time that they took, whatever the
 number of viewers, and the node runs between every 256 rows. docs/design/daemon.md has the reasons.
@@ -52,6 +52,8 @@ _logger = logging.getLogger("dep2p.daemon.monitor")
 
 INTERVAL_S: Final = 2.0
 HISTORY_S: Final = 900.0
+_CHECK_S: Final = 5.0
+"""For how long it runs after a health check, which asks twice to get rates. Regular checks must not keep it busy."""
 _READINGS: Final = int(HISTORY_S / INTERVAL_S)
 _REST_FACTOR: Final = 100
 _LONG_TABLE_REST_FACTOR: Final = 400
@@ -118,7 +120,9 @@ class NodeMonitor:
     def __init__(self, control: Control) -> None:
         self._control = control
         self._reading = trio.Lock()
-        self._viewed_s = 0.0
+        self._runs_until_s = 0.0
+        self._node_rates = CountRates(HISTORY_S)
+        """They outlast the readings, so that a program which seldom asks for the overview still gets rates."""
         self._first_round: trio.Event | None = None
         self._forget()
 
@@ -143,7 +147,8 @@ class NodeMonitor:
     async def view(self, query: MonitorQuery) -> MonitorView:
         """Return a view. Raises :class:`Problem` D1005 for an unknown column, NotInRealmError, QueueNotFoundError."""
         control = self._control
-        self._viewed_s = trio.current_time()
+        is_check = query.table in (None, "health") and not query.history
+        self._runs_until_s = max(self._runs_until_s, trio.current_time() + (_CHECK_S if is_check else HISTORY_S))
         if self._first_round is None:
             self._first_round = trio.Event()
             control.nursery.start_soon(self._run, self._first_round)
@@ -175,7 +180,7 @@ class NodeMonitor:
 
     async def _run(self, first_round: trio.Event) -> None:
         has_failed = False
-        while trio.current_time() - self._viewed_s < HISTORY_S:
+        while True:
             try:
                 await self._read_disk(self._control.node.queues.ownership.engine_if_here)
                 await self._take_reading()
@@ -185,6 +190,9 @@ class NodeMonitor:
                 has_failed = True
             first_round.set()
             await trio.sleep(INTERVAL_S)
+            is_loading = bool(self._unread) and not has_failed
+            if trio.current_time() >= self._runs_until_s and not is_loading:
+                break
         self._first_round = None
         self._forget()
 
@@ -292,7 +300,7 @@ class NodeMonitor:
         if realms:
             self._names[node.peer_id] = node.membership(realms[0].realm_id).fields.get("name", "")
         drops = {
-            name: self._rates.per_s(name, count, now) or 0.0
+            name: self._node_rates.per_s(name, count, now) or 0.0
             for name, count in counts.items()
             if name.startswith(_DROPS)
         }
@@ -319,7 +327,7 @@ class NodeMonitor:
             dead=sum(row.dead or 0 for row in queues),
             outbox=sum(each.waiting_items for each in outboxes),
             failed=sum(each.lost_items for each in outboxes) + (0 if site is None else len(site.broker.aside.messages)),
-            cpu_percent=self._rates.per_s("cpu", time.process_time() * 100, now),
+            cpu_percent=self._node_rates.per_s("cpu", time.process_time() * 100, now),
         )
         condition = NodeCondition(
             state=control.lifecycle.state,
@@ -363,7 +371,7 @@ class NodeMonitor:
         return self._overview
 
     def _rate(self, counts: Mapping[str, int], names: tuple[str, ...]) -> float | None:
-        return self._rates.per_s(names, sum(counts.get(name, 0) for name in names), trio.current_time())
+        return self._node_rates.per_s(names, sum(counts.get(name, 0) for name in names), trio.current_time())
 
 
 def _rest_s(cost_s: float, rows: int) -> float:
