@@ -14,7 +14,9 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 
 A realm also behaves as one broker. Every site knows whether a device is online, a client that moves between two sites
 gets nothing twice, and the workers of a shared subscription take jobs as they have room.
-A report of a loss that nobody has suffered is a breach too. costs.py has the rules on disk space and traffic.
+A `Lagged` never counts too few. It may also count messages whose confirmation never reached their author.
+
+A breach of these rules is blocking. A false alarm, extra traffic and a large store (costs.py) are only counted.
 """
 
 import math
@@ -36,12 +38,25 @@ _WORKER_JOBS, _SITE_JOBS = 32, 500
 """What a worker of a shared subscription may hold, and what its site may hold for it."""
 _UNSTATED_JOBS = 1_024
 """What a worker without a Receive Maximum may hold."""
+_COUNTED = ("false gap", "false loss", "false alarm", "check stays red", "traffic", "large store")
 
 
 class Breach(NamedTuple):
     kind: str
     """The rule, and the kinds of sender and reader, as in ``silent loss: mqtt1 to capture``."""
     text: str
+    message: tuple[str, int] | None = None
+
+    @property
+    def is_blocking(self):
+        return self.kind.partition(":")[0] not in _COUNTED
+
+    @property
+    def grade(self):
+        return "BLOCKING" if self.is_blocking else "counted"
+
+    def __str__(self):
+        return f"{self.grade} {self.kind}: {self.text}"
 
 
 def breaches_of(history):
@@ -93,7 +108,7 @@ class _Judge:
                 for name, message, text in rule(group):
                     kind = f"{name}: {self._actors[message[0]].kind} to {group[0].kind}"
                     sent = "{}#{}, sent at {:.3f} s".format(*message, self._tried[message].at_s)
-                    yield Breach(kind, f"{sent}, to {group[0].name}: {text}")
+                    yield Breach(kind, f"{sent}, to {group[0].name}: {text}", message)
         yield from self.agreement(self._deadline_s)
         yield from self._status_order()
         yield from self._last_values()
@@ -187,7 +202,7 @@ class _Judge:
                 yield "silent rejection", message, "`check` keeps no report that fits"
 
     def _false_gaps(self):
-        """The gaps of one subscription never count more than it lacked at the time."""
+        """The gaps of one subscription never count more than it lacked at the time, or its author had given up."""
         for group in self.groups:
             reader, arrivals = group[0], self._arrivals(group)
             sent = [each for each in self._tried.values() if self._actors[each.who].channel == reader.channel]
@@ -215,6 +230,9 @@ class _Judge:
             return True
         if group[0].kind != "durable" and excuses.was_unconfirmed(message, arrivals[message], group):
             return True
+        if group[0].kind != "durable" and (message, group[0].machine) not in self._acknowledged:
+            if excuses.causes_of_loss(message, group):  # its author may have given it up unconfirmed
+                return True
         return arrivals[message] >= at_s and excuses.may_be_mended(message, group)
 
     def _false_losses(self):
@@ -256,7 +274,7 @@ class _Judge:
                 is_refused = sender.is_mqtt and event.what == "refused"
                 if (is_refused or waited_s > PROMPT_S) and not self._excuses.may_hold_up(event.message, event.at_s):
                     kind = "needless refusal" if is_refused else "publisher held up"
-                    yield Breach(f"{kind}: {sender.kind}", f"{event}, after {waited_s:.1f} s")
+                    yield Breach(f"{kind}: {sender.kind}", f"{event}, after {waited_s:.1f} s", event.message)
 
     def _overtaking(self, group):
         """A client with nothing else under way does not wait for the backlog of another client of its site."""

@@ -18,7 +18,7 @@ RULES = {
     "exact-gaps": "The gaps of a durable name count all that it has lost.",
     "counted-losses": "Losses beyond the list of failed messages are still counted.",
     "true-age": "Setting the clock of a running node does not age a message.",
-    "no-false-gap": "A gap counts only messages that its reader lacks.",
+    "no-false-gap": "A gap counts only messages that its reader lacks, or that their author gave up unconfirmed.",
     "no-false-loss": "A listed loss is one that a reader has suffered.",
     "clean-restart": "Stopping a daemon repeats nothing that a reader had finished.",
     "independent-readers": "An accepted message never waits for another reader.",

@@ -44,6 +44,8 @@ class History:
         self.events: list[Event] = []
         self.faults: list[Fault] = []
         self.reached_bounds = set()
+        self.machine_of = {}
+        """By peer id."""
         self.folder = None
         """The folder of the machines. Its name differs between runs, so texts leave it out."""
         self._echo = echo

@@ -13,6 +13,7 @@ ONE, TWO = ("s", 1), ("s", 2)
 SENT = [(1, "s", "tried", ONE, 0), (1, "s", "accepted", ONE), (2, "s", "tried", TWO, 0), (2, "s", "accepted", TWO)]
 FIRST, SECOND = (3, "r", "got", ONE), (4, "r", "got", TWO)
 ACKNOWLEDGED = [(1, "s", "receipts", ONE, [1]), (2, "s", "receipt", ONE, (1, "acknowledged", ""))]
+CONFIRMED = [(2, "s", "receipts", TWO, [1]), (5, "s", "receipt", TWO, (1, "acknowledged", ""))]
 UNASKED = [(1, "s", "receipts", ONE, [0, 0]), (2, "s", "receipt", ONE, (0, "acknowledged", ""))]
 GAP = (4, "r", "gap", None, Lagged(1))
 REPEATED = [(5, "r", "interrupted"), (7, "r", "got", TWO)]
@@ -76,8 +77,10 @@ def rules_broken(events, faults, **shape):
         ("delay", [FIRST, (40, "r", "got", TWO)], [STRANGERS_OUTAGE]),
         (None, [FIRST, (410, "r", "got", TWO)], [LONG_OUTAGE]),
         ("late", [FIRST, (460, "operator", "deadline"), (470, "r", "got", TWO)], [LONG_OUTAGE]),
-        ("false gap", [FIRST, SECOND, GAP], [LONG_OUTAGE]),
-        ("false gap", [SECOND, GAP, GAP, reported()], [LONG_OUTAGE]),
+        ("false gap", [FIRST, SECOND, GAP], []),
+        (None, [FIRST, SECOND, GAP, GAP], [LONG_OUTAGE]),
+        ("false gap", [SECOND, *CONFIRMED, GAP, GAP, reported()], [LONG_OUTAGE]),
+        ("false gap", [SECOND, GAP, GAP, GAP, reported()], [LONG_OUTAGE]),
         ("false loss", [FIRST, SECOND, reported()], [LONG_OUTAGE]),
         ("false loss", [SECOND, GAP, reported(count=2)], [LONG_OUTAGE]),
         ("silent loss", [GAP, GAP, overflowed(1)], [LONG_OUTAGE]),

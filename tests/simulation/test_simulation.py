@@ -33,6 +33,7 @@ from tests.simulation.plan import (
 from tests.simulation.plan_files import PINNED, read_plan
 from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
+from tests.simulation.story import story_of
 from tests.simulation.virtual import simulate
 
 PINNED_FILES = sorted(PINNED.glob("*.json"))
@@ -42,7 +43,8 @@ LONG_FILES = [pytest.param(each, marks=pytest.mark.long) for each in sorted(PINN
 @pytest.mark.parametrize("path", [*PINNED_FILES, *LONG_FILES], ids=lambda path: path.stem)
 def test_a_pinned_plan_keeps_the_contract(path):
     history = simulate(read_plan(path))
-    assert breaches_of(history) == []
+    breaches = breaches_of(history)
+    assert breaches == [], story_of(history.plan, breaches)
     assert any(each.what == "got" for each in history.events)
 
 
