@@ -28,6 +28,7 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.feeds import SAMPLE_ITEMS, topic_samples
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory
 from dep2p.daemon.api.monitor.service import HISTORY_S, NodeMonitor
+from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.operations.offsets import FindOffsets
 from dep2p.testing import open_nodes
 from tests.daemon.api.harness import Served
@@ -91,6 +92,17 @@ async def test_a_queue_that_is_read_by_offset_needs_no_consumer_if_its_messages_
         await ann.queues.publish("readings", b"x")
         await ann.queues.ask(FindOffsets(queue="readings"))
         assert [each.kind for each in (await NodeMonitor(control).view(MonitorQuery())).attention] == kinds
+
+
+async def test_a_capture_needs_no_consumer_during_a_commit(autojump_clock, monkeypatch):
+    async with watched() as (ann, _, control):
+        await ann.queues.of().create("readings", {"capture": "sensors.>"})
+        registry = ann.queue_store.engine.registry
+        monkeypatch.setattr(registry, "publish", lambda *_: None)
+        (queue,) = registry.capturing
+        queue.publish([NewMessage(b"uncommitted")], lambda _: None, wall_us=1)
+        view = await NodeMonitor(control).view(MonitorQuery())
+        assert (queue.items, view.figures.waiting, view.attention) == (1, 0, ())
 
 
 async def test_many_queues_are_filtered_sorted_and_paged_by_the_daemon(autojump_clock: trio.testing.MockClock) -> None:

@@ -254,7 +254,8 @@ def _queues(at: TableReading) -> Iterator[AnyRow]:
             yield rows.BacklogRow(key=key, name=queue.name, realm=realm, state="not loaded")
             continue
         items, published = queue.items, queue.counts.get("published", 0)
-        waiting = 0 if queue.channels else items
+        # A capture needs no channel. Its only unfinished messages are then those of the commit in progress.
+        waiting = 0 if queue.channels or queue.options.capture else items
         in_flight = deferred = dead = finished = consumers = 0
         is_paused = queue.is_paused
         is_unattended = waiting > 0 and not (queue.options.ttl_s and is_read_by_offset(queue))
