@@ -7,7 +7,7 @@ import anyio
 
 from dep2p.api.control.calls import ConfirmMessages, ConfirmNotify
 from dep2p.api.control.errors import code_of
-from dep2p.api.control.replies import AcceptedReply
+from dep2p.api.control.replies import MessagesConfirmed
 from dep2p.base.seams import entropy
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError
@@ -20,11 +20,17 @@ _BACKOFF: Final = Backoff(first_s=0.1, max_s=2.0)
 
 async def confirm(transport: Transport, path: str, call: ConfirmNotify | ConfirmMessages) -> Exception | None:
     """Send a confirmation, with retries. Returns the last error if that fails: the message then comes again."""
+    outcome = await _confirmed(transport, path, call)
+    return outcome if isinstance(outcome, Exception) else None
+
+
+async def _confirmed(
+    transport: Transport, path: str, call: ConfirmNotify | ConfirmMessages
+) -> MessagesConfirmed | Exception:
     failures, until = 0, anyio.current_time() + CONFIRM_S
     while True:
         try:
-            await transport.ask("POST", path, AcceptedReply, call)
-            return None
+            return await transport.ask("POST", path, MessagesConfirmed, call)
         except (Dep2pError, ValueError) as refused:
             failures += 1
             pause_s = _BACKOFF.jittered(failures, entropy.rng())
@@ -42,6 +48,8 @@ class TopicReader:
         self.received = 0
         self.is_asked: bool = False
         """Whether the daemon waits for a confirmation."""
+        self.taken: str = ""
+        """The text of the error, once the subscription has lost its durable name."""
         self._confirmed = 0
 
     async def confirm(self, unread: int, error: str | None = None) -> None:
@@ -51,7 +59,10 @@ class TopicReader:
         while handled > self._confirmed and self._transport.may_have_feeds:
             with anyio.move_on_after(CONFIRM_S):  # a daemon that was only paused still waits, and does not ask again
                 path = f"/v1/topic-readers/{quote(self._id, safe='')}"
-                if await confirm(self._transport, path, ConfirmMessages(handled=handled, error=error)) is None:
-                    self._confirmed = handled
+                outcome = await _confirmed(self._transport, path, ConfirmMessages(handled=handled, error=error))
+                if isinstance(outcome, MessagesConfirmed):
+                    self._confirmed = max(self._confirmed, handled)
+                    if isinstance(outcome.taken, str):
+                        self.taken = outcome.taken
                 break
         self.is_asked = False

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dep2p.api.control.calls import PublishCall, base64_text
 from dep2p.api.control.encoding import decode_headers, encode_headers
-from dep2p.api.control.errors import ControlError, code_of
+from dep2p.api.control.errors import ControlError, FeedEndedError, code_of
 from dep2p.api.control.link import HANDLER_FEEDS, RELIABLE_OPS, PublishOp, ReliablePublishOp, TopicRow
 from dep2p.api.control.replies import (
     ConfirmLine,
@@ -44,9 +44,10 @@ from dep2p.client.models import FeedInterrupted, NoticingEventStream, line_or_la
 from dep2p.client.publish_buffer import PublishBuffer
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.reconnection.held_connection import HeldConnection
+from dep2p.client.reconnection.recovery import RecoveryTask
 from dep2p.client.transport import Transport
 from dep2p.client.upload import Batches
-from dep2p.errors import Dep2pError, TopicNotFoundError
+from dep2p.errors import Dep2pError, SubscriptionTakenError, TopicNotFoundError
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, ReplyWanted, message_headers
 from dep2p.gossipsub.topic_types import (
@@ -70,6 +71,7 @@ from dep2p.types import Headers, PeerId, RealmId
 _LOOK_TIMEOUT_S: Final = 10.0
 _PUBLISH_TIMEOUT_S: Final = 120.0  # a publish waits while neighbours' queues are full
 _CONFIRM_INTERVAL_S: Final = 0.2
+_SLOW_MESSAGE_S: Final = 1.0
 _LAST_CONFIRM_S: Final = 2.0
 _BACKLOG_DRAIN_S: Final = 1.0
 """How long a durable handler takes further messages once its client stops. The rest waits for its next run."""
@@ -368,6 +370,7 @@ class ClientSubscription(BaseSubscription):
         self._is_in_hand = False
         """Whether the program has a message, and has not asked for the next one."""
         self._confirm_at_s = -math.inf
+        self._confirming: RecoveryTask[None] | None = None
         self._direct_until_s = -math.inf
         self._is_direct = False
         self._stopping: anyio.Event | None = None
@@ -417,6 +420,8 @@ class ClientSubscription(BaseSubscription):
     def close(self) -> None:
         """End the subscription and its iteration. Idempotent."""
         self._is_over = True
+        if self._confirming is not None:
+            self._confirming.cancel()
         self._stop_reading()
 
     async def __anext__(self) -> TopicMessage | Lagged:
@@ -433,6 +438,7 @@ class ClientSubscription(BaseSubscription):
         while not (self._ready if self._valued is None else self._has_news(self._valued)):
             if self._reader is not None and self._reader.is_asked:
                 await self._reader.confirm(0)
+                await self._end_if_taken()
             item = await anext(self._items)
             if isinstance(item, ConfirmLine):
                 self._reader = self._reader or TopicReader(self._transport, item.confirm)
@@ -448,6 +454,7 @@ class ClientSubscription(BaseSubscription):
                 self._ready.extend(item)
                 if self._reader is not None:
                     self._reader.received += len(item)
+                self._watch_for_slow_message()
         self._is_in_hand = True
         return self._ready.popleft()
 
@@ -497,6 +504,32 @@ class ClientSubscription(BaseSubscription):
             self._confirm_at_s = now + _CONFIRM_INTERVAL_S  # first, so that a reader that polls is not starved
             self._direct_until_s = time.monotonic() + _CONFIRM_INTERVAL_S
             await self._reader.confirm(len(self._ready))
+        await self._end_if_taken()
+
+    async def _end_if_taken(self) -> None:
+        """Between two messages, leave the rest to the subscription that has taken the durable name."""
+        reader = self._reader
+        if reader is None or not reader.taken:
+            return
+        self._direct_until_s = -math.inf
+        await reader.confirm(len(self._ready))
+        if self._stopping is not None and self._stopping.is_set():
+            raise StopAsyncIteration
+        cause = SubscriptionTakenError(reader.taken)
+        raise FeedEndedError(self._feed.name, cause) from cause
+
+    def _watch_for_slow_message(self) -> None:
+        if self._is_durable and (self._confirming is None or self._confirming.has_ended):
+            self._confirming = RecoveryTask(self._transport.watch, self._confirm_before_slow_message)
+            self._confirming.start()
+
+    async def _confirm_before_slow_message(self) -> None:
+        """While the program is busy with one message, confirm the earlier ones, so that no successor repeats them."""
+        await anyio.sleep(_SLOW_MESSAGE_S)
+        while self._is_in_hand or self._ready:
+            if self._reader is not None:
+                await self._reader.confirm(len(self._ready) + self._is_in_hand)
+            await anyio.sleep(_SLOW_MESSAGE_S)
 
 
 class _Rows(Struct):

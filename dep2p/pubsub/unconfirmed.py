@@ -53,6 +53,11 @@ class Unconfirmed:
     def __contains__(self, message_id: bytes) -> bool:
         return message_id in reversed(self._ids)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the program has confirmed all that it got."""
+        return not self._ids
+
     def add(self, message_id: bytes) -> None:
         """Note a message that is passed on now."""
         self._ids.append(message_id)

@@ -159,6 +159,27 @@ class Saved(Struct, frozen=True):
     """The stored epoch. If it is above the request's, another subscription has taken the name."""
 
 
+class TakeOver(HistoryRequest, frozen=True, kw_only=True, tag="take_over"):
+    """Have the member that holds a durable name save its position and give the name up. dep2p 0.6 refuses it."""
+
+    durable: Name
+    token: Name = ""
+    """See `Open`."""
+
+
+class HandOver(HistoryRequest, frozen=True, kw_only=True, tag="hand_over"):
+    """A `TakeOver`, as the capturing member passes it on to the name's holder."""
+
+    durable: Name
+    token: Name
+    epoch: Number
+    """Names the subscription, since other owners may use the same name."""
+
+
+class HandedOver(Struct, frozen=True):
+    """The reply to `TakeOver` and `HandOver`."""
+
+
 class FindOvertaken(HistoryRequest, frozen=True, kw_only=True, tag="overtaken"):
     """List the messages that one has overtaken, in their author's order, from a seqno on."""
 
@@ -217,7 +238,7 @@ class PositionNotes(Struct, frozen=True):
 
 CopyRequest = Compare | Locate | FetchPositions
 """The requests that only another copy may send."""
-CaptureRequest = Open | ReadLog | Save | FindOvertaken | CopyRequest
+CaptureRequest = Open | ReadLog | Save | TakeOver | HandOver | FindOvertaken | CopyRequest
 _REQUESTS: Final = msgspec.msgpack.Decoder(CaptureRequest)
 
 

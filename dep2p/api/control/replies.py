@@ -36,6 +36,13 @@ class AcceptedReply(Reply, frozen=True, kw_only=True):
     accepted: bool = True
 
 
+class MessagesConfirmed(AcceptedReply, frozen=True, kw_only=True):
+    """The daemon has noted what a reader has handled."""
+
+    taken: str | UnsetType = UNSET
+    """Says that the reader has lost its durable name. It should begin no further message, and disconnect."""
+
+
 class Health(Reply, frozen=True, kw_only=True):
     """GET /healthz."""
 

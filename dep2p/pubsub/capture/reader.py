@@ -39,6 +39,8 @@ from dep2p.protocols.capture.wire import (
     WAIT_MAX_S,
     FindOvertaken,
     FoundSeqs,
+    HandedOver,
+    HandOver,
     Open,
     Opened,
     Page,
@@ -46,6 +48,7 @@ from dep2p.protocols.capture.wire import (
     ReadLog,
     Row,
     SavedPosition,
+    TakeOver,
     decode,
 )
 from dep2p.protocols.rights.right_set import RightKind
@@ -68,6 +71,8 @@ _ANNOUNCEMENT_WAIT_S: Final = 2.0
 """How long a new subscription waits for the announcement of a queue that was made a moment ago."""
 _RETRY_S: Final = 0.25
 _STOP_S: Final = 5.0
+_HAND_OVER_S: Final = 5.0
+"""How long the next holder of a durable name waits for a running handler of the one before."""
 _OVERLAP_S: Final = 5.0
 """Members store a message at slightly different times, so reading another log starts this much earlier."""
 _LIVE_PAGES_PER_S: Final = 50.0
@@ -155,6 +160,7 @@ class Reader:
         """When it last got a message that another had overtaken."""
         self._searched_until: dict[tuple[int, bytes], int] = {}
         """By log and author: the seqno up to which it has looked for such messages."""
+        self._handed_over_at_s = math.inf
         self._scope = trio.CancelScope()
 
     # Life
@@ -168,6 +174,7 @@ class Reader:
                 await trio.sleep(0.05)
         if not self._sources:
             raise context.sources.not_captured(self._topic)
+        before = self._namesakes()  # one that ends from now on may save after its position was read
         opened, errors = await ask_all(self._sources, self._open)
         if not opened:
             kind = QueueAccessError if isinstance(errors[0], HandlerError) else PeerNotFoundError
@@ -179,7 +186,9 @@ class Reader:
             self._position.runs = {each.log: each.run for each in opened.values() if each.run}
         is_placed = await self._resume(self._catch_up.resume, opened) if self._catch_up.resume else False
         if self._name:
-            self._take_name([each.saved for each in opened.values() if each.saved is not None], is_placed)
+            found = await self._take_from_other_member(opened)
+            found += await self._take_from_this_node(before)
+            self._take_name(found, is_placed)
             if len(opened) < len(self._sources) and not is_placed:
                 self._report_doubtful_start()
         for each in opened.values():
@@ -203,13 +212,57 @@ class Reader:
         context.start_soon(self)
         context.readers[self] = None
 
+    def _namesakes(self) -> list["Reader"]:
+        """Return this node's subscriptions with the same durable name."""
+        return [each for each in self._context.readers if self._name and each._durable_key == self._durable_key]
+
+    async def _take_from_other_member(self, opened: dict[CaptureSource, Opened]) -> list[SavedPosition]:
+        """Return the saved positions, after another member that holds the name has had its chance to hand it over."""
+        found = {source: each.saved for source, each in opened.items() if each.saved is not None}
+        if not found:
+            return []
+        source = max(found, key=lambda each: found[each].version)
+        holder = decode(found[source].position, Position).holder
+        if not holder or holder == self._context.gate.rights.own:
+            return list(found.values())
+        request = TakeOver(capture=source.capture, topic=self._topic, durable=self._name, token=self._catch_up.token)
+        with suppress(Dep2pError):  # the holder then learns of it when it saves
+            await self._context.sources.ask(source, request, HandedOver)
+        again, _errors = await ask_all(list(opened), self._open)
+        return [*found.values(), *(each.saved for each in again.values() if each.saved is not None)]
+
+    async def _take_from_this_node(self, before: list["Reader"]) -> list[SavedPosition]:
+        """End the subscriptions here that hold the name, also one that gets it meanwhile; return their positions."""
+        found: dict[Reader, SavedPosition] = {}
+        while others := [each for each in (*before, *self._namesakes()) if each not in found]:
+            found[others[0]] = await others[0]._hand_over()
+        return list(found.values())
+
+    async def hand_over_for(self, peer: PeerId, request: HandOver) -> None:
+        """Give the name up and save, if the request means this subscription and comes from one of its captures."""
+        if self._durable is None or self._durable_key != (request.token, request.durable, request.topic):
+            return
+        if CaptureSource(peer, request.capture) in self._sources and self._durable.saved().epoch == request.epoch:
+            await self._hand_over()
+            await self.save()
+
+    async def _hand_over(self) -> SavedPosition:
+        """Give the program nothing more, and return the position once it has finished the message in hand."""
+        assert self._durable is not None
+        self._lose_name(self._durable.taken())
+        self._handed_over_at_s = min(self._handed_over_at_s, trio.current_time() + _HAND_OVER_S)
+        with trio.move_on_at(self._handed_over_at_s):
+            await self.subscription.released.wait()
+        await self._durable.record_losses()
+        return self._durable.saved()
+
+    def _lose_name(self, error: SubscriptionTakenError) -> None:
+        self.subscription.take_away(error)
+        self._scope.cancel()
+
     def _take_name(self, found: list[SavedPosition], is_placed: bool) -> None:
         """Take over the durable name. Its position counts, unless a bookmark says that the reader has had less."""
         context, own = self._context, self._position
-        for other in context.readers:
-            if other._durable is not None and other._durable_key == self._durable_key:
-                found.append(other._durable.saved())
-                other._fail(other._durable.taken())
         if is_placed and found and not (latest := max(found, key=lambda each: each.version)).is_deleted:
             saved = decode(latest.position, Position)
             if (saved.log, saved.cursors.get(own.log)) != (own.log, own.cursors[own.log]):
@@ -283,7 +336,7 @@ class Reader:
         try:
             await durable.keep_saving(self._sources)
         except SubscriptionTakenError as error:
-            self._fail(error)
+            self._lose_name(error)
 
     def _fail(self, error: Dep2pError) -> None:
         self.subscription.fail(error)
@@ -307,11 +360,13 @@ class Reader:
         """Note that the program has handled a message."""
         if self._durable is not None:
             self._durable.handled(message_id)
+            self.subscription.note_progress()
 
     def skipped(self, message_id: bytes) -> None:
         """Note that the program's handler has failed on a message."""
         if self._durable is not None:
             self._durable.skipped(message_id)
+            self.subscription.note_progress()
 
     def waiting(self) -> tuple[str, float] | None:
         """Return `Durable.waiting`, if the subscription is durable."""
@@ -592,6 +647,7 @@ class Reader:
     async def _deliver(self, source: CaptureSource, opened: Opened, page: Page) -> bool:
         """Give a page to the subscription. Return False at a hole that another log may fill, or at authors that
         a leaf cannot check yet."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # the name may have been taken just as the page arrived
         pubsub, repaired = self._context.pubsub, set(page.repaired)
         last_id, last_s, validated = b"", 0.0, pubsub.validators.by_topic
         unread: deque[tuple[Row, RpcMessage | None]] = deque()

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dep2p.errors import ProtocolError, QueueFullError
 from dep2p.protocols.capture.key_set import KeySet
-from dep2p.protocols.capture.wire import Open, Save, SavedPosition, decode, encode
+from dep2p.protocols.capture.wire import Open, Save, SavedPosition, TakeOver, decode, encode
 from dep2p.protocols.queues.queue import Queue
 from dep2p.types import PeerId
 
@@ -87,6 +87,13 @@ class SavedPositions:
         own = shared if owner.is_administrator else notes[0]
         found = [note.saved for note in notes if note is not None and (note is own or not note.saved.is_deleted)]
         return max(found, key=lambda each: each.version, default=None)
+
+    def held_elsewhere(self, owner: PositionOwner, request: TakeOver) -> PositionNote | None:
+        """Return the note of a name that the owner shares, if another member has saved it last."""
+        shared = self._note(_key(request.durable, request.topic, "", request.token))
+        if not owner.is_administrator or shared is None or shared.member in ("", owner.member):
+            return None
+        return shared
 
     def collides(self, owner: PositionOwner, request: Open) -> bool:
         """Return whether the owner had the name to itself, and now shares it with another member that uses it."""

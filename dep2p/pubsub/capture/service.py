@@ -40,10 +40,13 @@ from dep2p.protocols.capture.wire import (
     CopyRequest,
     FindOvertaken,
     FoundSeqs,
+    HandedOver,
+    HandOver,
     Open,
     ReadLog,
     S,
     Save,
+    TakeOver,
     decode,
     decode_request,
     encode,
@@ -73,7 +76,7 @@ if TYPE_CHECKING:
     from dep2p.pubsub.capture.reader import Reader
     from dep2p.pubsub.capture.recorder import Recorder
     from dep2p.pubsub.capture.repair import Repair
-    from dep2p.pubsub.capture.saved_positions import PositionOwner
+    from dep2p.pubsub.capture.saved_positions import PositionNote, PositionOwner
     from dep2p.queues.broker.engine import QueueEngine
     from dep2p.queues.broker.interfaces import CaptureHost, DurableNameAdmin
 
@@ -433,12 +436,18 @@ class Captures:
             raise HandlerError(str(error)) from None
 
     async def _perform(self, peer: PeerId, request: CaptureRequest) -> Struct:
+        if isinstance(request, HandOver):
+            for reader in list(self._readers):
+                await reader.hand_over_for(peer, request)
+            return HandedOver()
         queue = self._queue_for(peer, request)
         history = self._running[queue].history
         if isinstance(request, Open):
             return await history.open(request, self._owner(peer, queue))
         if isinstance(request, Save):
             return await history.save(request, self._owner(peer, queue))
+        if isinstance(request, TakeOver):
+            return await self._ask_holder(request, history.positions.held_elsewhere(self._owner(peer, queue), request))
         if isinstance(request, FindOvertaken):
             return FoundSeqs(*await history.copy.paged(history.copy.index.overtaken, request.by, request.start))
         if isinstance(request, CopyRequest):
@@ -448,6 +457,18 @@ class Captures:
         page = await history.read(request)
         self._queue_for(peer, request)  # the peer may have lost its right during the wait
         return page
+
+    async def _ask_holder(self, request: TakeOver, note: "PositionNote | None") -> HandedOver:
+        """Pass the request on, because only a capturing member knows who shares a name."""
+        if note is None:
+            return HandedOver()
+        holder = CaptureSource(PeerId(note.member), request.capture)
+        if holder.peer != self._own and not self.is_connected(holder):
+            return HandedOver()
+        passed_on = HandOver(
+            capture=request.capture, topic=note.topic, durable=note.name, token=note.token, epoch=note.saved.epoch
+        )
+        return await self.ask(holder, passed_on, HandedOver)
 
     def _owner(self, peer: PeerId, queue: "Queue") -> "PositionOwner":
         from dep2p.pubsub.capture.saved_positions import PositionOwner

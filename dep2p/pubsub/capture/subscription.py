@@ -4,6 +4,7 @@ from typing import Final, Protocol, Self
 
 import trio
 
+from dep2p.errors import SubscriptionTakenError
 from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, OnFull, TopicMessage
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import RouterTrace
@@ -68,6 +69,10 @@ class HistorySubscription(Subscription):
         """With `CatchUp.resume`: the place after a message, by its id, and the start under b"". The daemon pops
         them."""
         self._feeder = feeder
+        self.taken: SubscriptionTakenError | None = None
+        """Set when it has lost its durable name."""
+        self.released: trio.Event = trio.Event()
+        """Set when its program will handle no further message, so that the position is final."""
         self._buffer_owner = _Owner(feeder)
         super().__init__(self._buffer_owner, min(buffer_items, _READ_AHEAD_ITEMS), buffer_bytes, "pause")
 
@@ -84,11 +89,31 @@ class HistorySubscription(Subscription):
     async def __aexit__(self, kind: object, *_exc: object) -> None:
         self._router_trace.close_reader(self)
         await super().__aexit__(kind)
+        self.released.set()
         with trio.CancelScope(shield=True):
             await self._feeder.stop()
 
     async def _skip(self, reason: str) -> None:
         """Let the message count as handled: no receipt waits for a reader of history."""
+
+    def take_away(self, error: SubscriptionTakenError) -> None:
+        """End it without the buffered messages, which the name's next holder gets. A gap before them stays."""
+        self.taken = error
+        while self._messages:
+            if isinstance(self._items.pop(), TopicMessage):
+                self._messages -= 1
+        self._bytes = 0
+        if self._unconfirmed is not None and not self._unconfirmed.is_empty:
+            self._unconfirmed.is_wanted = True
+        self.fail(error)
+        self.note_progress()
+
+    def note_progress(self) -> None:
+        """Set `released` if the name is taken, and the program has finished all that it got."""
+        if self.taken is None or self._given or self._given_batch:
+            return
+        if self._unconfirmed is None or self._unconfirmed.is_empty:
+            self.released.set()
 
     async def room(self) -> None:
         """Wait until the buffer takes more. A closed one never does, so that its reader comes to an end."""

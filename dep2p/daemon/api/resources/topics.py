@@ -13,7 +13,7 @@ from msgspec import UNSET, Struct, structs
 
 from dep2p.api.control.encoding import NDJSON, PACKED, LineFormat, encode_headers, encode_line
 from dep2p.api.control.link import TopicRow
-from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, ResumeLine, TopicJoined, TopicLine
+from dep2p.api.control.replies import CaughtUpLine, ConfirmLine, MessagesConfirmed, ResumeLine, TopicJoined, TopicLine
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.seams import entropy
 from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
@@ -34,6 +34,7 @@ from dep2p.gossipsub.topic_types import (
     TopicMessage,
     TopicQuestion,
 )
+from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.unconfirmed import ConfirmationWanted, Unconfirmed
 from dep2p.types import RealmId
 
@@ -103,6 +104,8 @@ class TopicTable:
         self._handles: dict[str, _Handle] = {}
         self.unconfirmed: dict[str, Unconfirmed] = {}
         """By id, the readers that confirm."""
+        self.histories: dict[str, HistorySubscription] = {}
+        """Those of them that read from a capture."""
 
     def confirm(self, reader: str, handled: int, failure: str | None = None) -> None:
         """Note that a reader has handled its first ``handled`` messages. Raises :class:`Problem` D5011, D1005."""
@@ -112,6 +115,13 @@ class TopicTable:
             self.unconfirmed[reader].confirm(handled, failure)
         except ValueError as error:
             raise Problem("D1005", f"'handled' {error}", field="handled") from None
+
+    def confirmed(self, reader: str) -> MessagesConfirmed:
+        """Return the reply to a confirmation. It overtakes the feed, in which a backlog may precede the error."""
+        history = self.histories.get(reader)
+        if history is None or history.taken is None:
+            return MessagesConfirmed()
+        return MessagesConfirmed(taken=str(history.taken))
 
     def handle(self, name: str | None) -> TopicInterface | None:
         """Return the handle that a client has under this name, while it holds or reads it."""
@@ -260,6 +270,7 @@ class TopicLines:
         self._send_now: Callable[[bytes], bool] | None = None
         self._started = False
         self._is_complete = False
+        self._handing_over = trio.CancelScope()
         self._bookmarks: dict[bytes, str] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -279,9 +290,12 @@ class TopicLines:
             async with self._table.subscribed(reading) as messages:
                 if reading.confirms:
                     self._table.unconfirmed[self._id] = messages.pass_on()
+                    if isinstance(messages, HistorySubscription):
+                        self._table.histories[self._id] = messages
                 await self._send_all(messages, ending, receive, send)
         finally:
             self._table.unconfirmed.pop(self._id, None)
+            self._table.histories.pop(self._id, None)
             self._subscriptions.forget(ending)
 
     async def _send_all(self, messages: TopicMessages, ending: LineQueue, receive: Receive, send: Send) -> None:
@@ -299,6 +313,7 @@ class TopicLines:
                         await ending.send_counted(send, self._last)
                         self._last = await ending.take()
                 except Dep2pError as error:
+                    await self._until_handed_over()
                     self._last = form.encode({"error": problem_of(error)})
                 nursery.cancel_scope.cancel()
             left = Problem("D4003", "the node left the topic's realm")
@@ -308,10 +323,17 @@ class TopicLines:
     async def _close_at_end(self, ending: LineQueue, messages: TopicMessages) -> None:
         self._last = await ending.take()
         messages.close()
+        if not ending.is_withdrawn:
+            self._handing_over.cancel()
+
+    async def _until_handed_over(self) -> None:
+        """Stay open for the last confirmation of a reader that has lost its durable name."""
+        history = self._table.histories.get(self._id)
+        if history is not None and history.taken is not None:
+            with self._handing_over:
+                await history.released.wait()
 
     async def _send_batches(self, messages: TopicMessages, ending: LineQueue, send: Send) -> None:
-        from dep2p.pubsub.capture.subscription import HistorySubscription
-
         push = self._push if self._send_now is not None and self._reading.form is PACKED else None
         if (reading := self._reading).resume is not None:
             self._bookmarks = messages.bookmarks if isinstance(messages, HistorySubscription) else {}

@@ -23,10 +23,10 @@ from dep2p.api.control.gathers import (
 )
 from dep2p.api.control.link import BatchOutcome, PublishBatchOp, PublishOp, ReliablePublishOp, TopicBodies
 from dep2p.api.control.replies import (
-    AcceptedReply,
     CaughtUpLine,
     ConfirmLine,
     DeliveryReceipt,
+    MessagesConfirmed,
     PublishManyReply,
     PublishReply,
     ReliablePublishReply,
@@ -493,7 +493,7 @@ async def confirm_messages(control: Control, request: HttpRequest) -> ASGIApp:
     """Report the number of messages that a reader has handled. This also works while draining."""
     call = await read_call(request, control.bounds, ConfirmMessages)
     control.topics.confirm(path_text(request, "id"), call.handled, call.error)
-    return json_response(AcceptedReply(), 202)
+    return json_response(control.topics.confirmed(path_text(request, "id")), 202)
 
 
 def _check_group(topic: str, group: str | None, public: bool) -> None:
@@ -664,7 +664,7 @@ ROUTES: list[ApiRoute] = [
         "/v1/topic-readers/{id}",
         confirm_messages,
         AnyName(RightKind.SUBSCRIBE),
-        takes(ConfirmMessages, AcceptedReply, 202),
+        takes(ConfirmMessages, MessagesConfirmed, 202),
     ),
     ApiRoute(
         "GET",
