@@ -11,7 +11,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-node wine home-assistant services run test test-real test-spark test-long long-others long-spark test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine home-assistant services run test test-changed test-real test-spark test-long long-others long-spark test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -28,6 +28,9 @@ run:  ## set up, start a node and say what to type next
 # The real tests wait for processes and timers, so they begin when `check` ends, while the others keep the cores busy.
 test: test-tools  ## set up, then everything that CI runs
 	@$(MAKE) -j3 --output-sync --no-print-directory -o setup -o spark -o test-tools check quick test-spark test-real
+
+test-changed: setup  ## a minute of checkers and tests for what is uncommitted, the last commit, or all since BASE
+	@$(PY) -m tests.changed $(if $(BASE),--base $(BASE)) $(if $(TEST_S),--seconds $(TEST_S))
 
 test-real: test-tools  ## the tests with sockets, processes and other implementations
 	$(PYTEST) -n 3 -m "(real or interop or fuzz) and not spark and not long"
@@ -60,7 +63,7 @@ check: setup  ## ruff, mypy --strict, pyright, import-linter
 	.venv/bin/lint-imports --no-cache
 	.venv/bin/pyright
 
-quick: setup  ## the fast tests only: the inner loop
+quick: setup  ## all fast tests
 	$(PYTEST) -n 2 --dist worksteal -m "not real and not interop and not fuzz and not spark and not long"
 
 demo: setup-node  ## three daemons in one realm that talk; ends by itself

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from dep2p.base.concurrency.imports import lasting_objects
+from tests.durations import record_durations
 from tests.effort import examples
 from tests.jumping_clock import waiting_for_threads
 from tests.seeding import RUN_SEED, seeded_entropy, seeded_runs
@@ -74,6 +75,9 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if not hasattr(terminalreporter.config, "workerinput"):
+        stats = terminalreporter.stats
+        record_durations(terminalreporter.config, [*stats.get("passed", ()), *stats.get("", ())])  # "" has the set-ups
     if "DEP2P_TEST_SEED" in os.environ:
         terminalreporter.write_line(f"To repeat this run, set DEP2P_TEST_SEED={RUN_SEED}")
 
