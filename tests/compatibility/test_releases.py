@@ -6,6 +6,7 @@ A release's files never change, apart from ``accepted.txt``: the breaks that we 
 import json
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from tests.compatibility.data_directories import sites, trace_table
 from tests.compatibility.data_directories.check import check
 from tests.compatibility.data_directories.daemons import two_daemons
+from tests.compatibility.scenes.scene import Scene
 from tests.compatibility.surface.report import breaks
 
 RELEASES = sorted(path.parent for path in Path(__file__).with_name("releases").glob("*/surface.json"))
@@ -67,7 +69,7 @@ def test_each_kind_of_break_is_found() -> None:
     }
 
 
-@pytest.mark.long_except("0.5.0")
+@pytest.mark.long_except("0.6.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @each_release
@@ -76,7 +78,7 @@ def test_the_program_of_a_release_runs_unchanged(release: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.long_except("0.1.0", "0.5.0")
+@pytest.mark.long_except("0.1.0", "0.6.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @each_release
@@ -86,7 +88,7 @@ def test_the_data_directories_of_a_release_open_whole(release: Path) -> None:
     assert passed and not faults
 
 
-@pytest.mark.long_except("sites-0.5.0", "table-0.5.0")
+@pytest.mark.long_except("sites-0.6.0", "table-0.6.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
@@ -96,3 +98,20 @@ def test_the_data_directories_of_a_release_open_whole(release: Path) -> None:
 def test_the_mqtt_sites_and_the_trace_table_of_a_release_open_whole(release: Path, name: str) -> None:
     with two_daemons() as daemons:
         {"sites": sites, "table": trace_table}[name].check(release / f"{name}.tar.gz", *daemons)
+
+
+@pytest.mark.long_except("history-0.6.0", "log-0.6.0")
+@pytest.mark.real
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("name", "release"),
+    [
+        pytest.param(name, release, id=f"{name}-{release.name}", marks=pytest.mark.spark if name == "landing" else ())
+        for release in RELEASES
+        for name in sorted(each.name.removesuffix(".tar.gz") for each in release.glob("scenes/*.tar.gz"))
+    ],
+)
+def test_each_scene_that_a_release_left_goes_on_without_a_loss(name: str, release: Path) -> None:
+    with Scene(release / "scenes" / f"{name}.tar.gz") as scene:
+        import_module(f"tests.compatibility.scenes.{name}").check(scene)
+        assert not list(scene.root.glob("*/losses.json"))

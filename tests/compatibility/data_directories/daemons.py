@@ -36,13 +36,17 @@ class Daemon:
         self._program = [DEP2P]
 
     def start_soon_after(self, archive):
-        """Start with a clock of two hours after the archive was made. Otherwise its keys and messages would age."""
+        return self.soon_after(archive).start()
+
+    def soon_after(self, archive):
+        """Set the clock to two hours after the archive was made. Otherwise its keys and messages would age."""
         with tarfile.open(archive) as tar:
             made_s = max(each.mtime for each in tar)
         clock = self.root / f"{self.name}.clock"
-        clock.write_bytes(struct.pack("d", made_s + 7_200 - time.time()))
+        if not clock.exists():  # it must not go back at a restart
+            clock.write_bytes(struct.pack("d", made_s + 7_200 - time.time()))
         self._program = [sys.executable, "-P", shifted.__file__, clock, "dep2p.cli.main"]
-        return self.start()
+        return self
 
     def start(self, *flags):
         flags += ("--set", "node.port_mapping=off")
@@ -90,7 +94,7 @@ class Daemon:
         with self.feed("GET", path, check=False, token=token) as answer:
             return answer.status
 
-    def command(self, *words):
+    def command(self, *words, timeout_s=90):
         environment = ENVIRONMENT | {"HOME": str(self.root)}
         done = subprocess.run(
             [*self._program, "--data-dir", self.name, *words],
@@ -98,7 +102,7 @@ class Daemon:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=90,
+            timeout=timeout_s,
         )
         if done.returncode:
             raise Refused(f"dep2p {' '.join(words)[:80]}: {done.stderr[:300]}")
