@@ -38,6 +38,10 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """See `BrokerShares.served`."""
     plain: frozenset[PeerId] = frozenset()
     """The readers that lose the message first when space runs short."""
+    vacant: Sequence[PeerId] = ()
+    """The readers that have gone. Their copies wait for whoever takes their place, and no publisher waits for them."""
+    inheriting: Sequence[PeerId] = ()
+    """The readers that get a copy only for their captures, since their programs will inherit one."""
     lapsed: Sequence[PeerId] = ()
     """The subscribers that get a gap instead."""
     seemingly_lapsed: Sequence[PeerId] = ()
@@ -72,8 +76,9 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
         """The readers that do not slow the publisher down, as long as the log has room."""
         if self.is_from_client:
             return self.plain
-        needs_only_capture = self.wait_for == "any" and self.capturing and not self.named
-        return frozenset(self.readers).difference(self.capturing, () if needs_only_capture else self.counted)
+        capturing = set(self.capturing).difference(self.vacant)
+        needs_only_capture = self.wait_for == "any" and capturing and not self.named
+        return frozenset(self.readers).difference(capturing, () if needs_only_capture else self.counted)
 
     @property
     def is_empty(self) -> bool:

@@ -6,6 +6,7 @@ moment.
 """
 
 from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
 from msgspec import Struct, structs
 
@@ -15,9 +16,10 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.succession import CaptureSuccession
 from dep2p.delivery.touch import RealmTouch
 from dep2p.gossipsub.topic_types import WaitFor
-from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address
+from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address, with_kinds
 from dep2p.protocols.delivery.readers.rows import (
     ORDERED_KINDS,
+    WORKER_KINDS,
     ReaderKind,
     ReaderRow,
     RowState,
@@ -28,6 +30,8 @@ from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.types import PeerId
+
+_NOT_INHERITED: Final = frozenset({ReaderKind.CAPTURE, ReaderKind.LAST_VALUES, *WORKER_KINDS})
 
 
 class BrokerShares(Struct, frozen=True):
@@ -68,6 +72,7 @@ class AudienceFinder:
         self._own = known.own
         self._touch = touch
         self._succession = succession
+        self._inheritance = succession.inheritance
         self._pubsub = pubsub
         self._subscribers = subscribers
         self._captures = captures
@@ -85,7 +90,12 @@ class AudienceFinder:
             peer for peer in (*self._subscribers.present(topic), *self.viewing(topic)) if peer not in publish.viewers
         ]
         members = self._members(topic, early if is_in_touch else None, publish.is_read_here)
-        found = self._address(members, publish.ttl_s)
+        replaced = self._replaced(topic, publish.ttl_s) if publish.named is None else []
+        found = self._address(self._without_heirs(members, replaced), publish.ttl_s)
+        return self._with_vacancies(self._of_found(publish, found, is_in_touch), topic, replaced)
+
+    def _of_found(self, publish: ProgramPublish, found: Addressees, is_in_touch: bool) -> Audience:
+        topic = publish.topic
         if publish.named is not None:
             return Audience(
                 readers=list(dict.fromkeys([*publish.named, *found.capturing])),
@@ -128,24 +138,58 @@ class AudienceFinder:
         viewers = self.viewing(topic)
         early = [peer for peer in self._subscribers.present(topic) if peer not in viewers] if is_in_touch else None
         members = [self._without_served_shares(each, shares) for each in self._members(topic, early, is_read_here)]
-        found, vacancies = self._address(members, ttl_s), self._succession.vacancies(topic)
+        replaced = self._replaced(topic, ttl_s)
+        found = self._address(self._without_heirs(members, replaced), ttl_s)
+        sites = [peer for peer in sites if not self._may_inherit(peer, replaced)]
         wanting = dict.fromkeys([*sites, *found.readers] if is_in_touch else found.readers)
         readers = [peer for peer in wanting if peer in found.capturing or peer == self._own or not is_left_out(peer)]
-        vacant = [peer for peer in vacancies if peer not in readers]
-        patterns = [*found.patterns, *(row.filter for rows in vacancies.values() for row in rows)]
-        return Audience(
-            readers=[*readers, *vacant],
-            capturing=[*found.capturing, *vacant],
-            patterns=list(dict.fromkeys(patterns)),
+        audience = Audience(
+            readers=readers,
+            capturing=found.capturing,
+            patterns=found.patterns,
             present=self._present(topic, readers, found.viewers),
             groups=found.workers,
             served_groups=None if shares is None else shares.served,
-            plain=frozenset([*found.plain, *vacant]).difference(sites),
+            plain=frozenset(found.plain).difference(sites),
             closing=[peer for peer in found.closing if peer not in readers],
             is_from_client=True,
             has_undeclared=found.has_undeclared,
             is_provisional=not is_in_touch,
             version=self.version,
+        )
+        return self._with_vacancies(audience, topic, replaced)
+
+    def _replaced(self, topic: str, ttl_s: float) -> list[PeerId]:
+        return self._inheritance.awaiting(topic, max(self._absent_subscriber_s, ttl_s))
+
+    def _may_inherit(self, peer: PeerId, replaced: list[PeerId]) -> bool:
+        """Whether a member may be the successor of one of these. A leaf learns that only with its table."""
+        if not replaced or peer == self._own:
+            return False
+        if self._pubsub.hubs.is_leaf and peer not in self._known.directory.members:
+            return True
+        return any(each in replaced for each in self._known.lineage(peer).predecessors)
+
+    def _without_heirs(self, members: list[TopicMember], replaced: list[PeerId]) -> list[TopicMember]:
+        """Leave out the subscribers that will get a backfill, which a copy of their own would overtake."""
+        heirs = [each for each in members if self._may_inherit(each.peer, replaced)]
+        return [each for each in members if each not in heirs] + with_kinds(heirs, _NOT_INHERITED)
+
+    def _with_vacancies(self, audience: Audience, topic: str, replaced: list[PeerId]) -> Audience:
+        """Add the members that have gone, and whose readers nobody has taken over."""
+        captures = self._succession.vacancies(topic)
+        vacant = [peer for peer in dict.fromkeys([*captures, *replaced]) if peer not in audience.readers]
+        if not vacant:
+            return audience
+        patterns = [*audience.patterns, *(row.filter for rows in captures.values() for row in rows)]
+        return structs.replace(
+            audience,
+            readers=[*audience.readers, *vacant],
+            capturing=[*audience.capturing, *(peer for peer in vacant if peer in captures)],
+            patterns=list(dict.fromkeys(patterns)),
+            plain=audience.plain.union(vacant),
+            vacant=vacant,
+            inheriting=[peer for peer in audience.capturing if self._may_inherit(peer, replaced)],
         )
 
     def _without_served_shares(self, member: TopicMember, shares: BrokerShares | None) -> TopicMember:

@@ -46,7 +46,7 @@ class _EndedCaptures(Struct, array_like=True):
     is_gone: bool = False
     """Whether the member has gone. Otherwise it has deleted them."""
     vacant: tuple[ReaderRow, ...] = ()
-    """Those of a member that has gone, until another takes their place. MQTT readings still wait for them."""
+    """Those of a member that has gone, until another takes their place. New messages still wait for them."""
     handed_back_until: int = 0
     """If the member captures again: the number below which it has been given what it had refused."""
 
@@ -67,7 +67,7 @@ class CaptureSuccession:
         inheritance: Inheritance,
         kept_since_s: Callable[[], float],
     ) -> None:
-        self._inheritance = inheritance
+        self.inheritance = inheritance
         self._log = log
         self._context = log.context
         self._known = known
@@ -81,7 +81,7 @@ class CaptureSuccession:
 
     def restore(self) -> None:
         """Load the captures that have ended."""
-        self._inheritance.restore()
+        self.inheritance.restore()
         self._ended = msgpack.decode(self._context.notes.get(_NOTE, b"\x80"), type=dict[PeerId, _EndedCaptures])
 
     def _save(self) -> None:
@@ -95,7 +95,7 @@ class CaptureSuccession:
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         """Give a new capture what is due at the others, and remember one that has ended."""
-        replaced = self._inheritance.on_listing(member, old, new)
+        replaced = self.inheritance.on_listing(member, old, new)
         if old.captures == new.captures and not replaced:
             return
         for each in replaced:
@@ -183,7 +183,7 @@ class CaptureSuccession:
         waiting = waiting_record(self._log, message)
         is_due = waiting.is_due_at_capture(mark_of(lane.peer))
         lacks_capture = is_due and not self._has_stand_in(lane.peer, message.topic)
-        lacks_heir = self._inheritance.claim(lane.peer, waiting.record) is HeirClaim.AWAITED
+        lacks_heir = self.inheritance.claim(lane.peer, waiting.record) is HeirClaim.AWAITED
         return AWAITS_SUCCESSOR if lacks_heir and not lacks_capture else AWAITS_CAPTURE
 
     def is_orphaned(self, lane: PeerSender) -> bool:
@@ -208,7 +208,8 @@ class CaptureSuccession:
         self._has_work.set()
 
     def give_up(self, member: PeerId | None) -> None:
-        """Keep no new readings for the captures of a member that has gone, or of any."""
+        """Keep no new messages for the readers of a member that has gone, or of any."""
+        self.inheritance.give_up(member)
         for each, ended in self._ended.items():
             if member in (None, each):
                 ended.vacant = ()
@@ -235,7 +236,8 @@ class CaptureSuccession:
             for member in list(self._ended):
                 for lane in filter(self.is_orphaned, self._lanes_of(member)):
                     await self._log.sweep(lane, lane.core.next_number, partial(self._taken_over, lane))
-                if not self._lanes_of(member) and not self._ended[member].vacant:
+                gets_new_messages = bool(self._ended[member].vacant) or self.inheritance.is_open(member)
+                if not (gets_new_messages or self._lanes_of(member)):
                     del self._ended[member]
                     self._save()
             await self._has_work.wait()
@@ -246,7 +248,7 @@ class CaptureSuccession:
         removal, own_rows = self._context.gate.rights.removal(member), self._directory.get(member).captures
         for each in page if self.is_orphaned(lane) else ():
             waiting = waiting_record(self._log, each)
-            claim = self._inheritance.claim(member, waiting.record)
+            claim = self.inheritance.claim(member, waiting.record)
             if claim is HeirClaim.AWAITED:
                 continue
             if not waiting.is_due_at_capture(mark_of(member)):

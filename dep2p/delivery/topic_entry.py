@@ -156,7 +156,7 @@ class TopicEntry(LogEntry):
         """Return what each of the `lanes` gets. A capture gets its own copy of a message that passes others."""
         audience = self.audience
         of_readers, others = lanes[: len(audience.readers)], lanes[len(audience.readers) :]
-        copies = [_Copy(each.peer, _NO_CAPTURES if each.lane in PASSING_LANES else {}) for each in of_readers]
+        copies = [self._copy_for_reader(each) for each in of_readers]
         for key, lane in zip(audience.groups, others, strict=False):
             copies.append(_Copy(lane.peer, {"group": key}))
         for lane in self._passed_captures(of_readers):
@@ -165,6 +165,11 @@ class TopicEntry(LogEntry):
             served = audience.served_groups
             copies.append(_Copy(lanes[-1].peer, {} if served is None else {"served_groups": served}))
         return copies
+
+    def _copy_for_reader(self, lane: PeerSender) -> _Copy:
+        if lane.lane in PASSING_LANES:
+            return _Copy(lane.peer, _NO_CAPTURES)
+        return _Copy(lane.peer, _ONLY_CAPTURES if lane.peer in self.audience.inheriting else {})
 
     def _publish(self, draft: TopicDraft, lanes: Sequence[PeerSender], has_jobs: bool) -> TopicRecord:
         """Number a message, and tell those that do not wait for its commit."""

@@ -5,6 +5,7 @@ import trio
 
 from dep2p import InviteTerms, MemberTerms, Realm
 from dep2p.delivery.types import AWAITS_SUCCESSOR
+from dep2p.errors import NoPeersSubscribedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 
 
@@ -69,3 +70,33 @@ async def test_what_a_new_capture_has_taken_over_is_gone_after_a_restart(fleet):
         await waiting.wait()
     async with fleet.running("site") as site:
         assert not site.delivery().counters().get("messages_restored")
+
+
+@pytest.mark.parametrize("is_leaf", [False, True])
+def test_what_is_accepted_between_the_invite_and_the_successor_reaches_its_readers(tmp_path, is_leaf):
+    async def story(fleet):
+        await invite(fleet, "old", member=MemberTerms(name="display"))
+        async with fleet.running("site", is_leaf=is_leaf) as site:
+            async with fleet.running("old") as old, old.subscribe("a") as messages:
+                await old.queues.of().create("history", {"capture": "a"})
+                await trio.sleep(5)
+                await site.publish_reliably("a", b"before")
+                await read(messages, 5)
+            await invite(fleet, "new", replaces="display")
+            await trio.sleep(5)
+            with pytest.raises(NoPeersSubscribedError):
+                await site.publish_reliably("a", b"refused")
+            async with site.subscribe("a") as dashboard:
+                published = await site.publish_reliably("a", b"0", ttl_s=WEEK_S)
+                await read(dashboard, 120)
+                await published.wait()
+            async with fleet.running("new") as new:
+                await new.queues.of().create("history", {"capture": "a"})
+                await trio.sleep(5)
+                await site.publish_reliably("a", b"1", ttl_s=WEEK_S)
+                async with new.subscribe("a") as messages, new.subscribe("a", since_s=WEEK_S) as history:
+                    await site.publish_reliably("a", b"2")
+                    assert await read(messages) == await read(history) == numbers(3)
+            assert not site.delivery().outbox() + site.delivery().lost()
+
+    in_a_fleet(story)(tmp_path)

@@ -121,8 +121,10 @@ class KnownReaders:
         self._needs_review.set()
 
     def _on_rights(self) -> None:
-        for member in list(self.directory.capturing):  # no reading may fall between a capture and its vacancy
-            self.review(member)
+        for member, listing in list(self.directory.members.items()):
+            # No message may fall between a reader and its vacancy.
+            if listing.captures or (listing.rows and self._membership.is_replaced(member)):
+                self.review(member)
         self.review_soon()
 
     def _on_change(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
