@@ -69,12 +69,12 @@ class BaseTopicPublish(ABC, Generic[PeerReceiptT]):
             except Exception as error:  # raised below, outside the task group
                 errors.append(error)
                 return len(self.receipts) - len(errors) < needed
-            return self.wait_for != "all" and len(self.acknowledged_by) >= needed
+            return self.wait_for != "all" and len(set(self.acknowledged_by)) >= needed
 
         await self._run_until_true([partial(decides, receipt) for receipt in self.receipts])
         if self.wait_for == "all" and errors:
             raise errors[0]
-        if self.wait_for != "all" and len(self.acknowledged_by) < needed:
+        if self.wait_for != "all" and len(set(self.acknowledged_by)) < needed:
             for error in errors:
                 if isinstance(error, ControlError | DeliveryUnknownError):  # the outcome is unknown, not a failure
                     raise error

@@ -97,6 +97,7 @@ class ClientReceipt:
             else:
                 path, params = f"/v1/deliveries/{quote(self.id, safe='')}", {"wait_s": f"{_WAIT_S:g}"}
                 self._known = await transport.ask("GET", path, DeliveryReceipt, params=params, timeout_s=timeout_s)
+            self.peer = self._known.peer  # a job or a capture may have moved
         return self.state
 
     async def wait(self) -> None:

@@ -186,7 +186,8 @@ class Backfill:
             return
         source, number = self._log.lane(copy.original.peer, copy.original.lane), copy.original.number
         if (held := source.core.unsettled.get(number) or source.tail.held.get(number)) is not None:
-            self._log.stand_ins.handed_over(held, copy.made)
+            self._log.stand_ins.expect_copies(held)
+        self._log.stand_ins.handed_over(copy.original, copy.made)
 
     async def _commit(self, plan: BackfillPlan, target: PeerSender, made: list[Receipt]) -> bool:
         realm, stamp_us = self._context.realm_id, self._context.ages.stamp_us

@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Final, Protocol
 
 import trio
+from msgspec import structs
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.base.loading.loggers import RenamedLogger
@@ -98,6 +99,7 @@ class CaptureKeeper(Protocol):
     def keeps(self, lane: PeerSender) -> bool: ...
     def is_orphaned(self, lane: PeerSender) -> bool: ...
     def why_waiting(self, lane: PeerSender, message: Receipt) -> str: ...
+    def heirs(self, message: Receipt) -> list[PeerId]: ...
     def give_up(self, member: PeerId | None) -> None: ...
     def replayed(self, lane: PeerSender, first: int) -> None: ...
     def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None: ...
@@ -464,7 +466,7 @@ class MessageLog:
             self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
         for each in taken:
             self.stand_ins.released(each)
-            if self.stand_ins.follow_successor(each):
+            if each.copies and self.stand_ins.follow_heirs(each, self.succession.heirs(each)):
                 continue
             if lane.lane == UNASKED_LANE:
                 each.state = DeliveryState.ACKNOWLEDGED
@@ -523,14 +525,29 @@ class MessageLog:
             if self._is_durable:
                 lane.core.leave(receipt.number)
             if receipt.reason == f"rejected: {NOT_CAPTURED}" and not receipt.head and lane.lane not in _FOR_OTHERS:
-                self.succession.take_refused(lane, receipt, partial(self._remove_failed, lane, receipt))
-            else:
-                self._remove_failed(lane, receipt, False)
+                self._pass_to_other_capture(lane, receipt)
+                return
+            self._remove_failed(lane, receipt, False)
             receipt.ended()
         elif state is DeliveryState.RETRYING:
             self._counts["messages_retried"] += 1
         if self.watchers:
             self.notify_watchers(receipt, state)
+
+    def _pass_to_other_capture(self, lane: PeerSender, receipt: Receipt) -> None:
+        """End a message in its lane, and have its receipt go on waiting."""
+        failed = structs.replace(receipt, waiting=None)
+        receipt.state, receipt.reason = DeliveryState.DELIVERED, ""
+        self.stand_ins.expect_copies(receipt)
+        self.notify_watchers(failed, failed.state)
+
+        def remove(is_passed_on: bool) -> None:
+            self._remove_failed(lane, failed, is_passed_on)
+            if not (is_passed_on and self.stand_ins.follow_heirs(receipt, [lane.peer, *self.succession.heirs(failed)])):
+                receipt.state, receipt.reason = failed.state, failed.reason
+                receipt.ended()
+
+        self.succession.take_refused(lane, failed, remove)
 
     def _remove_failed(self, lane: PeerSender, receipt: Receipt, is_passed_on: bool) -> None:
         harmless = "messages_passed_on" if is_passed_on else _harmless_end(receipt)

@@ -57,7 +57,9 @@ class Receipt(Outgoing, eq=False, kw_only=True):
     is_spare: bool = False
     """Whether the receiver can fetch the message from another capturing member, so that a failure loses nothing."""
     lane: int = 0
-    _on_end: Callable[[], None] | None = None
+    copies: "MessageCopies | None" = None
+    """Its copies for other members, which it follows if its own member goes."""
+    _on_end: tuple[Callable[[], None], ...] = ()
 
     @property
     def size_bytes(self) -> int:
@@ -66,7 +68,7 @@ class Receipt(Outgoing, eq=False, kw_only=True):
 
     def watch(self, on_end: Callable[[], None]) -> None:
         """Have a function called at the end. Called by the service."""
-        self._on_end = on_end
+        self._on_end += (on_end,)
         if self.waiting is None:  # the log reports an acknowledgement only to receipts that are waited for
             self.waiting = _Waiters()
 
@@ -85,9 +87,9 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         if self.waiting is not None:
             self.waiting.wake_all()
             self.waiting = None
-        on_end, self._on_end = self._on_end, None
-        if on_end is not None:
-            on_end()
+        on_end, self._on_end = self._on_end, ()
+        for each in on_end:
+            each()
 
     def left(self) -> None:
         """Wake waiting tasks when the service stops and keeps the message. Called by the service."""
@@ -116,6 +118,10 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         """
         state = await self.until_ended()
         raise_unless_acknowledged(state, self.peer, self.reason, may_have_been_taken=self.may_have_been_taken)
+
+
+class MessageCopies(list[Receipt]):
+    """Receipts of one published message. Unlike a list, it can be referred to weakly."""
 
 
 async def report_ends(receipts: Mapping[int, Receipt], on_end: Callable[[int], None]) -> None:

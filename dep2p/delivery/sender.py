@@ -314,6 +314,7 @@ class PeerSender:
         size = 0
         for receipt in receipts:
             size += len(receipt.head) + len(receipt.body)
+            receipt.copies = None  # they refer to each other
             if receipt.waiting is not None:
                 receipt.ended()
         self.count(-len(receipts), -size - len(receipts) * OVERHEAD_BYTES)

@@ -4,12 +4,13 @@ Invariant: a stand-in ends at most once, and its state is final. `_end` checks t
 results of those parts are ignored.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import partial
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
-from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.receipts import MessageCopies, Receipt
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.types import PeerId
 
 
 class StandInReceipt(Receipt, eq=False, kw_only=True):
@@ -59,7 +60,8 @@ class StandIns:
 
     def __init__(self) -> None:
         self._by_part: WeakValueDictionary[str, StandInReceipt] = WeakValueDictionary()
-        self._successors: WeakKeyDictionary[Receipt, Receipt] = WeakKeyDictionary()
+        self._copies: WeakValueDictionary[str, MessageCopies] = WeakValueDictionary()
+        """By the id of a message from which a backfill may make more."""
         self._following: WeakSet[Receipt] = WeakSet()
 
     def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> StandInReceipt:
@@ -83,6 +85,7 @@ class StandIns:
 
     def copied(self, original: Receipt, copy: Receipt) -> None:
         """Have a message's stand-in wait for a copy too."""
+        self.handed_over(original, copy)
         if self._by_part and (found := self._by_part.get(original.id)) is not None and not found.has_ended:
             self._by_part[copy.id] = found
             found.follow(copy)
@@ -98,28 +101,60 @@ class StandIns:
         if self._by_part and (found := self._by_part.pop(original.id, None)) is not None:
             found.let_go(original)
 
+    # Receipts for a capture or a member that may be replaced
+
+    def relate(self, receipts: Sequence[Receipt], equals: Sequence[Receipt], unaddressed: Receipt | None) -> None:
+        """Let the receipts of a new message follow some ``equals``, or a copy for a reader that is learnt later."""
+        copies = MessageCopies(equals)
+        for each in receipts:
+            each.copies = copies
+        if unaddressed is not None:
+            self._copies[unaddressed.id] = copies
+
+    def expect_copies(self, held: Receipt) -> None:
+        """Have `handed_over` find a receipt for as long as anything holds it."""
+        if held.copies is None:
+            held.copies = MessageCopies()
+        self._copies[held.id] = held.copies
+
     def handed_over(self, original: Receipt, copy: Receipt) -> None:
-        """Note that a new capture gets a copy of what is due at another."""
-        self._successors[original] = copy
+        """Note a new copy of a message."""
+        if self._copies and (copies := self._copies.get(original.id)) is not None:
+            copies.append(copy)
+            copy.copies = copies
 
-    def follow_successor(self, original: Receipt) -> bool:
-        """Make the receipt for a capture that has ended one for its successor, if it has one."""
-        if (copy := self._successors.pop(original, None)) is None:
+    def follow_heirs(self, original: Receipt, heirs: Container[PeerId]) -> bool:
+        """Have a receipt end as its copies for the members that took its message over, if there are any."""
+        others = (each for each in original.copies or () if each is not original and each not in self._following)
+        followed = [each for each in others if each.peer in heirs]
+        if not followed:
             return False
-
-        def end() -> None:
-            original.state, original.reason = copy.state, copy.reason
-            original.ended()
-
-        original.peer, original.lane, original.number = copy.peer, copy.lane, copy.number
         self._following.add(original)
-        if copy.has_ended:
-            end()
-        else:
-            copy.watch(end)
+        _take_place(original, followed[-1])
+        for each in followed:
+            each.watch(partial(_end_with, original, followed))
+        _end_with(original, followed)
         return True
 
     def stop(self) -> None:
         """Wake all that wait, because the node stops."""
         for each in [*self._by_part.values(), *self._following]:
             each.left()
+
+
+def _take_place(receipt: Receipt, copy: Receipt) -> None:
+    receipt.peer, receipt.lane, receipt.number = copy.peer, copy.lane, copy.number
+
+
+def _end_with(receipt: Receipt, copies: list[Receipt]) -> None:
+    """End a receipt with the first of its copies that fails, or when all are acknowledged."""
+    failed = [each for each in copies if each.has_ended and each.state is not DeliveryState.ACKNOWLEDGED]
+    if receipt.has_ended or not (failed or all(each.has_ended for each in copies)):
+        return
+    deciding = failed[0] if failed else copies[-1]
+    _take_place(receipt, deciding)
+    receipt.state = deciding.state
+    receipt.reason = deciding.reason
+    receipt.was_refused = deciding.was_refused
+    receipt.tries = max(receipt.tries, deciding.tries)
+    receipt.ended()

@@ -215,6 +215,15 @@ class CaptureSuccession:
                 ended.vacant = ()
         self._save()
 
+    def heirs(self, message: Receipt) -> list[PeerId]:
+        """Return the members that may have taken a message over from its own."""
+        captures = (
+            each
+            for each in self._directory.capturing
+            if rows_of_topic(self._directory.get(each).captures, message.topic)
+        )
+        return [*captures, *self.inheritance.successors_of(message.peer)]
+
     def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None:
         """Take a message that its member no longer captures. ``remove`` is told whether it is safe elsewhere."""
         if self._has_stand_in(lane.peer, message.topic):
@@ -224,7 +233,13 @@ class CaptureSuccession:
             self._ended[lane.peer] = _EndedCaptures()
             self._save()
         entry = MovedEntry(message, decode_topic_record(message.body), self._log.lane(lane.peer, UNCAPTURED_LANE))
-        entry.on_stored = lambda: remove(entry.error is None)
+
+        def on_stored() -> None:
+            if entry.error is None:
+                self._log.stand_ins.handed_over(message, entry.receipts[0])
+            remove(entry.error is None)
+
+        entry.on_stored = on_stored
         self._log.append_moved(entry)
 
     # Removing what others have taken over

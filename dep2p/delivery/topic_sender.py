@@ -413,6 +413,11 @@ class DeliveryTopics:
             for each in copies:
                 each.watch(partial(self._spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
         receipts = [by_peer[peer] for peer in audience.counted]
+        # A receipt that counts copies, or is for a named member, must not stand for a capture that has its own.
+        has_equals = len(audience.capturing) > 1 and not audience.named and not isinstance(audience.wait_for, int)
+        if has_equals or audience.is_provisional:
+            equals = [by_peer[peer] for peer in audience.capturing] if has_equals else []
+            self._log.stand_ins.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
         if audience.groups and not isinstance(audience.wait_for, int):
             jobs = of_lanes[len(audience.readers) :][: len(audience.groups)]
             receipts += map(self._log.stand_ins.make, jobs)

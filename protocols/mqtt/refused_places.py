@@ -13,7 +13,8 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 _SPANS_MAX: Final = 256
-"""Beyond this, the oldest two become one: a receipt may then fail needlessly, but does not succeed falsely."""
+"""Beyond this, the oldest two become one that covers both: a receipt may fail needlessly, but never succeeds falsely."""
+_ANY_NUMBERING: Final = b""
 
 
 class _Span(Struct, array_like=True):
@@ -34,12 +35,14 @@ def with_refusal(stored: bytes, numbering: bytes, number: int) -> bytes:
     else:
         spans.append(_Span(numbering, number, number))
     if len(spans) > _SPANS_MAX:
-        oldest = spans.pop(0)
-        if oldest.numbering == spans[0].numbering:
-            spans[0].low = min(oldest.low, spans[0].low)
+        first, second = spans[:2]
+        common = first.numbering if first.numbering == second.numbering else _ANY_NUMBERING
+        spans[:2] = [_Span(common, min(first.low, second.low), max(first.high, second.high))]
     return msgpack.encode(spans)
 
 
 def was_refused(stored: bytes, numbering: bytes, number: int) -> bool:
     """Whether `with_refusal` has added a message."""
-    return any(each.numbering == numbering and each.low <= number <= each.high for each in _spans(stored))
+    return any(
+        each.numbering in (numbering, _ANY_NUMBERING) and each.low <= number <= each.high for each in _spans(stored)
+    )

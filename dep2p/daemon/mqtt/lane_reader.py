@@ -159,6 +159,10 @@ class LaneReader:
             if self._advance(each, is_stored=True):
                 self._traced.passing_on(b"" if each.is_from_client else each.message.id)
                 self._jobs.take(each)
+                if each.refusal:
+                    self._store_refusal(each)
+            elif _was_refused(self._federation.cursors, each):  # the first answer has not reached its author
+                each.refusal = BACKLOG_FULL
         self._traced.passing_on(b"")
 
     def answer_for_jobs(self, questions: Sequence[Arrival]) -> None:
@@ -271,9 +275,14 @@ class LaneReader:
 
     def _refuse(self, arrival: Arrival) -> None:
         """Note that a session had no room for a program's message. That is committed with its other deliveries."""
-        message_id, cursors = arrival.message.id, self._federation.cursors
+        message_id = arrival.message.id
         arrival.refusal = self._recent[message_id] = BACKLOG_FULL
-        lane, numbering, number = self._full_places[message_id] = arrival.place or _place_in_link(arrival)
+        self._full_places[message_id] = arrival.place or _place_in_link(arrival)
+        self._store_refusal(arrival)
+
+    def _store_refusal(self, arrival: Arrival) -> None:
+        cursors = self._federation.cursors
+        lane, numbering, number = arrival.place or _place_in_link(arrival)
         if not _was_refused(cursors, arrival):
             stored, _last = cursors.get(lane + _REFUSED, (b"", 0))
             self._federation.advance(lane + _REFUSED, with_refusal(stored, numbering, number), number, is_stored=True)

@@ -65,6 +65,13 @@ class ReceiptTable:
                 del self._waiting[name]
         self._review_at, self._new_bytes = len(self._waiting) * 9 // 8 + _REVIEW_ITEMS, 0
 
+    def reply(self, receipt: Receipt) -> DeliveryReceipt:
+        """Do `receipt_reply`. A message that has moved has another id, by which its client asks from then on."""
+        reply = receipt_reply(receipt)
+        if reply.id not in self._waiting and reply.id not in self._ended:
+            self.add(receipt)
+        return reply
+
     def find(self, message_id: str) -> Receipt | DeliveryReceipt:
         """Return the receipt of a message, or its outcome. Raises DeliveryUnknownError."""
         receipt = self._waiting.get(message_id) or self._ended.get(message_id)

@@ -86,7 +86,7 @@ async def wait_for_receipt(control: Control, op: ReceiptOp) -> DeliveryReceipt:
     if not receipt.has_ended:
         with trio.move_on_after(wait_s):
             await receipt.until_ended()
-    return receipt_reply(receipt)
+    return control.receipts.reply(receipt)
 
 
 async def _wait_for_receipts(control: Control, ops: Sequence[ReceiptOp], calls: JoinedAnswers) -> None:
@@ -104,7 +104,7 @@ async def _wait_for_receipts(control: Control, ops: Sequence[ReceiptOp], calls: 
             waiting[index] = receipt
 
     def answer(index: int) -> None:
-        calls.answer(index, receipt_reply(waiting.pop(index)))
+        calls.answer(index, control.receipts.reply(waiting.pop(index)))
 
     with trio.move_on_after(wait_s):
         await report_ends(dict(waiting), answer)
@@ -179,7 +179,7 @@ async def publish_reliably(control: Control, topic: str, data: bytes, call: Publ
         seqno=result.seqno,
         acknowledged_by=tuple(published.acknowledged_by),
         missing=dict(published.missing),
-        receipts=tuple(map(receipt_reply, published.receipts)),
+        receipts=tuple(map(control.receipts.reply, published.receipts)),
     )
 
 
