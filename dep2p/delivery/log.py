@@ -119,6 +119,8 @@ class MessageLog:
         self.unaddressed: UnaddressedCopies
         self.succession: CaptureKeeper
         self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
+        self.on_failure: Callable[[Receipt], None] = lambda _message: None
+        """It may find that the message `Receipt.is_spare`."""
         self.stand_ins: StandIns = StandIns()
         self.short_of_space: WaitQueue = WaitQueue()
         """Woken when space is short for a reader that must not lose its message."""
@@ -550,6 +552,7 @@ class MessageLog:
         self.succession.take_refused(lane, failed, remove)
 
     def _remove_failed(self, lane: PeerSender, receipt: Receipt, is_passed_on: bool) -> None:
+        self.on_failure(receipt)
         harmless = "messages_passed_on" if is_passed_on else _harmless_end(receipt)
         self._counts[harmless or _COUNTED[receipt.state]] += 1
         lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)

@@ -7,9 +7,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from dep2p.delivery.backfill import waiting_record
 from dep2p.delivery.log import MessageLog
+from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sender import PeerSender
+from dep2p.protocols.delivery.lanes import is_of_subscribers
+from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 
 _LEFT_TO_REPAIR: Final = "it is absent, and will fetch the message from another capturing member"
@@ -22,10 +28,13 @@ class SpareCopies:
         self,
         log: MessageLog,
         can_fetch: Callable[[PeerId, str, Sequence[PeerId]], bool],
-        is_reachable: Callable[[PeerId], bool],
+        known: KnownReaders,
     ) -> None:
         self._log = log
-        self._is_reachable = is_reachable
+        self._is_reachable = known.is_up
+        self._directory = known.directory
+        self._failed_until: dict[PeerId, bytes] = {}
+        """The highest seqno that has failed for each capturing member."""
         self._can_fetch = can_fetch
         self._spare: dict[PeerId, deque[Receipt]] = {}
 
@@ -53,3 +62,29 @@ class SpareCopies:
             for each in self._spare.pop(peer, ()):
                 if not each.has_ended:
                     log.lane(peer, each.lane).drop(each.number, _LEFT_TO_REPAIR)
+
+    def note_failure(self, message: Receipt) -> None:
+        """Mark a message as spare that has expired for one copy of a capture, if another copy has it.
+
+        If it fails for all copies, the first failure finds it waiting for the others, and the later ones find that.
+        """
+        if message.head or not is_of_subscribers(message.lane) or message.peer not in self._directory.capturing:
+            return
+        waiting = waiting_record(self._log, message)
+        seqno = waiting.record.seqno
+        self._failed_until[message.peer] = max(seqno, self._failed_until.get(message.peer, b""))
+        may_be_named = waiting.record.sent_to is None
+        if message.state is DeliveryState.EXPIRED and not may_be_named:
+            addressed = (each for each in self._directory.capturing if mark_of(each) in waiting.captured_by)
+            holders = [each for each in addressed if self._has_confirmed(each, seqno)]
+            message.is_spare |= bool(holders) and self._can_fetch(message.peer, message.topic, holders)
+
+    def _has_confirmed(self, member: PeerId, seqno: bytes) -> bool:
+        if not self._is_reachable(member) or self._failed_until.get(member, b"") >= seqno:
+            return False
+        return all(_is_beyond(each, seqno) for each in self._log.lanes_of(member) if is_of_subscribers(each.lane))
+
+
+def _is_beyond(lane: PeerSender, seqno: bytes) -> bool:
+    first = next(iter(lane.core.unsettled.values()), None)
+    return not lane.tail.items if first is None else decode_topic_record(first.body).seqno > seqno

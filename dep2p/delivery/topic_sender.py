@@ -115,6 +115,7 @@ class DeliveryTopics:
         self._host = delivery.host
         self._tasks: list[Callable[[], Awaitable[None]]] = []
         log.parcels = lambda: self._parcels
+        log.on_failure = lambda message: self._spare.note_failure(message)
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.delivery.forwarding.leaf import LeafUploads
 
@@ -148,7 +149,7 @@ class DeliveryTopics:
     def _spare(self) -> "SpareCopies":
         from dep2p.delivery.spare_copies import SpareCopies
 
-        return SpareCopies(self._log, self._captures.can_fetch, self._known.is_up)
+        return SpareCopies(self._log, self._captures.can_fetch, self._known)
 
     async def _accept_uploads(self, stream: ByteStream) -> None:
         if not self._log.context.start(partial(self._parcels.serve, stream)):

@@ -76,3 +76,19 @@ def test_no_refusal_is_forgotten_however_many_there_are():
     for place in refused:
         stored = with_refusal(stored, *place)
     assert all(was_refused(stored, *place) for place in refused)
+
+
+@pytest.mark.parametrize("has_other_copy", [True, False])
+def test_what_expires_for_an_absent_copy_is_lost_only_if_no_other_has_it(tmp_path, has_other_copy):
+    async def story(fleet):
+        await capture(fleet.hub)
+        async with fleet.running("site") as site:
+            async with fleet.running("spare") as spare:
+                await capture(spare)
+            if not has_other_copy:
+                await fleet.cut(site, fleet.hub)
+            await site.publish_reliably("a", b"0", ttl_s=20)
+            await trio.sleep(30)
+            assert len(site.delivery().lost()) == (0 if has_other_copy else 2)
+
+    in_a_fleet(story)(tmp_path)
