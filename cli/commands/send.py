@@ -197,24 +197,35 @@ def drop(
     ] = False,
     realm: RealmOption = None,
 ) -> int:
-    """Drop pending messages: they count as failed, and are not delivered."""
+    """Drop pending messages: they count as failed. It warns if one has left already, and may still arrive."""
     _check_choice(ids, peer, everything)
 
     async def body(client: "Client") -> int:
-        dropped, spared = 0, list[str]()
-        give_up = client.outbox.forget_lost if failed else client.outbox.drop
+        from dep2p.client.delivery import drop_from_outbox
+        from dep2p.protocols.delivery.states import MAY_ARRIVE
+
+        dropped, spared, may_arrive = 0, list[str](), False
+
+        async def give_up(message_id: str | None = None, peer: str | None = None) -> int:
+            nonlocal may_arrive
+            answer = await drop_from_outbox(client.outbox, message_id, peer, realm, failed=failed)
+            may_arrive |= answer.may_arrive
+            return answer.dropped
+
         if everything:
-            dropped = await give_up(realm=realm)
+            dropped = await give_up()
             left = () if failed or run.json else (await client.outbox.listing(realm=realm)).items
             spared += dict.fromkeys(each.peer for each in left if each.peer.startswith("$bridge"))
             for bridge in spared:
                 run.warn(f"--all spares the messages of bridges: dep2p outbox drop --peer '{bridge}'")
         elif peer is not None:
-            dropped = await give_up(peer=await _receiver(client, peer), realm=realm)
+            dropped = await give_up(peer=await _receiver(client, peer))
         else:
             listed = [item.id for item in (await client.outbox.listing(failed=failed, realm=realm)).items]
             for found in dict.fromkeys([_find(given, listed, lost=failed) for given in ids or ()]):
-                dropped += await give_up(found, realm=realm)
+                dropped += await give_up(found)
+        if may_arrive:
+            run.warn(MAY_ARRIVE)
         if run.json:
             run.emit({"dropped": dropped})
         elif dropped:

@@ -1,5 +1,6 @@
 """Reliable messages through the daemon: receipts, and the outbox that keeps those that wait."""
 
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
@@ -25,11 +26,13 @@ from dep2p.client.models import NoticingEventStream, line_or_lag, realm_text
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
 from dep2p.client.transport import Transport
 from dep2p.gossipsub.topic_types import Lagged
-from dep2p.protocols.delivery.states import ENDS, DeliveryState, DeliveryStatus, raise_unless_acknowledged
+from dep2p.protocols.delivery.states import ENDS, MAY_ARRIVE, DeliveryState, DeliveryStatus, raise_unless_acknowledged
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.realm.credentials import RealmChoice
+
+logger: logging.Logger = logging.getLogger("dep2p.client")
 
 decode_receipt: Final = Decoder(DeliveryReceipt).decode
 _LOOK_TIMEOUT_S: Final = 10.0
@@ -151,20 +154,20 @@ class ClientOutbox:
                 return left.left
 
     async def drop(self, message_id: str | None = None, *, peer: str | None = None, realm: "RealmChoice" = None) -> int:
-        """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many."""
-        return await self._drop(message_id, peer, realm, failed=False)
+        """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many.
+
+        It logs a warning if one may still arrive, because it has left the node and could not be recalled.
+        """
+        answer = await drop_from_outbox(self, message_id, peer, realm, failed=False)
+        if answer.may_arrive:
+            logger.warning(MAY_ARRIVE)
+        return answer.dropped
 
     async def forget_lost(
         self, message_id: str | None = None, *, peer: str | None = None, realm: "RealmChoice" = None
     ) -> int:
         """Forget one lost message, all lost messages for a peer, or all of them. Returns how many."""
-        return await self._drop(message_id, peer, realm, failed=True)
-
-    async def _drop(self, message_id: str | None, peer: str | None, realm: "RealmChoice", *, failed: bool) -> int:
-        everything = message_id is None and peer is None
-        call = DropFromOutbox(id=message_id, peer=peer, all=everything, failed=failed, realm=realm_text(realm))
-        answer = await self._transport.ask("POST", "/v1/outbox/drop", OutboxDropped, call, timeout_s=_LOOK_TIMEOUT_S)
-        return answer.dropped
+        return (await drop_from_outbox(self, message_id, peer, realm, failed=True)).dropped
 
     async def replay(
         self, message_id: str | None = None, *, peer: str | None = None, realm: "RealmChoice" = None
@@ -188,6 +191,16 @@ class ClientOutbox:
         feed = FeedCall("GET", "/v1/deliveries", "states of reliable messages", loses=True, params=_params(realm))
         async with opened_feed(self._transport, feed) as lines:
             yield NoticingEventStream(lines, _status)
+
+
+async def drop_from_outbox(
+    outbox: ClientOutbox, message_id: str | None, peer: str | None, realm: "RealmChoice", *, failed: bool
+) -> OutboxDropped:
+    """Do `ClientOutbox.drop`, or with ``failed`` `ClientOutbox.forget_lost`, and return the daemon's whole answer."""
+    everything = message_id is None and peer is None
+    call = DropFromOutbox(id=message_id, peer=peer, all=everything, failed=failed, realm=realm_text(realm))
+    transport = outbox._transport  # pyright: ignore[reportPrivateUsage]
+    return await transport.ask("POST", "/v1/outbox/drop", OutboxDropped, call, timeout_s=_LOOK_TIMEOUT_S)
 
 
 def _params(realm: "RealmChoice") -> dict[str, str]:

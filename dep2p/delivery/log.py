@@ -21,6 +21,7 @@ from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.bounds import LogBounds
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry, SingleEntry
+from dep2p.delivery.forwarding.recalls import ParcelRecalls
 from dep2p.delivery.gaps import makes_gap
 from dep2p.delivery.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
@@ -121,6 +122,7 @@ class MessageLog:
         self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
         self.on_failure: Callable[[Receipt], None] = lambda _message: None
         """It may find that the message `Receipt.is_spare`."""
+        self.recalls: ParcelRecalls = ParcelRecalls(context)
         self.stand_ins: StandIns = StandIns()
         self.short_of_space: WaitQueue = WaitQueue()
         """Woken when space is short for a reader that must not lose its message."""

@@ -109,6 +109,13 @@ class MemberRoutes:
         if is_out_of_reach and self._may_hand_on(lane):
             self._handover_of(lane).parcels.offer(lane)
 
+    def recall(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        from dep2p.delivery.forwarding.handover import HOLDER_NOTE
+
+        if HOLDER_NOTE in self._context.notes:
+            self._handover_of(lane).parcels.recall(lane)
+
     def paged_in(self, lane: PeerSender) -> None:
         """See `LaneUploads`."""
         if self._mesh is not None:

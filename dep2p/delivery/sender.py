@@ -78,6 +78,9 @@ class LaneUploads(Protocol):
     def added(self, lane: "PeerSender") -> None:
         """Upload a lane's new messages. This ends its own link, if it no longer needs one."""
 
+    def recall(self, lane: "PeerSender") -> None:
+        """Have the holder forget a lane's parcels, and upload again what is left of it."""
+
     def paged_in(self, lane: "PeerSender") -> None:
         """End the messages that were confirmed while they were only on disk."""
 

@@ -16,9 +16,10 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
 from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
+from dep2p.delivery.dropping import DroppedMessages
 from dep2p.delivery.entry import AppendedPublishes, LogEntry, SingleEntry, TopicDraft
 from dep2p.delivery.journal import Journal
-from dep2p.delivery.log import DROPPED, MessageLog
+from dep2p.delivery.log import DROPPED, MessageLog, logger
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound
 from dep2p.delivery.sender import PeerSender
@@ -31,7 +32,7 @@ from dep2p.messaging.service import Messaging
 from dep2p.protocols.delivery.lanes import LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
-from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.protocols.delivery.states import MAY_ARRIVE, DeliveryState
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
 from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
@@ -78,6 +79,11 @@ def _body_to_replay(message: LostMessage) -> bytes:
     if message.head:
         return message.body
     return encode_topic_record(structs.replace(decode_topic_record(message.body), run=b""))
+
+
+async def _warn_if_too_late(dropped: DroppedMessages) -> None:
+    if await dropped.may_arrive():
+        logger.warning(MAY_ARRIVE)
 
 
 class DeliveryOfTopics(Protocol):
@@ -442,6 +448,13 @@ class ReliableDelivery:
 
     def drop(self, message_id: str | None = None, *, peer: PeerId | None = None) -> int:
         """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many."""
+        dropped = self.begin_drop(message_id, peer)
+        self.context.start(partial(_warn_if_too_late, dropped))
+        return dropped.count
+
+    def begin_drop(self, message_id: str | None, peer: PeerId | None) -> DroppedMessages:
+        """Do `drop`, and leave it to the caller to ask whether they may still arrive. For the daemon."""
+        dropped = DroppedMessages(self._log)
         lanes = [each for each in self._log.listed_lanes() if peer in (None, each.peer)]
         if self.topics is not None and peer in (None, self.own_peer):
             self._log.unaddressed.note_missing()
@@ -450,10 +463,15 @@ class ReliableDelivery:
         if message_id is None:
             if self.topics is not None:
                 self._log.succession.give_up(peer)
-            return sum(each.drop_all(DROPPED) for each in lanes)
+            for each in lanes:
+                dropped.drop(each, None)
+            return dropped
         named, _, digits = message_id.rpartition(":")
         lane, number = divmod(int(digits[:20]) if digits.isdecimal() else 0, LANE_SPAN)
-        return sum(each.drop(number, DROPPED) for each in lanes if (each.peer, each.lane) == (named, lane))
+        for each in lanes:
+            if (each.peer, each.lane) == (named, lane):
+                dropped.drop(each, number)
+        return dropped
 
     def lost(self) -> list[OutboxItem]:
         """List the messages that failed or expired and are still kept, in the order of their ends; the ages are those

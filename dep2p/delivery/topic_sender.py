@@ -160,6 +160,9 @@ class DeliveryTopics:
     def restore(self) -> None:
         """See `DeliveryOfTopics`."""
         self.readers.restore()
+        if self._log.uploads is not None:
+            for lane in filter(self._log.recalls.is_due, list(self._log.lanes.values())):
+                self._log.uploads.recall(lane)
 
     def _undeclared_rows(self) -> list[ReaderRow]:
         programs = [ReaderRow(name) for name in self._programs.filters.names()]

@@ -68,6 +68,8 @@ class ParcelUpload(Struct, array_like=True, omit_defaults=True):
 
     parcels: list[bytes]
     asked: Annotated[list[tuple[_Member, _Lane]], Meta(max_length=ADDRESSES_MAX)] = []
+    is_recall: bool = False
+    """Whether the holder must first forget its parcels of the asked lanes."""
 
 
 class LaneReport(Struct, array_like=True, omit_defaults=True):
@@ -82,6 +84,8 @@ class LaneReport(Struct, array_like=True, omit_defaults=True):
     is_absent: bool = False
     is_refused: bool = False
     """Whether the leaf must serve this lane itself for now."""
+    is_forgotten: bool = False
+    """Whether a recall has come before any of the parcels was on its way to the reader."""
 
 
 def decoded(data: bytes, kind: type[T]) -> T:

@@ -30,6 +30,7 @@ class DeliveryState(StrEnum):
 
 
 ENDS: Final = (DeliveryState.ACKNOWLEDGED, DeliveryState.FAILED, DeliveryState.EXPIRED)
+MAY_ARRIVE: Final = "a dropped message may still arrive: it may have left this node, and could not be recalled"
 
 
 @dataclass(frozen=True, slots=True)

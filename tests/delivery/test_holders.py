@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 import trio
 
 from dep2p import GossipParams, MemberTerms, RightSet
@@ -134,3 +135,22 @@ async def test_an_author_that_stops_hands_on_what_a_frozen_reader_has_not_taken(
             assert author.host.connections(reader.peer_id)
         fleet.network.heal()
         assert await read(messages, 120) == numbers(1)
+
+
+@pytest.mark.parametrize(("is_leaf", "is_connected"), [(False, True), (True, True), (False, False)])
+def test_a_dropped_message_is_recalled_from_its_holder_and_the_others_stay(tmp_path, is_leaf, is_connected):
+    async def story(fleet):
+        await fleet.leave_subscribed("reader", "a")
+        async with fleet.running("author", is_leaf=is_leaf) as author:
+            published = [await author.publish_reliably("a", each, ttl_s=WEEK_S) for each in numbers(3)]
+            await trio.sleep(30)
+            if not is_connected:
+                await fleet.cut(author, fleet.hub)
+            dropped = author.delivery().begin_drop(published[1].receipts[0].id, None)
+            assert (dropped.count, await dropped.may_arrive()) == (1, not is_connected)
+        if not is_connected:
+            fleet.network.heal()
+            await visit_and_publish(fleet, [])
+        assert await visit_and_read(fleet) == [b"0", b"2"]
+
+    in_a_fleet(story)(tmp_path)

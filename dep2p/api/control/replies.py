@@ -832,6 +832,8 @@ class OutboxDropped(Reply, frozen=True, kw_only=True):
     """POST /v1/outbox/drop."""
 
     dropped: int
+    may_arrive: bool = False
+    """Whether some may have left this node, and could not be recalled."""
 
 
 class OutboxReplayed(Reply, frozen=True, kw_only=True):

@@ -36,6 +36,10 @@ class DatedNotes:
                 if EARLIEST_S <= written_s < today * _DAY_S - 2 * TTL_MAX_S:
                     context.note(name, None)
 
+    def remove(self, key: str) -> None:
+        """Remove one value."""
+        self._context.note(self._prefix + key, None)
+
     def remove_all(self, start: str) -> None:
         """Remove the values whose keys begin like this."""
         for name in [name for name in self._context.notes if name.startswith(self._prefix + start)]:

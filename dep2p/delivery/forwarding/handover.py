@@ -13,7 +13,7 @@ from dep2p.host.interface import Connection
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
 
-_NOTE: Final = "holder"
+HOLDER_NOTE: Final = "holder"
 _RETURN_S: Final = 3.0
 """How long a lane waits for the holder's next result, before it sends a returning reader a second copy."""
 
@@ -52,7 +52,7 @@ class Handover:
 
     def holder(self) -> Connection | None:
         """See `HolderChoice`."""
-        name = self._context.notes.get(_NOTE)
+        name = self._context.notes.get(HOLDER_NOTE)
         return None if name is None else self._connection_to(PeerId(name.decode()))
 
     def is_holder_expected(self) -> bool:
@@ -73,7 +73,7 @@ class Handover:
             if most == len(topics):
                 break
         if best is not None:
-            self._context.note(_NOTE, best.encode())
+            self._context.note(HOLDER_NOTE, best.encode())
 
     def confirmed(self, reader: PeerId) -> None:
         """See `HolderChoice`. A full member has all records already."""

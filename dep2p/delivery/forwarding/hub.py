@@ -12,11 +12,12 @@ from msgspec import msgpack
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.forwarding.dated_notes import DatedNotes
 from dep2p.delivery.log import MessageLog
+from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.record_entry import RecordEntry
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, PARCEL_LANES
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, PARCEL_LANES, lane_key
 from dep2p.protocols.delivery.parcels import (
     SIGNATURE_BYTES,
     LaneReport,
@@ -122,6 +123,8 @@ class ParcelKeeper:
             reports[peer, lane] = LaneReport(reader, lane, is_absent=is_absent, is_refused=not self._serves(peer))
         for reader, lane in upload.asked:
             report, key = reports[author_id(reader), lane], _key(author_id(reader), author, lane)
+            if upload.is_recall:
+                report.is_forgotten = await self._forget(author, author_id(reader), lane)
             report.cursor = self._cursors.get(key)
             report.held = msgpack.decode(self._held.get(key) or b"\x92\xc4\x00\x00", type=tuple[bytes, int])
         try:
@@ -138,6 +141,21 @@ class ParcelKeeper:
         if not self._log.bounds.has_spare_room:
             self._context.counts["parcels_refused_full"] += 1
         inlet.answer()
+
+    async def _forget(self, author: PeerId, reader: PeerId, number: int) -> bool:
+        """Remove the parcels of an author's lane, and return `LaneReport.is_forgotten`."""
+        lane = self._log.lanes.get(lane_key(reader, PARCEL_LANES[number == CLIENT_LANE]))
+        if lane is None:
+            return True
+
+        def is_recalled(held: Receipt) -> bool:
+            record = decode_topic_record(held.body)
+            addresses = decoded(record.data[SIGNATURE_BYTES:], Parcel).addresses if record.author == author else ()
+            return any((author_id(each.reader), each.lane) == (reader, number) for each in addresses)
+
+        self._held.remove(_key(reader, author, number))
+        await self._log.sweep(lane, lane.core.next_number, lambda page: list(filter(is_recalled, page)))
+        return await self._context.journal.commit() and lane.link is None
 
     def _serves(self, reader: PeerId) -> bool:
         is_known = reader == self._rights.own or self._membership.member(reader) is not None

@@ -75,6 +75,10 @@ class LeafUploads:
         if self._is_forwarding:
             self.parcels.route(lane)
 
+    def recall(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        self.parcels.recall(lane)
+
     def paged_in(self, lane: PeerSender) -> None:
         """See `LaneUploads`."""
         self._state(lane).confirm()

@@ -115,6 +115,12 @@ class ParcelUploads:
             lane.link.end(StreamClosedError("the holder forwards this lane"))
         self.offer(lane)
 
+    def recall(self, lane: PeerSender) -> None:
+        """See `LaneUploads`."""
+        self._log.recalls.add(lane)
+        self.state(lane).held = None  # so a page that was read before is not uploaded
+        self.offer(lane)
+
     def is_held(self, lane: PeerSender) -> bool:
         """Whether the holder has a whole lane, and no result is expected within moments."""
         state = self.state(lane)
@@ -227,6 +233,8 @@ class ParcelUploads:
 
     async def _exchange(self, holder: Connection, lanes: list[UploadedLane]) -> None:
         """Make one request. Removes from ``lanes`` those that another upload may take meanwhile."""
+        if recalled := [each for each in lanes if self._log.recalls.is_due(each.lane)]:
+            await self._recall(holder, recalled)
         ready = [each for each in lanes if self._failures or self._may_upload(each)]
         asked = [each for each in ready if self._must_ask(each)]
         pages = {} if asked else await self._pages(holder.peer, ready)
@@ -243,6 +251,8 @@ class ParcelUploads:
             parcels, last = pack_parcels(
                 self._log, {each: page for each, page in chosen.items() if each.held is not None}
             )
+            for each in last:
+                self._log.recalls.note_upload(each.lane, holder.peer)
             questions = [(peer_id_bytes(each.lane.peer), each.lane.lane) for each in asked]
             await self._take_answer(link, await link.request(ParcelUpload(parcels, questions)), asked, last)
         finally:
@@ -250,6 +260,16 @@ class ParcelUploads:
                 self._idle.append(link)
         self._failures = 0
         self._due |= {each: None for each in lanes if (each.held or 0) < each.lane.last_topic_number}
+
+    async def _recall(self, holder: Connection, lanes: list[UploadedLane]) -> None:
+        link = self._idle.pop() if self._idle else await self._open(holder)
+        asked = [(peer_id_bytes(each.lane.peer), each.lane.lane) for each in lanes]
+        reports = await link.request(ParcelUpload([], asked, is_recall=True))
+        self._idle.append(link)
+        forgotten = {lane_key(author_id(each.member), each.lane) for each in reports if each.is_forgotten}
+        for each in lanes:
+            each.held = None
+            self._log.recalls.answered(each.lane, holder.peer, has_forgotten=each.lane.key in forgotten)
 
     def _may_upload(self, state: UploadedLane) -> bool:
         is_refused = trio.current_time() < state.direct_until_s

@@ -202,12 +202,27 @@ async def drop(control: Control, request: HttpRequest) -> ASGIApp:
     """Drop messages: one by its id, those for a peer, or all; or forget lost ones."""
     call = await read_call(request, control.bounds, DropFromOutbox)
     outbox, peer = control.node.outbox, _chosen_peer(control, call)
-    give_up = outbox.forget_lost if call.failed else outbox.drop
-    dropped = 0 if _is_for_bridge(call) else give_up(call.id, peer=peer, realm=call.realm)
+    dropped, may_arrive = 0, False
+    if not _is_for_bridge(call):
+        if call.failed:
+            dropped = outbox.forget_lost(call.id, peer=peer, realm=call.realm)
+        else:
+            dropped, may_arrive = await _drop_waiting(control, call, peer)
     # A program that drops all its reliable messages must not delete those that devices have given to a bridge.
     if (call.failed or not call.all) and (bridges := bridge_outbox(control, call.realm)) is not None:
         dropped += await (bridges.forget if call.failed else bridges.drop)(call.id, peer)
-    return json_response(OutboxDropped(dropped=dropped))
+    return json_response(OutboxDropped(dropped=dropped, may_arrive=may_arrive))
+
+
+async def _drop_waiting(control: Control, call: DropFromOutbox, peer: PeerId | None) -> tuple[int, bool]:
+    """Return how many were dropped, and whether some may still arrive."""
+    realms = [each.realm_id for each in control.node.realms()] if call.realm is None else [call.realm]
+    results = [control.node.delivery(each).begin_drop(call.id, peer) for each in realms]
+    count = sum(each.count for each in results)
+    for each in results:
+        if await each.may_arrive():
+            return count, True
+    return count, False
 
 
 async def replay(control: Control, request: HttpRequest) -> ASGIApp:
