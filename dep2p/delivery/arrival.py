@@ -113,6 +113,11 @@ class Arrival(Struct, eq=False):
         return b"" if self.record is None else self.record.group or b""
 
     @property
+    def stored_at(self) -> PeerId:
+        """See `TopicRecord.stored_at`."""
+        return PeerId("" if self.record is None else self.record.stored_at)
+
+    @property
     def is_shared_job(self) -> bool:
         """Whether that group is a shared subscription of MQTT clients."""
         return is_share_key(self.job_of)

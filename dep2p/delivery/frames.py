@@ -79,7 +79,7 @@ class FrameWriter:
     def _records(self, messages: list[Receipt], now: float) -> list[bytes]:
         records, numbers = [decode_topic_record(each.body) for each in messages], [each.number for each in messages]
         if messages[0].lane in HELD_JOB_LANES:  # the site has these jobs, and is only asked about them
-            questions = [structs.replace(each, data=b"") for each in records]
+            questions = [each if each.stored_at else structs.replace(each, data=b"") for each in records]
             return encode_records(numbers, RecordBatch(bytes(64), questions), self._compression)
         is_parcel = messages[0].lane in PARCEL_LANES  # it has its author's signature
         signature = bytes(64) if is_parcel else sign_records(self._author, records, self._sign).signature

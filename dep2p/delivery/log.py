@@ -523,6 +523,8 @@ class MessageLog:
         if lane.lane in _UNLISTED:
             if self._is_durable and state in ENDS:
                 self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number])
+            if state in ENDS:
+                receipt.ended()
         elif state in ENDS:
             if lane.lane in PARCEL_LANES and state is DeliveryState.FAILED:
                 self.parcels().on_failure(lane.peer)

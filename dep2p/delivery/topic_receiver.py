@@ -220,7 +220,8 @@ class TopicReceiver:
             if reason := await self._open(arrival, is_judged=is_judged) or self._objection(arrival):
                 arrival.source.settle(arrival, "rejected", reason)
                 return False
-        if is_new and not (arrival.is_from_client and arrival.is_shared_job):  # such a job has no seqno
+        is_passed_on = bool(arrival.stored_at) or (arrival.is_from_client and arrival.is_shared_job)
+        if is_new and not is_passed_on:
             self._pubsub.logged.arrived(message, arrival.author)
             if self._router_trace.log is not None:
                 self._trace(arrival)
@@ -291,6 +292,9 @@ class TopicReceiver:
 
     async def _ask_broker(self, questions: list[Arrival]) -> None:
         """Without a broker there is no answer, so the asker moves the jobs in the end."""
+        questions = [each for each in questions if not each.stored_at or await self._admit(each)]
+        if not questions:
+            return
         while self.broker is None and not questions[0].source.is_over:  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
         if self.broker is not None:

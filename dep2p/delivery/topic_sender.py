@@ -198,6 +198,8 @@ class DeliveryTopics:
                 await hubs.wait_while_starting()
             while sum(map(self._is_sending, lanes)):  # noqa: ASYNC110  (many lanes; once in a life)
                 await trio.sleep(_POLL_S)
+            if any(each.backlog for each in log.lanes.values() if each.lane in HELD_JOB_LANES):
+                await self.readers.held_jobs.hand_over()
         await trio.lowlevel.checkpoint()
 
     def _is_sending(self, lane: PeerSender) -> bool:

@@ -73,6 +73,8 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     """The key of the group whose job it is, and of no other reader. None: the groups choose by ``sent_to``."""
     served_groups: tuple[bytes, ...] | None = None
     """In a copy for unknown readers, the keys of groups that have the job; None if not recorded. It is never sent."""
+    stored_at: str = ""
+    """In one of the `HELD_JOB_LANES`: another site that has the job. The receiver is offered its copy."""
 
 
 class GapSubject(Struct, frozen=True):

@@ -59,9 +59,6 @@ class JobElection:
                 continue
             peer = self._site_in_turn(group, sites if is_late or not group.sessions else informed, message_id, is_late)
             copy = JobCopy(peer, group.text, job, message_id)
-            is_plain = origin is None and not job.will_id
-            if peer != self._own and is_plain and not self._dispatch.has_old_site(group, route.name):
-                continue  # a plain publish comes at most once, as in a subscription group
             if peer != self._own and job.qos and self.copies.has_room(message_bytes(job)):
                 self.copies.keep(copy, now)
             elif peer == self._own or not gets_it(peer) or job.qos:

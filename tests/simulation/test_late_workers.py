@@ -52,3 +52,14 @@ def test_a_replay_reaches_one_worker_of_a_group_that_was_unknown(kind):
 def test_a_message_that_expires_again_after_its_replay_counts_once():
     history = expired_at_an_offline_leaf((Actor("r", "program", 1, "topic"),), 20)
     assert sum(each.detail.count for each in history.events if each.what == "gap") == 3
+
+
+def test_the_jobs_of_a_dead_site_move_although_their_publisher_has_stopped():
+    readers = Actor("worker1", "shared", 1, "topic"), Actor("worker2", "shared", 2, "topic", work_s=20)
+    steps = Step(1, "send", 3, "s", count=8), Step(3, "stop", 3, lasts_s=90), Step(8, "kill", 2, lasts_s=90)
+    history = history_of("equals", Actor("s", "publish", 3, "topic"), readers, *steps)
+    began_s = next(each.at_s for each in history.events if each.what == "began")
+    early = [
+        each for each in history.events if (each.who, each.what) == ("worker1", "got") and each.at_s < began_s + 80
+    ]
+    assert sorted(each.message[1] for each in early) == list(range(1, 9))

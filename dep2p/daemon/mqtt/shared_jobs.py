@@ -21,7 +21,7 @@ from dep2p.errors import Dep2pError
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, RowState, rows_of_topic
-from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.protocols.delivery.records import PASSED_ON, TopicRecord
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.job_ids import job_id_of
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -48,6 +48,14 @@ def share_keys(texts: Sequence[str]) -> tuple[bytes, ...]:
 def _job_id(arrival: Arrival, row: ReaderRow) -> int:
     given = arrival.message.headers.own.get(OwnHeader.MQTT_JOB) if arrival.is_from_client else None
     return int.from_bytes(given[:8]) if isinstance(given, bytes) else job_id_of(arrival.message.id, row.group)
+
+
+def _job_of(arrival: Arrival, row: ReaderRow, now: float) -> MqttMessage:
+    native = arrival.message
+    job = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
+    job.is_sealed, job.job_id = is_sealed(native.data), _job_id(arrival, row)
+    job.will_id = will_id_of(native.headers) if arrival.is_from_client else 0
+    return job
 
 
 class SharedJobs:
@@ -122,9 +130,7 @@ class SharedJobs:
         if row is None or not rows_of_topic([row], native.topic):
             arrival.refusal = _ENDED
             return
-        job = mqtt_message(native.topic, arrival.payload or b"", native.headers, now - arrival.age_s)
-        job.is_sealed, job.job_id = is_sealed(native.data), _job_id(arrival, row)
-        job.will_id = will_id_of(native.headers) if arrival.is_from_client else 0
+        job = _job_of(arrival, row, now)
         try:
             route = self._dispatch.table.route(job.topic)
         except MqttError:  # this node allows longer names than MQTT clients can use
@@ -139,6 +145,9 @@ class SharedJobs:
         """Confirm each copy when its job is in no backlog."""
         for each in questions:
             row, source = self._row_of(each.job_of), each.source
+            if each.stored_at:  # a plain confirmation says that this site has nothing of the job
+                source.settle(each, "rejected" if self._adopt(each, row) else "kept", PASSED_ON)
+                continue
             if row is None or (job_id := _job_id(each, row)) not in self._dispatch.space.held_jobs:
                 source.settle(each, "kept")
                 continue
@@ -148,6 +157,17 @@ class SharedJobs:
             asking[source.key] = each
             source.settle(each, "here")
             each.let_go()
+
+    def _adopt(self, offer: Arrival, row: ReaderRow | None) -> bool:
+        """Keep the copy of a member that stops, and return whether this site can move the job in its place."""
+        if row is None or offer.payload is None:
+            return False
+        sites = self._known.directory.of_topic(offer.message.topic)
+        if offer.stored_at == self._known.own or offer.stored_at not in sites:
+            return False
+        with suppress(MqttError):
+            return self.keep_copy(offer.stored_at, row.group, _job_of(offer, row, self._clock()))
+        return False
 
     def _note_left(self, _share: str, job_id: int) -> None:
         if job_id in self._questions:
@@ -171,11 +191,13 @@ class SharedJobs:
         self._readers.touch.knows(name)  # a leaf gets the rows of the topics that it names
         return self._known.directory.get(peer).table.version > 0
 
-    def keep_copy(self, site: PeerId, text: str, job: MqttMessage) -> None:
-        """See `BrokerRealm`."""
+    def keep_copy(self, site: PeerId, text: str, job: MqttMessage) -> bool:
+        """See `BrokerRealm`. Returns whether it is kept."""
+        is_kept = False
         name = self._dispatch.table.route(job.topic).name
         for row in rows_of_topic(_rows_of(text), name):
             with suppress(Dep2pError, ValueError):  # this node could not give the job to another site either
                 headers, data = job_headers(job, self._clock()).encoded, self._pubsub.outgoing(name, job.payload)
                 record = TopicRecord(name, _NO_SEQNO, headers, data, is_from_client=True, group=row.group_key)
-                self._readers.held_jobs.keep(site, record)
+                is_kept |= self._readers.held_jobs.keep(site, record)
+        return is_kept
