@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 _SPANS_MAX: Final = 256
-"""Beyond this, the oldest two become one that covers both: a receipt may fail needlessly, but never succeeds falsely."""
+"""Beyond this, the oldest two become one that covers both: a receipt may fail wrongly, but never succeed wrongly."""
 _ANY_NUMBERING: Final = b""
 
 
