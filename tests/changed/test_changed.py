@@ -10,13 +10,13 @@ import pytest
 from tests.changed.affected import affected_tests
 
 TREE = {
-    "protocols/queues/core.py": "",
-    "dep2p/queues/shell.py": "from dep2p.protocols.queues import (\n    core,\n)",
-    "tests/protocols/queues/test_core.py": "",
-    "tests/cli/conftest.py": "from dep2p.queues.shell import Shell",
+    "protocols/queues/admin.py": "",
+    "dep2p/queues/service.py": "from dep2p.protocols.queues import (\n    admin,\n)",
+    "tests/protocols/queues/test_admin.py": "",
+    "tests/cli/conftest.py": "import dep2p.queues.service",
     "tests/cli/test_queue.py": "",
-    "tests/node/test_patch.py": 'patch("dep2p.queues.shell.Shell.run")',
-    "tests/node/test_old.py": 'import dep2p.deleted; open("docs/limits.md")',
+    "tests/node/test_patch.py": 'patch("dep2p.queues.service.Service.run")',
+    "tests/node/test_old.py": 'load("dep2p.deleted"); open("docs/limits.md")',
     "tests/docs/test_links.py": "",
 }
 
@@ -24,7 +24,7 @@ TREE = {
 @pytest.mark.parametrize(
     ("changed", "expected"),
     [
-        ("protocols/queues/core.py", {"test_core": 1, "test_patch": 3, "test_queue": 4}),
+        ("protocols/queues/admin.py", {"test_admin": 1, "test_patch": 3, "test_queue": 4}),
         ("tests/node/test_patch.py", {"test_patch": 0}),
         ("dep2p/deleted.py", {"test_old": 1}),
         ("docs/limits.md", {"test_old": 1, "test_links": 2}),
