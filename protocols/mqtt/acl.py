@@ -95,13 +95,18 @@ class AclFile:
             rules = self._patterns if word == "pattern" else self._topics.setdefault(user, [])
             rules.insert(len(rules) if rule.kinds else 0, rule)
 
-    def rights(self, user: str, client_id: str) -> AclRights:
-        """Return a client's rights. As in Mosquitto, its user's own rules come before all patterns."""
+    def rights(self, user: str, client_id: str, *, owns_id: bool = True) -> AclRights:
+        """Return a client's rights. As in Mosquitto, its user's own rules come before all patterns.
+
+        Unless it owns its id, patterns with %c only deny.
+        """
         own = self._topics.get(user, [])
         if any(wildcard in user + client_id for wildcard in "+#"):
             return AclRights(own)
         names, filled = {"%u": user, "%c": client_id}, list[AclRule]()
         for rule in self._patterns:
+            if rule.kinds and "%c" in rule.text and not owns_id:
+                continue
             used = [names[each] for each in _PLACEHOLDER.findall(rule.text)]
             text = _PLACEHOLDER.sub(lambda found: names[found[0]], rule.text)
             reaches_others = any("/" in each for each in used) or is_hidden(rule.text, text or "/")

@@ -14,6 +14,7 @@ from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, stored_entry
 from dep2p.protocols.mqtt.dispatch import MqttDispatch, will_message
 from dep2p.protocols.mqtt.failover import Failover
 from dep2p.protocols.mqtt.federation import Federation, counted_from, random_id
+from dep2p.protocols.mqtt.namesakes import Namesakes
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import FilterOptions, MqttMessage, Will
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
@@ -50,7 +51,7 @@ class ClientAccess(Struct, frozen=True):
 class LoginRights(Protocol):
     """Returns the present rights of a token's name, or of a user's client; None if no client can connect with it."""
 
-    def __call__(self, token: str, client_id: str = "", /) -> RightSet | None: ...
+    def __call__(self, token: str, client_id: str = "", owns_id: bool = True, /) -> RightSet | None: ...
 
 
 def _filter_bytes(text: str) -> int:
@@ -77,7 +78,8 @@ class MqttBroker:
         self.federation: Federation = Federation(dispatch, self.failover, rng)
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
-        self.rights_of: LoginRights = lambda _token, _client_id="": ALL_RIGHTS
+        self.rights_of: LoginRights = lambda _token, _client_id="", _owns_id=True: ALL_RIGHTS
+        self.namesakes: Namesakes = Namesakes(lambda login: self.rights_of(login) is not None)
         self.sys_values: dict[str, MqttMessage] = {}
         """The broker's own retained messages, by native name."""
         self._by_token: dict[str, dict[MqttSession, None]] = {}
@@ -114,8 +116,14 @@ class MqttBroker:
         if session is None:
             partition = self.space.journal.new_partition() if expiry_s else 0
             record = SessionRecord(access.token, access.rights.to_wire(), partition, mount=access.mount)
+            if old is not None and old.record.token == access.token:
+                record.rank = old.record.rank  # a clean start does not give the id away
+            else:
+                record.rank = self.namesakes.next_rank(client_id)
             session = self.add(key, record, access.rights)
             session.is_unused = True
+        if len(namesakes := self.namesakes.of(client_id)) > 1:
+            self.refresh_rights(namesakes)
         elif session.rights != access.rights:
             self._change_rights(session, access.rights)
         # A client that has given up on a CONNACK would take the empty session for the one from another site.
@@ -157,6 +165,7 @@ class MqttBroker:
         record = replace(record, filters={}, prefix=prefix.text)
         session = self.sessions[key] = MqttSession(self.space, key, record, rights)
         self._by_token.setdefault(record.token, {})[session] = None
+        self.namesakes.add(session)
         for text, options in filters.items():
             try:
                 self._add_filter(session, text, parse_filter(text), options)
@@ -164,10 +173,14 @@ class MqttBroker:
                 self.space.counts["subscriptions_refused"] += 1
         return session
 
-    def refresh_rights(self) -> None:
-        """Give every session the rights that its login has now."""
-        for session in self.sessions.values():
-            rights, will = self.rights_of(session.record.token, session.client_id), session.record.will
+    def _present_rights(self, session: MqttSession) -> RightSet | None:
+        owns_id = self.namesakes.other_owner(session) is None
+        return self.rights_of(session.record.token, session.client_id, owns_id)
+
+    def refresh_rights(self, sessions: Iterable[MqttSession]) -> None:
+        """Give sessions the rights that their logins have now."""
+        for session in sessions:
+            rights, will = self._present_rights(session), session.record.will
             if rights is not None and rights != session.rights:
                 self._change_rights(session, rights)
                 if will is not None and not rights.allows(
@@ -176,7 +189,7 @@ class MqttBroker:
                     self.take_will(session)
 
     def _change_rights(self, session: MqttSession, rights: RightSet) -> None:
-        """Apply the rights of a token that was issued again under the same name."""
+        """Apply new rights to a session's subscriptions and to the messages that wait for it."""
         session.rights, session.record.rights = rights, rights.to_wire()
         self._table.forget_routes()
         for text in [text for text in session.record.filters if not _may_subscribe(rights, parse_filter(text))]:
@@ -338,6 +351,8 @@ class MqttBroker:
         if unread:
             self.space.on_left_behind(session.client_id, unread)
         session.discard()
+        self.namesakes.remove(session)
+        self.refresh_rights(self.namesakes.of(session.client_id))
         self.dispatch.jobs.keep_only(self._table.groups, now)
         return unread
 
@@ -369,7 +384,7 @@ class MqttBroker:
         return will
 
     def _publish_will(self, session: MqttSession, now: float) -> None:
-        will, rights = self.take_will(session), self.rights_of(session.record.token, session.client_id)
+        will, rights = self.take_will(session), self._present_rights(session)
         if will is None or rights is None:
             return
         if rights.allows(RightKind.PUBLISH, self._table.route(will.message.topic).name):

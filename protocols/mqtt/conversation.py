@@ -13,6 +13,7 @@ from dep2p.protocols.mqtt.broker import ClientAccess, MqttBroker
 from dep2p.protocols.mqtt.decoder import MqttDecoder
 from dep2p.protocols.mqtt.encoder import encode_acknowledgement, encode_connack, encode_packet
 from dep2p.protocols.mqtt.fields import Property, encode_property
+from dep2p.protocols.mqtt.namesakes import taken_id_text
 from dep2p.protocols.mqtt.outlet import Outlet
 from dep2p.protocols.mqtt.packets import AckPacket, MqttMessage, PublishPacket
 from dep2p.protocols.mqtt.reasons import FIRST_FAILURE, MqttError, ReasonCode, violation
@@ -266,11 +267,14 @@ class MqttConversation:
         if len(encode_connack(True, ReasonCode.SUCCESS, properties)) > outlet.packet_bytes_max:
             raise MqttError(ReasonCode.PACKET_TOO_LARGE, "the client's maximum packet size is too small for CONNACK")
         self.session, has_session = self._broker.open(client_id, access, packet.is_clean, expiry_s, now)
+        owner = self._broker.namesakes.other_owner(self.session)
+        if owner is not None and self.session.rights != access.rights:
+            self.refusal = MqttError(ReasonCode.NOT_AUTHORIZED, taken_id_text(owner))
         self.keep_alive_s = packet.keep_alive_s
         has_session &= outlet.version != "3.1"  # its CONNACK has no such flag
         connack = encode_connack(outlet.is_v5, ReasonCode.SUCCESS, properties, has_session=has_session)
         will = packet.will
-        if will is not None and _acl_denies(access.rights, self._dispatch.table.route(will.message.topic)):
+        if will is not None and _acl_denies(self.session.rights, self._dispatch.table.route(will.message.topic)):
             will = None
         self._broker.attach(self.session, outlet, will, connack, now)
 
@@ -360,7 +364,7 @@ class MqttConversation:
 
     def _refused(self, counter: str, error: MqttError) -> None:
         self._counts[counter] += 1
-        self.refusal = error
+        self.refusal = self.refusal or error
 
     def _note_received(self, session: MqttSession, packet: PublishPacket) -> bool:
         """Remember the id of a QoS 2 message, and return whether it is new."""

@@ -241,6 +241,7 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
     _account_for_late_start(broker, stored, now)
     if moved := definitions.get(MOVED_KEY):
         broker.failover.restore(decode(moved, type=list[str]), now)
+    broker.refresh_rights(filter(broker.namesakes.other_owner, broker.sessions.values()))
     broker.dispatch.expect_workers(now)
     broker.federation.number_afresh()
     for session in list(broker.sessions.values()):

@@ -84,6 +84,8 @@ class SessionRecord(Struct):
     """For a bridge: the `MqttMessage.origin` of the other broker."""
     is_site_only: bool = False
     """Whether it gets only the messages of this daemon's clients. It changes only while there is no filter."""
+    rank: int = 0
+    """Orders the sessions of one client id by their age; see `Namesakes`."""
 
 
 class SessionProgress(Struct):

@@ -115,7 +115,7 @@ class MqttLogins:
         """Return the user's entry in the password file."""
         return self._hashes.get(user)
 
-    def rights(self, user: str, client_id: str) -> RightSet | None:
+    def rights(self, user: str, client_id: str, *, owns_id: bool) -> RightSet | None:
         """Return the rights of a user's client; None if the user cannot log in. The anonymous user is ""."""
         config = self._config
         if user:
@@ -125,7 +125,7 @@ class MqttLogins:
         if not exists:
             return None
         acl = self._acl.content
-        return ALL_RIGHTS if acl is None else acl.rights(user, client_id).under(self._prefix)
+        return ALL_RIGHTS if acl is None else acl.rights(user, client_id, owns_id=owns_id).under(self._prefix)
 
     async def user_of(self, name: str, password: bytes | None, host: str, *, needs_login: bool) -> str | None:
         """Return the user that a CONNECT proves, "" for an anonymous client, or None to refuse it."""

@@ -243,13 +243,13 @@ class MqttServer:
         for connection in list(self.connections):
             connection.review_password()
         if self.site is not None:
-            self.site.broker.refresh_rights()
+            self.site.broker.refresh_rights(self.site.broker.sessions.values())
 
-    def _rights_of(self, token_name: str, client_id: str = "") -> RightSet | None:
+    def _rights_of(self, token_name: str, client_id: str = "", owns_id: bool = True) -> RightSet | None:
         if token_name.startswith(BRIDGE_LOGIN):
             return self._bridges[token_name].rights if token_name in self._bridges else None
         for logins in [each for each in self._logins if token_name.startswith(each.scope)]:
-            if (rights := logins.rights(token_name.removeprefix(logins.scope), client_id)) is not None:
+            if (rights := logins.rights(token_name.removeprefix(logins.scope), client_id, owns_id=owns_id)) is not None:
                 return rights
         if token_name:
             token = self._parts.tokens.named(token_name)

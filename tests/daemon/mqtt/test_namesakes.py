@@ -36,7 +36,7 @@ async def end_session(site, **fields):
 
 
 async def test_each_login_keeps_its_own_session_through_a_restart(autojump_clock, users, tmp_path):
-    (tmp_path / "acl").write_text("topic write #\npattern read %c/%u")
+    (tmp_path / "acl").write_text("topic write #\npattern read door/%u")
     async with open_sites(acl_file=str(tmp_path / "acl"), **users) as (site,):
         await site.crash()
         site.store = SessionFile(tmp_path, pytest.fail, tmp_path / "realm.sqlite")
@@ -102,3 +102,57 @@ async def test_an_operator_ends_one_session_and_its_loss_is_recorded(autojump_cl
         await site.restart()
         assert [each.token for each in site.server.clients()] == ["user:plug"]
         assert (await site.connect("door", **PLUG, **PERSISTENT)).has_session
+
+
+@pytest.fixture
+async def locked(users, tmp_path):
+    """A site at which `ha` has the id `lock`, and sleeps."""
+    rules = "topic #\npattern own/%c/#\npattern all/#\npattern deny all/%c"
+    (tmp_path / "acl").write_text(rules)
+    async with open_sites(acl_file=str(tmp_path / "acl"), **users) as (site,):
+        await (await site.subscriber("own/lock/#", "lock", **HA, **PERSISTENT)).drop()
+        yield site
+
+
+async def received_by(site, login):
+    client = await site.connect("lock", **login, **PERSISTENT)
+    payloads = await client.payloads()
+    await client.drop()
+    return payloads
+
+
+async def test_a_later_login_gets_no_grant_of_the_client_id_but_its_denials(autojump_clock, locked, caplog):
+    caplog.set_level("INFO", "dep2p.daemon.mqtt")
+    admin = await locked.connect()
+    await admin.publish("own/lock/code", b"1234", 1, retain=True)
+    lamp = await locked.subscriber("#", "lock", **PLUG, will=("own/lock/command", b"will"), will_flags=8)
+    for topic in ("all/lock", "all/news"):
+        await admin.publish(topic, topic.encode(), 1)
+    assert await lamp.payloads() == [b"all/news"]
+    await lamp.publish("own/lock/command", b"open", 1)
+    await lamp.drop()
+    assert await received_by(locked, HA) == [b"1234"]
+    assert "dep2p mqtt end-session --login user:ha -- lock" in caplog.text
+
+
+@pytest.mark.parametrize("event", ["restart", "upgrade", "clean start"])
+async def test_the_oldest_session_keeps_the_id_until_it_is_ended(autojump_clock, locked, event):
+    async def readers():
+        if event == "upgrade":  # release 0.6.0 stored no rank
+            for session in locked.server.site.broker.sessions.values():
+                session.record.rank = 0
+                session.save()
+        await trio.sleep(1)
+        await locked.restart()
+        await (await locked.connect()).publish("own/lock/code", b"1234", 1)
+        return [login for login in (PLUG, HA) if await received_by(locked, login)]
+
+    await (await locked.subscriber("own/lock/#", "lock", **PLUG, **PERSISTENT)).drop()
+    if event == "clean start":
+        await (await locked.subscriber("own/lock/#", "lock", **HA, **PERSISTENT | {"clean": True})).drop()
+    assert await readers() == [HA]
+    await end_session(locked, client_id="lock", login="user:ha")
+    await (await locked.connect()).publish("own/lock/code", b"at once", 1)
+    assert await received_by(locked, PLUG) == [b"at once"]
+    await (await locked.subscriber("own/lock/#", "lock", **HA, **PERSISTENT)).drop()
+    assert await readers() == [PLUG]
