@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Final, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from dep2p.base.encoding.varint import encode_varint
 from dep2p.protocols.mqtt import packets
 from dep2p.protocols.mqtt.bridge_flow import BridgeEnding, BridgeFlow, BridgeHistory, BridgePublish
-from dep2p.protocols.mqtt.bridge_topics import BridgeRule, ExpectedEchoes, crossed_topic, highest_qos
+from dep2p.protocols.mqtt.bridge_topics import BridgeRule, ExpectedEchoes, crossed_topic, highest_qos, is_two_way
 from dep2p.protocols.mqtt.decoder import OF_PUBLISH
 from dep2p.protocols.mqtt.encoder import encode_packet
 from dep2p.protocols.mqtt.fields import MqttFieldReader, Property, encode_property, prefixed, read_properties
@@ -30,6 +30,7 @@ _UNMAPPED_TOPIC: Final = b"$SYS/unmapped"
 _MARK: Final = Property.USER.to_bytes() + prefixed("dep2p-echo")
 _LEVELS: Final = {"3.1": 3, "3.1.1": 4, "5": 5}
 _PRIVATE: Final = 0x80
+_SESSION_PRESENT: Final = 0x01
 _RETAINED_WILL: Final = 0x2C
 _FILTERS_PER_PACKET: Final = 8
 _WRITE_BYTES: Final = 262_144
@@ -71,6 +72,14 @@ class BridgeTerms(Struct, frozen=True, kw_only=True):
     is_private: bool = False
     is_clean: bool = False
     state_topic: str = ""
+    ends: tuple[str, ...] = ()
+    """The other settings that decide where a subscription is, and where its messages go."""
+
+    def key_of(self, text: str) -> bytes:
+        """Identify the subscription of a filter. It changes with every setting that affects the subscription."""
+        rules = [each for each in self.taken if each.filter == text]
+        facts = (self.ends, self.version, self.client_id, self.user, self.is_private, rules)
+        return blake2b(msgpack.encode(facts), digest_size=8).digest()
 
 
 class BridgeOwner(Protocol):
@@ -86,6 +95,9 @@ class BridgeOwner(Protocol):
 
     def lose(self, counter: str, qos: int, /) -> None:
         """Count a dropped message."""
+
+    def keep_subscriptions(self, keys: list[bytes], /) -> None:
+        """Store the subscriptions that the next connection need not repeat."""
 
 
 class _Frame(Struct):
@@ -159,7 +171,9 @@ def _reason_text(code: int) -> str:
 class BridgeTranslator:
     """One connection of a bridge. Methods raise MqttError."""
 
-    def __init__(self, terms: BridgeTerms, owner: BridgeOwner) -> None:
+    def __init__(self, terms: BridgeTerms, owner: BridgeOwner, subscribed: list[bytes]) -> None:
+        """``subscribed``: what the last connection gave to `BridgeOwner.keep_subscriptions`."""
+        self._kept = subscribed
         self._terms = terms
         self._owner = owner
         self._is_v5 = terms.version == "5"
@@ -251,7 +265,12 @@ class BridgeTranslator:
         """Note the other broker's limits, and turn its CONNACK into a CONNECT."""
         if first != packets.CONNACK:
             raise violation("the answer is not MQTT: check the port, and whether it needs TLS")
-        if code := reader.take(2)[1]:
+        flags, code = reader.take(2)
+        if not code:
+            wanted = [self._terms.key_of(each.filter) for each in self._terms.taken]
+            self._kept = [key for key in self._kept if key in wanted] if flags & _SESSION_PRESENT else []
+        self._owner.keep_subscriptions(self._kept)
+        if code:
             self.is_version_refused = code == RETURN_CODES[ReasonCode.UNSUPPORTED_VERSION]
             raise violation(f"it was refused with {_reason_text(code)}: check the bridge's login and version")
         numbers: dict[int, int] = {}
@@ -273,7 +292,9 @@ class BridgeTranslator:
         return self._connect(0, 0, expiry + prefixed(self._terms.session_id))  # the shell watches for silence
 
     def _subscribe(self) -> bytes:
-        wanted, options, data = highest_qos(self._terms.taken), _REMOTE_OPTIONS * self._is_v5, b""
+        terms = self._terms
+        wanted = {text: qos for text, qos in highest_qos(terms.taken).items() if terms.key_of(text) not in self._kept}
+        options, data = _REMOTE_OPTIONS * self._is_v5, b""
         for packet_id, start in enumerate(range(0, len(wanted), _FILTERS_PER_PACKET), 1):
             texts = self._subscribing[packet_id] = list(wanted)[start : start + _FILTERS_PER_PACKET]
             filters = b"".join(prefixed(each) + (options | wanted[each]).to_bytes() for each in texts)
@@ -290,6 +311,18 @@ class BridgeTranslator:
             if code >= FIRST_FAILURE:
                 self._granted = tuple(each for each in self._granted if each.filter != text)
                 self._owner.report(f"the filter {text!r} was refused with {_reason_text(code)}")
+            elif self._must_not_repeat(text, code):
+                self._kept = [*self._kept, self._terms.key_of(text)]
+        self._owner.keep_subscriptions(self._kept)
+
+    def _must_not_repeat(self, text: str, granted_qos: int) -> bool:
+        """In MQTT 3, each SUBSCRIBE brings the retained values, which would replace later ones that wait to go out.
+
+        At QoS 0 they are all that makes up for an outage. MQTT 3.1 does not tell whether a session is present.
+        """
+        terms = self._terms
+        has_backlog = min(granted_qos, highest_qos(terms.taken)[text]) > 0
+        return terms.version == "3.1.1" and has_backlog and is_two_way(text, terms.sent)
 
     def _acknowledged(self, packet_id: int, code: int, now: float) -> None:
         if code < FIRST_FAILURE:

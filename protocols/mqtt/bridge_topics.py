@@ -3,6 +3,7 @@
 from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from functools import lru_cache
+from itertools import zip_longest
 from typing import Final
 
 from msgspec import Struct
@@ -49,6 +50,21 @@ def highest_qos(rules: Iterable[BridgeRule]) -> dict[str, int]:
     for rule in rules:
         found[rule.filter] = max(rule.qos, found.get(rule.filter, 0))
     return found
+
+
+def is_two_way(text: str, sent: Iterable[BridgeRule]) -> bool:
+    """Whether a filter at the other broker matches topics that the bridge sends there."""
+    wanted = text.split("/")
+    for rule in sent:
+        levels = (rule.new_prefix + rule.filter.removeprefix(rule.old_prefix)).split("/")
+        for pair in zip_longest(wanted, levels):
+            if "#" in pair:
+                return True
+            if None in pair or ("+" not in pair and pair[0] != pair[1]):
+                break
+        else:
+            return True
+    return False
 
 
 class ExpectedEchoes:

@@ -65,7 +65,8 @@ def renewed_records(definitions: dict[str, bytes]) -> dict[str, bytes]:
         if key.startswith(SITE_KEY):
             renewed[key] = replace(decode(value, type=SiteRecord), down_at_s=None)
         elif key.startswith(SESSION_KEY):
-            renewed[key] = replace(decode(value, type=SessionRecord), left_at_s=None, is_restored=True)
+            record = decode(value, type=SessionRecord)
+            renewed[key] = replace(record, left_at_s=None, is_restored=True, remote_filters=[])
         elif key.startswith(PROGRESS_KEY):
             renewed[key] = SessionProgress(holes=decode(value, type=SessionProgress).holes)
     return {key: encode_record(record) for key, record in renewed.items()}

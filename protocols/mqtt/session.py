@@ -86,6 +86,8 @@ class SessionRecord(Struct):
     """Whether it gets only the messages of this daemon's clients. It changes only while there is no filter."""
     rank: int = 0
     """Orders the sessions of one client id by their age; see `Namesakes`."""
+    remote_filters: list[bytes] = []
+    """For a bridge: the keys of the subscriptions that its session at the other broker is known to have."""
 
 
 class SessionProgress(Struct):

@@ -186,24 +186,33 @@ class MqttBridge:
             is_private=self._is_private,
             is_clean=config.clean_session,
             state_topic="" if config.state_is_local else config.state_topic,
+            ends=(config.address, config.scope, self._session.record.prefix),
         )
 
     async def _connect(self) -> Exception:
         host, port = self._settings.host, self._settings.port
         context, password = await threads.run_sync(self._settings.credentials)
-        translator = BridgeTranslator(self._terms(password), self)
+        translator = BridgeTranslator(self._terms(password), self, self._session.record.remote_filters)
         error: Exception = TimeoutError("no answer from the other broker")
         with trio.move_on_after(_HANDSHAKE_S) as silence:
             async with await trio.open_tcp_stream(host, port) as socket:
                 stream: trio.abc.Stream = socket
                 if context is not None:
                     stream = trio.SSLStream(socket, context, server_hostname=host, https_compatible=True)
+                    await stream.do_handshake()
+                await self._forget_subscriptions()
                 await stream.send_all(translator.hello())
                 error = await self._converse(_BridgeStream(stream, translator, silence), translator)
         translator.flow.end(translator.ending, _text_of(error), trio.current_time())
         self._has_progress = translator.flow.has_progress
         self._is_private &= not translator.is_version_refused
         return error
+
+    async def _forget_subscriptions(self) -> None:
+        """A CONNECT may begin an empty session. If its answer were lost, the next would find that one present."""
+        if self._session.record.remote_filters:
+            self._session.record.remote_filters = []
+            await self._site.store.wait(self._session.save())
 
     async def _converse(self, stream: _BridgeStream, translator: BridgeTranslator) -> Exception:
         connection = MqttConnection(
@@ -285,6 +294,11 @@ class MqttBridge:
             self.report(f"a message of {entry.message.topic.decode()!r} is set aside: {refusal}")
         session.send_backlog(self._site.clock())
         self._send_states()
+
+    def keep_subscriptions(self, keys: list[bytes]) -> None:
+        if keys != self._session.record.remote_filters:
+            self._session.record.remote_filters = keys
+            self._session.save()
 
     def report(self, why: str) -> None:
         self._broker.space.counts["bridge_packets_refused"] += 1

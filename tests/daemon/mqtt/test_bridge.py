@@ -1,5 +1,6 @@
 """The bridge's settings, and what it does with another broker's refusals."""
 
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -112,3 +113,44 @@ async def test_a_broker_without_retained_messages_gets_them_as_plain_ones(autoju
     await cloud.send(packet(0x20, b"\0\0\2\x25\0") + SUBACK)
     await (await site.connect()).publish("out", b"on", 1, retain=True)
     assert [each.retain for each in await cloud.messages()] == [False]
+
+
+@pytest.mark.parametrize("event", ["outage", "restart", "no session", "lost CONNACK", "refused login", "new prefix"])
+async def test_a_two_way_filter_is_repeated_unless_the_other_broker_is_known_to_have_it(
+    autojump_clock, monkeypatch, event
+):
+    dialed, links = trio.open_memory_channel(9)
+    codes = {"kept": 1, "refused": 0x80, "downgraded": 0, "plain": 0, "inward": 1}
+    topics = [{"filter": name, "direction": "both"} for name in codes]
+    topics[3]["qos"], topics[4]["direction"] = 0, "in"
+
+    async def dial(_host, _port):
+        ours, theirs = trio.testing.memory_stream_pair()
+        dialed.send_nowait(RawClient(theirs, 4))
+        return ours
+
+    async def subscribed_after(connack):
+        cloud = await links.receive()
+        assert await cloud.read(1, wait_s=5)
+        await cloud.send(connack and packet(0x20, connack))
+        names = []
+        if subscribe := await cloud.read(8, wait_s=1):
+            names = [name for name in codes if name.encode() in subscribe[1]]
+            await cloud.send(packet(0x90, b"\0\1" + bytes(map(codes.get, names))))
+            await trio.sleep(1)
+        await cloud.drop()
+        return names
+
+    monkeypatch.setattr(trio, "open_tcp_stream", dial)
+    bridge = {"name": "cloud", "address": "127.0.0.1:1", "tls": False, "version": "3.1.1", "topics": topics}
+    async with open_sites(bridges=[bridge]) as (site,):
+        assert await subscribed_after(b"\1\0") == [*codes]
+        if event == "new prefix":
+            site._config = replace(site._config, prefix="farm/")
+        if event in ("restart", "new prefix"):
+            await site.restart()
+        elif event in ("lost CONNACK", "refused login"):
+            await subscribed_after(b"\0\5" if event == "refused login" else b"")
+        is_known = event in ("outage", "restart", "refused login")
+        assert await subscribed_after(b"\0\0" if event == "no session" else b"\1\0") == [*codes][is_known:]
+        assert await subscribed_after(b"\1\0") == [*codes][1:]
