@@ -29,6 +29,7 @@ class Changes:
             "move-capture": self._move_capture,
             "rights": self._withdraw_rights,
             "replay": self._replay,
+            "overlap": self._overlap,
         }
 
     async def _insist(self, number, command, *arguments):
@@ -93,6 +94,8 @@ class Changes:
         await trio.sleep(step.lasts_s)
         self._note(number, "replacing")
         if invite := await self._insist(0, lambda _admin: fleet.invite(number, is_successor=True)):
+            if step.amount:
+                await trio.sleep(step.amount)
             fleet.peers.renew(number)
             await self._join(number, invite)
             for reader in fleet.captures_on(number):
@@ -131,3 +134,12 @@ class Changes:
     async def _replay(self, step):
         count = await self._insist(step.machine, lambda client: client.outbox.replay())
         self._note(step.machine, "replayed", detail=count)
+
+    async def _overlap(self, step):
+        old = self._fleet.users[step.actor]
+        if old.is_reading:
+            old.supersede()
+            new = await self._fleet.add_user(old.actor)
+            new.may_start.set()
+            await trio.sleep(step.lasts_s)
+            old.exit(math.inf)

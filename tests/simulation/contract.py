@@ -3,10 +3,12 @@
 A message is accepted when a reliable call returns, or an MQTT client has its PUBACK or PUBREC.
 
 1. It arrives at each reader that subscribed before and has not left. Otherwise the loss has a permitted cause, and is
-   reported in the receipt, as a gap, and in `check` until someone accepts it.
+   reported in the receipt, as a gap, and in `check` until someone accepts it. A subscription that is back within a
+   minute has not left for what was accepted while it ran.
 2. It arrives in order, for each sender and reader.
 3. It arrives once, except for what a reader had not confirmed when it crashed, or what a restored disk holds.
-4. A receipt never reports success for a reader that lacks the message.
+4. A receipt never reports success for a reader that lacks the message, nor a failure without a cause. Of several
+   subscriptions on one node, the first that has the message decides.
 5. A slow, stuck or absent reader delays no other reader and no sender. A member's running handlers count as one
    reader, because programs rely on the order of one sender's direct messages across their names.
 6. Within a minute of healing, plus the transfer, all agree on copies, retained values and who is online.
@@ -27,9 +29,9 @@ from typing import NamedTuple
 from tests.simulation.costs import large_stores, wasted_traffic
 from tests.simulation.excuses import Excuses
 from tests.simulation.features import rules_of
-from tests.simulation.loss_reports import REJECTION, RETENTION, LossReports, cause_in
+from tests.simulation.loss_reports import EXPIRY, REJECTION, RETENTION, LossReports, cause_in
 from tests.simulation.paths import HEALING_S
-from tests.simulation.plan import ACTOR_FAULTS, COMPETING, ROLLBACKS
+from tests.simulation.plan import ACTOR_FAULTS, COMPETING, DAEMON_STEPS, ROLLBACKS
 
 PROMPT_S = 10.0
 _IN_TRANSIT_BYTES = 4_000_000
@@ -117,6 +119,7 @@ class _Judge:
             "no-false-gap": self._false_gaps,
             "no-false-loss": self._false_losses,
             "prompt-acceptance": self._waits,
+            "true-failures": self._false_failures,
         }
         for name, rule in named.items():
             if name in self._rules:
@@ -164,15 +167,18 @@ class _Judge:
     def _losses(self, group):
         reader, receivers = group[0], self._excuses.receivers(group)
         lost = {each: self._excuses.causes_of_loss(each, group) for each in self.missing(group)}
+        settled = self._arrivals(self._plan.neighbours_of(reader))
         for message in sorted(lost, key=lambda each: len(lost[each])):
             ends = [self._receipts.get((message, n)) for n in self._promised.get(message, ()) if n in receivers]
             told = [cause_in(*each) for each in ends if each and each[0] in ("failed", "expired")]
             causes = [each for each in lost[message] if each in told or not told]
-            if self._reports_success(message, reader) and RETENTION not in causes:
+            if self._reports_success(message, reader) and RETENTION not in causes and message not in settled:
                 yield "false receipt", message, f"it never arrived; permitted causes: {lost[message]}"
             elif not causes:
                 yield "needless loss", message, f"its receipt says {told}; permitted causes: {lost[message]}"
             elif told and self._excuses.was_report_destroyed(message):
+                continue
+            elif message in settled and self._reports.take_at_node(reader):
                 continue
             elif not self._reports.take(self._actors[message[0]], group, receivers, causes):
                 yield "silent loss", message, f"`check` keeps no report that fits; permitted causes: {causes}"
@@ -231,7 +237,7 @@ class _Judge:
         if group[0].kind != "durable" and excuses.was_unconfirmed(message, arrivals[message], group):
             return True
         if group[0].kind != "durable" and (message, group[0].machine) not in self._acknowledged:
-            if excuses.causes_of_loss(message, group):  # its author may have given it up unconfirmed
+            if EXPIRY in excuses.causes_of_loss(message, group):  # its author may have given it up unconfirmed
                 return True
         return arrivals[message] >= at_s and excuses.may_be_mended(message, group)
 
@@ -249,6 +255,30 @@ class _Judge:
                 if count > (lacked := sum(self._count_lacked(sender, each) for each in there)):
                     text = f"{count} of {sender.name} are listed for machine {receiver}, whose readers lack {lacked}"
                     yield Breach(f"false loss: {sender.kind} to {there[0][0].kind}", text)
+
+    def _false_failures(self):
+        """A careful publisher sends a message again if its receipt raises."""
+        excuses = self._excuses
+        arrivals = {group: self._arrivals(group) for group in self.groups}
+        rejected = {each.message for each in self._events["rejected"]}
+        for event in self._events["receipt"]:
+            message, sender, state = event.message, self._actors[event.who], event.detail[1]
+            groups = [each for each in self.groups if each[0].channel == sender.channel]
+            if (
+                state == "acknowledged"
+                or not groups
+                or message in rejected
+                or event.detail[0] not in self._plan.members
+            ):
+                continue
+            outages = excuses.paths.during(self._tried[message].at_s, event.at_s, DAEMON_STEPS)
+            if state == "unknown" and any(
+                sender.machine == each.step.machine or each.step.kind == "absence" for each in outages
+            ):
+                continue
+            if all(message in arrivals[each] and not excuses.causes_of_loss(message, each) for each in groups):
+                if state == "unknown" or all(self._is_owed(message, each) for each in groups):
+                    yield Breach(f"false failure: {sender.kind}", f"{event}, but all its readers have it", message)
 
     def _count_lacked(self, sender, group):
         arrivals, excuses = self._arrivals(group), self._excuses
@@ -438,6 +468,9 @@ class _Judge:
             sender = self._actors[event.who]
             if event.at_s >= self._deadline_s and self._excuses.has_readers(sender):
                 yield Breach(f"no recovery: {sender.kind}", str(event))
+        for event in self._events["routine check"]:
+            for kind, text in event.detail:
+                yield Breach(f"false alarm: {kind}", f"machine {event.who} at {event.at_s:.0f} s of a calm day: {text}")
         for event in self._events["last check"]:
             for kind, text in event.detail:
                 if not self._excuses.is_true_finding(kind, text):

@@ -4,13 +4,21 @@ import math
 from bisect import bisect_left, bisect_right
 from functools import cache
 from itertools import accumulate
-from operator import attrgetter
 
 from dep2p.base.limits import Limits
 from dep2p.config.mqtt import MqttConfig
 from tests.simulation.features import rules_of
-from tests.simulation.history import EXITED, Event
-from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, RETENTION, RIGHTS, SESSION_BOUND
+from tests.simulation.history import BY_OLD_PROCESS, EXITED, Event
+from tests.simulation.loss_reports import (
+    EXPIRY,
+    OUTBOX_BOUND,
+    OVERFLOW,
+    RETENTION,
+    RIGHTS,
+    SESSION_BOUND,
+    Report,
+    cause_in,
+)
 from tests.simulation.paths import HEALING_S, NEWS_S, Paths
 from tests.simulation.plan import (
     DAEMON_STEPS,
@@ -53,7 +61,7 @@ class Excuses:
         self._rules = rules_of(history.plan)
         self._resent = {each.message for each in events["resent"]}
         self._refused = {each.message: each.at_s for each in events["refused"]}
-        for method in (self.receivers, self.absences, self._waits, self.is_void):
+        for method in (self.receivers, self.absences, self._waits, self.is_void, self._skips, self._first_capture_s):
             setattr(self, method.__name__, cache(method))
 
     # Places and times
@@ -125,6 +133,8 @@ class Excuses:
         stores = self._stores(group)
         if sender.is_mqtt and group[0].kind in _SUBSCRIBERS:  # its node confirms the message once that is on its disk
             stores = [each.machine for each in group]
+        elif self._plan.neighbours_of(group[0]):  # or once the quickest program has it
+            stores = [group[0].machine]
         for fault in self._during(tried_s, kinds=ROLLBACKS):
             if fault.step.machine == sender.machine and accepted_s >= fault.began_s:
                 return True
@@ -177,6 +187,8 @@ class Excuses:
         """Whether a message was due at a capture, and cannot have reached it before the operator destroyed that."""
         target = change.step.actor or change.step.machine
         destroyed_s = self._events[target, "destroyed"][0].at_s
+        if change.step.amount and destroyed_s < tried_s:  # the successor starts long after its invite
+            return True
         if any(destroyed_s < tried_s and accepted_s < each.at_s for each in self._events[target, "replacing"]):
             return True
         cuts = self._during(max(accepted_s, destroyed_s), min(tried_s, change.began_s), ["partition"])
@@ -235,6 +247,16 @@ class Excuses:
         outages = self._during(left_s, left_s, ["stop", "kill", "power-cut"])
         return any(each.step.machine == reader.machine and back_s < each.ended_s + _RETURN_S for each in outages)
 
+    def _keeps_seat(self, reader, left_s):
+        """Whether a program was back within a minute of its end, or of the return of a node that went down by then."""
+        if reader.kind != "program" or "seats" not in self._rules:
+            return False
+        due_s = left_s + _RETURN_S
+        for outage in self._during(left_s, kinds=["stop", "kill", "power-cut"]):
+            if outage.step.machine == reader.machine and outage.began_s < due_s:
+                due_s = outage.ended_s + _RETURN_S
+        return any(left_s < each.at_s < due_s for each in self._events[reader.name, "subscribed"])
+
     def _has_left(self, message, group):
         reader, sender, (tried_s, accepted_s) = group[0], self._actors[message[0]], self._sent_s(message)
         if reader.kind == "session":  # it lives in its server's memory, and a reset reports its end
@@ -246,7 +268,8 @@ class Excuses:
         until_s = self._handled_s(message, group)
         if reader.kind == "shared" and not self._during(tried_s, until_s, ["crash", "absence"]):
             until_s = accepted_s  # a site that restarts keeps its workers' jobs
-        moments = [tried_s, *(left_s for each in absences for left_s, _ in each if tried_s < left_s <= until_s)]
+        ends_s = (left_s for each in absences for left_s, _ in each if tried_s < left_s <= until_s)
+        moments = [tried_s, *(each for each in ends_s if each <= accepted_s or not self._keeps_seat(reader, each))]
         return any(all(any(start <= at_s <= end for start, end in each) for each in absences) for at_s in moments)
 
     # Bounds
@@ -293,6 +316,14 @@ class Excuses:
         there = tuple(each for each in sessions if sites.intersection(each.machines, machines))
         return bool(there) and self._is_outbox_full(message, there)
 
+    def _skips(self, sender, receiver):
+        """Whether a sender's machine has reported that it gave up messages for a member at the outbox's bound."""
+        reports = {Report(OUTBOX_BOUND, receiver, sender.address), OVERFLOW}
+        if any(reports & each.detail.keys() for each in self._events[sender.machine, "losses"]):
+            return True
+        ends = (each.detail for each in self._events[sender.name, "receipt"])
+        return any(number == receiver and cause_in(*end) == OUTBOX_BOUND for number, *end in ends)
+
     def _is_cut_off_leaf_full(self, message, until_s):
         """The same for all readers of a leaf that has no hub."""
         plan, machine = self._plan, self._actors[message[0]].machine
@@ -325,7 +356,7 @@ class Excuses:
         denials = self._during(-math.inf, handled_s, ["rights"])
         is_skipped = sender.channel.startswith("topic") and self.paths.is_broken(path, tried_s, accepted_s)
         meets_bound = is_skipped and (
-            self._are_sessions_full(message, self.receivers(group))
+            self._are_sessions_full(message, [each for each in self.receivers(group) if self._skips(sender, each)])
             or any(self._is_outbox_full(message, each) for each in sharers)
         )
         holds = {
@@ -382,6 +413,10 @@ class Excuses:
         sender, reader = self._actors[first.message[0]], self._actors[first.who]
         if sender.kind == "mqtt1" and first.message in self._resent:
             return True
+        if self._was_in_old_handler(first) or self._was_in_old_handler(second):
+            return True
+        if "calm-day" in self._plan.options:
+            return False
         restored = self._during(self._tried[first.message].at_s, second.at_s, ROLLBACKS)
         if {each.step.machine for each in restored} & {sender.machine, reader.machine, *self._stores([reader])}:
             return True
@@ -416,7 +451,19 @@ class Excuses:
         if reader.kind in ("group", "shared"):  # a job moves from a worker out of reach, perhaps with a copy under way
             return any(self._may_have_held(first.message, self._actors[each.who]) for each in (first, second))
         breaks = [each for each in self._events[reader.name, "interrupted"] if first.at_s <= each.at_s <= until_s]
+        if self.paths.is_broken(machines, first.at_s, until_s):  # its confirmation may not have reached the capture
+            breaks += [
+                each
+                for each in self._events[reader.name, "old process interrupted"]
+                if first.at_s <= each.at_s <= confirmed_s
+            ]
         return any(not self._is_clean(each, first, machines) for each in breaks)
+
+    def _was_in_old_handler(self, got):
+        """Whether it is the last message of a process whose durable name a new process has taken over."""
+        if got.detail != BY_OLD_PROCESS or self._actors[got.who].kind != "durable":
+            return False
+        return got == [each for each in self._events[got.who, "got"] if each.detail == BY_OLD_PROCESS][-1]
 
     def was_unconfirmed(self, message, got_s, group):
         """Whether a program had a message in hand when it crashed or its node went down, so nobody knows the result."""
@@ -436,9 +483,19 @@ class Excuses:
         return any((each.step.actor or each.step.machine) in places and tried_s <= each.began_s for each in ends)
 
     def is_uncounted(self, message, reader):
-        """Whether a reader of history cannot miss a message, because its author knew of no capture yet."""
+        """Whether a reader of history cannot miss a message, because its author had never known a capture."""
         receipts = (each.detail for each in self._events[message[0], "receipts"] if each.message == message)
-        return reader.kind == "durable" and any(set(each).isdisjoint(self._captures(reader)) for each in receipts)
+        if reader.kind != "durable" or not any(set(each).isdisjoint(self._captures(reader)) for each in receipts):
+            return False
+        return self._tried[message].at_s < self._first_capture_s(self._actors[message[0]], reader)
+
+    def _first_capture_s(self, sender, reader):
+        """Return when a receipt first showed that the sender's present disk knows one of a reader's captures."""
+        renewals = self._during(0, kinds=[*ROLLBACKS, "replace"])
+        new_s = max((each.ended_s for each in renewals if each.step.machine == sender.machine), default=-math.inf)
+        captures = set(self._captures(reader))
+        receipts = (each for each in self._events[sender.name, "receipts"] if captures.intersection(each.detail))
+        return min((each.at_s for each in receipts if each.at_s > new_s), default=math.inf)
 
     def may_change_route(self, message, group):
         """Whether a plain publish for a program was sent while a fault, or its healing, changed the routes."""
@@ -448,13 +505,14 @@ class Excuses:
         return self.paths.is_broken(self.machines(sender, group), sent_s, sent_s + NEWS_S)
 
     def gap_sharers(self, gap):
-        """For a gap at a program's return, yield the others with its filter, and when their node was back."""
+        """For a gap at a program's return, yield those with its script and filter, and when their node was back."""
         reader = self._actors[gap.who]
         returns = (*self._events[gap.who, "resumed"], *self._events[gap.who, "subscribed"])
         if reader.kind != "program" or not any(0 <= gap.at_s - each.at_s < 1 for each in returns):
             return
-        place = attrgetter("kind", "machine", "channel", "only_topic")
-        twins = [each for each in self._plan.readers if each != reader and place(each) == place(reader)]
+        twins = [each for each in self._plan.neighbours_of(reader) if each.only_topic == reader.only_topic]
+        if "seats" in self._rules:
+            twins = [each for each in twins if each.script_name == reader.script_name]
         for outage in self._during(gap.at_s - _RETURN_S, gap.at_s, set(DAEMON_STEPS) - {"freeze"}):
             if outage.step.machine == reader.machine:
                 yield from ((each, outage.ended_s) for each in twins)

@@ -4,12 +4,17 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation import actions, bounds, workloads
+from tests.simulation import actions, bounds, days, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
 NOT_PASSED = {
     "short-memories": "a node repeats a message whose id it has forgotten",
+    "seats": "a restarted program loses what waited for it",
+    "slower-program": "it needs the rule seats",
+    "paused-deploy": "it needs the rule seats",
+    "hung-program": "it needs the rule seats",
+    "reboots": "it needs the rule seats",
 }
 """`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
 
@@ -24,6 +29,8 @@ RULES = {
     "independent-readers": "An accepted message never waits for another reader.",
     "prompt-acceptance": "A publisher is held up or refused only by its own machine, or at a bound of its own readers.",
     "any-holder": "A message outlasts its author's absence if another member was up to take it.",
+    "seats": "A subscription that is back within a minute gets all that was accepted while it ran.",
+    "true-failures": "A receipt raises only if a reader lacks its message, or its own daemon has restarted.",
 }
 """A rule holds for every plan. While it is in `NOT_PASSED`, it holds only for a plan that has it as an option."""
 
@@ -33,6 +40,8 @@ class Feature(NamedTuple):
     topologies: tuple[str, ...] = TOPOLOGIES
     rules: tuple[str, ...] = ()
     """The rules without which it would show nothing."""
+    share: float = 0.0
+    """For a habit of ordinary days, the part of all plans that has it beside its other features."""
 
 
 FEATURES = {
@@ -72,6 +81,15 @@ FEATURES = {
     "moving-name": Feature(workloads.moving_name),
     "small-batches": Feature(bounds.shrink_pacing),
     "short-memories": Feature(bounds.shrink_deciding),
+    "slower-program": Feature(days.slower_program, rules=("seats",), share=0.25),
+    "paused-deploy": Feature(days.paused_deploy, rules=("seats",), share=0.2),
+    "overlapping-deploy": Feature(days.overlapping_deploy, share=0.1),
+    "added-worker": Feature(days.added_worker, share=0.1),
+    "hung-program": Feature(days.hung_program, rules=("seats",), share=0.05),
+    # These three change the steps of all the others.
+    "patient-operator": Feature(days.patient_operator, share=0.7),
+    "reboots": Feature(days.reboots, rules=("seats",), share=0.9),
+    "calm-day": Feature(days.calm_day, share=0.08),
 }
 NAMES = (*FEATURES, *RULES)
 PASSED = tuple(each for each in NAMES if each not in NOT_PASSED)
@@ -85,14 +103,22 @@ def rules_of(plan):
 
 
 def featured_plan_of(seed, wanted=(), allowed=PASSED, topologies=None):
-    """Draw a plan with the ``wanted`` features, or else with up to two of the ``allowed`` ones."""
+    """Draw a plan with the ``wanted`` features, or else with habits and up to two others of the ``allowed`` ones."""
     names = [each for each in wanted if each in FEATURES]
     if not names and not topologies:
+        occasional = [name for name, each in FEATURES.items() if name in allowed and not each.share]
         # Each has its own rank, so that allowing one more changes few seeds.
-        ranked = sorted(FEATURES.keys() & set(allowed), key=lambda name: Random(f"rank {name} {seed}").random())
+        ranked = sorted(occasional, key=lambda name: Random(f"rank {name} {seed}").random())
         names = ranked[: Random(f"features {seed}").choice([0, 1, 1, 2, 2])]
         if "old-members" in names or not _topologies_for(names):
             del names[1:]
+        habits = [
+            name
+            for name, each in FEATURES.items()
+            if name in allowed and Random(f"habit {name} {seed}").random() < each.share
+        ]
+        if "old-members" not in names:
+            names = habits if "calm-day" in habits else names + habits
     if not (topologies := topologies or _topologies_for(names)):
         raise ValueError(f"no topology fits all of {', '.join(names)}")
     draft = Draft(plan_of(seed, topologies=topologies))
@@ -106,7 +132,7 @@ def featured_plan_of(seed, wanted=(), allowed=PASSED, topologies=None):
 
 
 def _topologies_for(names):
-    first, *others = [FEATURES[name].topologies for name in names] or [TOPOLOGIES]
+    first, *others = [FEATURES[name].topologies for name in names if not FEATURES[name].share] or [TOPOLOGIES]
     return [each for each in first if all(each in other for other in others)]
 
 

@@ -11,6 +11,8 @@ from tests.simulation.plan import Step
 
 EXITED = "it has exited cleanly"
 """A reason of ``interrupted``."""
+BY_OLD_PROCESS = "by its old process"
+"""The detail of ``got`` during an overlapping deploy."""
 
 
 class Event(NamedTuple):

@@ -63,6 +63,15 @@ class LossReports:
                     return True
         return False
 
+    def take_at_node(self, reader):
+        """The same for a message that another program has confirmed, so that only the reader's node can count it."""
+        for report, count in self._counts.get(reader.machine, {}).items():
+            key = reader.machine, report, reader
+            if report.receiver is None and report != OVERFLOW and self._used[key] < count:
+                self._used[key] += 1
+                return True
+        return False
+
     def listed(self, sender):
         """Return how many of a sender's messages its machine lists as lost, for each receiver."""
         found = Counter()

@@ -1,6 +1,7 @@
 """Sets up the realm of a plan, plays its steps, and inspects the machines after healing, all through `Client`."""
 
 import contextlib
+import math
 from collections import Counter
 
 import trio
@@ -14,11 +15,11 @@ from tests.simulation.fleet import Fleet
 from tests.simulation.history import message_in
 from tests.simulation.loss_reports import OVERFLOW, Report, cause_in
 from tests.simulation.paths import HEALING_S, NEWS_S
-from tests.simulation.plan import DAY_S
 from tests.simulation.programs import REALM
 
 RECENT_MINUTES = 3
 """For how long `check` shows the rise of a counter in virtual time. Ten idle minutes would double the cost of a run."""
+_CHECK_INTERVAL_S = 13.0
 _SET_UP_S = 180.0
 _TRANSFER_MAX_S = 900.0
 
@@ -33,19 +34,22 @@ class Operator:
 
     async def run(self):
         async with trio.open_nursery() as nursery:
+            self._fleet.nursery = nursery
             try:
                 with trio.fail_after(_SET_UP_S):
                     await self._found_realm()
                     await self._create_queues()
-                    await self._start_users(nursery)
+                    await self._start_users()
             except (Dep2pError, trio.TooSlowError) as error:
                 self._history.note("operator", "failed", detail=f"the set-up: {error!r}")
             else:
+                if "calm-day" in self._plan.options:
+                    nursery.start_soon(self._keep_checking)
                 await self._play()
                 await self._inspect()
             self._history.note("operator", "ended")
             for user in self._users.values():
-                user.crash(DAY_S)
+                user.crash(math.inf)
             nursery.cancel_scope.cancel()
 
     async def _found_realm(self):
@@ -72,11 +76,11 @@ class Operator:
                 async with self._client(reader.machine) as client:
                     await self._fleet.create_capture(client, reader.machine, reader)
 
-    async def _start_users(self, nursery):
+    async def _start_users(self):
         for actor in self._plan.actors.values():
             if actor.kind == "capture":
                 continue
-            user = await self._fleet.add_user(actor, nursery)
+            user = await self._fleet.add_user(actor)
             if {actor.name, actor.machine} & self._plan.targets_of("late", "install"):
                 continue
             user.may_start.set()
@@ -95,6 +99,11 @@ class Operator:
                     self._users[step.actor].send(step.count, step.amount)
                 else:
                     nursery.start_soon(faults.cause, step)
+
+    async def _keep_checking(self):
+        while True:
+            await trio.sleep(_CHECK_INTERVAL_S)
+            await self._on_members(self._check, "routine check")
 
     async def _inspect(self):
         history = self._history

@@ -71,6 +71,17 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     retention_s: float | None = None
     moves_to: int | None = None
     """The machine to which the operator moves a capture."""
+    script: str = ""
+    """The actor whose script this program runs too, so that their node cannot tell them apart."""
+
+    @property
+    def script_name(self):
+        return f"{self.script or self.name}.py"
+
+    @property
+    def can_exit(self):
+        """Whether it is a program that can finish its message and end cleanly."""
+        return self.kind in ("program", "group", "durable", "listener", "worker") and not self.is_raising
 
     @property
     def machines(self):
@@ -118,7 +129,8 @@ class Step(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     lasts_s: float = 0.0
     count: int = 1
     amount: int = 0
-    """The bytes of a message, the bytes a second of a thin link, or the seconds of a clock step or an absence."""
+    """The bytes of a message, the bytes a second of a thin link, or seconds: of a clock step, of an absence, or
+    between the invite and the start of a replacement."""
 
     def __str__(self):
         if self.kind == "send":
@@ -172,6 +184,12 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     @property
     def listed_losses_max(self):
         return 10 if "many-losses" in self.options else 1_000
+
+    def neighbours_of(self, reader):
+        """Return the other ungrouped subscriptions of a program's channel on its node."""
+        place = "program", reader.machine, reader.channel
+        same = [each for each in self.readers if (each.kind, each.machine, each.channel) == place]
+        return [each for each in same if each != reader] if reader in same else []
 
     def targets_of(self, *kinds):
         """Return the actors' names and the machines to which steps of these kinds happen."""

@@ -34,7 +34,12 @@ def previous_daemon():
         import_module(PACKAGE)
     finally:
         sys.path.remove(str(folder))
-    return import_module(f"{PACKAGE}.simulated")._Daemon
+
+    class Daemon(import_module(f"{PACKAGE}.simulated")._Daemon):
+        def accept_link(self, pipe, _opening):
+            super().accept_link(pipe)
+
+    return Daemon
 
 
 def _rename_package(tree):

@@ -8,7 +8,7 @@ import trio
 from dep2p import CaughtUp, Dep2pError, HandlerError, Lagged, SessionResetError
 from dep2p.base.concurrency.exception_groups import leaves
 from dep2p.client.models import FeedInterrupted, FeedResumed
-from tests.simulation.history import EXITED, body_of, message_in
+from tests.simulation.history import BY_OLD_PROCESS, EXITED, body_of, message_in
 from tests.simulation.loss_reports import REJECTION
 
 REALM = "fleet"
@@ -70,6 +70,9 @@ class User:
         self._connections += 1
         return self.actor.machines[(self._connections - 1) % len(self.actor.machines)]
 
+    def _new_process(self):
+        return self._world.client(self._next_machine(), self._life, self.actor.script_name)
+
     def _next(self, size):
         """Number a message, and return it with its body. Every third retained one removes the value."""
         self._number += 1
@@ -91,7 +94,7 @@ class User:
 class SendingProgram(User):
     async def _connect(self):
         self._receipts, self._pushing = {}, trio.CancelScope()
-        async with self._world.client(self.actor.machine, self._life) as client, trio.open_nursery() as self._nursery:
+        async with self._new_process() as client, trio.open_nursery() as self._nursery:
             if self.actor.kind == "push":
                 client.sessions.serve(self.actor.channel, self._push)
                 await client.handlers_ready()
@@ -118,6 +121,10 @@ class SendingProgram(User):
                 self.note("refused", message, repr(error))
                 if ends_at_error:
                     return
+            except trio.Cancelled:
+                if self._life.cancel_called and self._back_s < math.inf:
+                    self.note("refused", message, "its program has crashed")
+                raise
             else:
                 self.note("accepted", message)
                 if receipts is not None:
@@ -154,9 +161,10 @@ class SendingProgram(User):
         async for message, receipt in waiting:
             try:
                 state = (await receipt.until_ended()).value
-            except Dep2pError:
-                state = "unknown"
-            self.note("receipt", message, (number, state, receipt.reason))
+                reason = receipt.reason
+            except Dep2pError as error:
+                state, reason = "unknown", repr(error)
+            self.note("receipt", message, (number, state, reason))
 
 
 class ReadingProgram(User):
@@ -164,7 +172,7 @@ class ReadingProgram(User):
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
-        self._is_exiting = False
+        self.is_reading = self._is_exiting = False
         self._idle = trio.CancelScope()
 
     def exit(self, seconds):
@@ -173,9 +181,28 @@ class ReadingProgram(User):
         self._is_exiting = True
         self._idle.cancel()
 
+    def supersede(self):
+        """Never start again, and leave it to the new process to say whether the actor is subscribed."""
+
+        def note(what, message=None, detail="", real=self.note):
+            if what == "got":
+                detail = BY_OLD_PROCESS
+            real(what if what in ("got", "gap") else f"old process {what}", message, detail)
+
+        self.note = note
+        self._back_s = math.inf
+
+    async def _stay_away(self):
+        """An order to exit that comes between two runs only makes the pause longer."""
+        self.is_reading = False
+        await super()._stay_away()
+        while trio.current_time() < self._back_s:
+            await super()._stay_away()
+        self._is_exiting = False
+
     async def _connect(self):
         actor = self.actor
-        async with self._world.client(self._next_machine(), self._life) as client:
+        async with self._new_process() as client:
             match actor.kind:
                 case _ if actor.is_raising:
                     await self._serve(client)
@@ -192,8 +219,7 @@ class ReadingProgram(User):
                     await self._read(client.subscribe(self._pattern, durable=actor.name))
                 case _:
                     await self._read(client.subscribe(self._pattern, retained=actor.is_retained))
-        has_exited, self._is_exiting = self._is_exiting, False
-        return EXITED if has_exited else ""
+        return EXITED if self._is_exiting else ""
 
     async def _serve(self, client):
         async def handle(item):
@@ -220,6 +246,7 @@ class ReadingProgram(User):
     async def _read(self, opening):
         async with opening as items:
             self._subscribed()
+            self.is_reading = True
             iterator = aiter(items)
             while (item := await self._next_item(iterator)) is not None:
                 if isinstance(item, FeedInterrupted):

@@ -93,7 +93,7 @@ class RealWorld(DaemonDriver):
         finally:
             os.kill(self.pid_of(number), signal.SIGCONT)
 
-    def client(self, number, life=None):
+    def client(self, number, life=None, script=None):
         return super().client(number)
 
     async def mqtt_stream(self, number):

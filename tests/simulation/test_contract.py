@@ -5,7 +5,7 @@ import pytest
 from dep2p import Lagged
 from tests.simulation.contract import breaches_of
 from tests.simulation.features import RULES
-from tests.simulation.history import Event, Fault, History
+from tests.simulation.history import BY_OLD_PROCESS, Event, Fault, History
 from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, OVERFLOW, Report
 from tests.simulation.plan import Actor, Plan, Step
 
@@ -16,6 +16,8 @@ ACKNOWLEDGED = [(1, "s", "receipts", ONE, [1]), (2, "s", "receipt", ONE, (1, "ac
 CONFIRMED = [(2, "s", "receipts", TWO, [1]), (5, "s", "receipt", TWO, (1, "acknowledged", ""))]
 UNASKED = [(1, "s", "receipts", ONE, [0, 0]), (2, "s", "receipt", ONE, (0, "acknowledged", ""))]
 GAP = (4, "r", "gap", None, Lagged(1))
+DEPLOYED = [(1.5, "r", "interrupted"), (9, "r", "subscribed")]
+UNKNOWN = (5, "s", "receipt", ONE, (1, "unknown", ""))
 REPEATED = [(5, "r", "interrupted"), (7, "r", "got", TWO)]
 HELD_UP = [(6, "s", "tried", ("s", 3), 0), (50, "s", "accepted", ("s", 3)), (51, "r", "got", ("s", 3))]
 LONG_OUTAGE, STRANGERS_OUTAGE = (Fault(Step(0, "kill", machine), 0, 400) for machine in (1, 2))
@@ -60,7 +62,17 @@ def rules_broken(events, faults, **shape):
         ("loss without a gap", [GAP, reported(count=2)], [LONG_OUTAGE]),
         (None, [GAP, GAP, reported(count=2)], [LONG_OUTAGE]),
         ("needless loss", [SECOND, GAP, reported()], [STRANGERS_OUTAGE]),
-        (None, [(1.5, "r", "interrupted"), (9, "r", "subscribed")], []),
+        (None, [(1.5, "r", "interrupted"), (70, "r", "subscribed")], []),
+        (None, [*DEPLOYED, (10, "r", "got", ONE)], []),
+        ("needless loss", [*DEPLOYED, GAP], []),
+        ("false failure", [FIRST, SECOND, ACKNOWLEDGED[0], UNKNOWN], []),
+        (None, [FIRST, SECOND, ACKNOWLEDGED[0], UNKNOWN], [Fault(Step(0, "kill", 0), 3, 4)]),
+        (
+            "false failure",
+            [FIRST, SECOND, ACKNOWLEDGED[0], (5, "s", "receipt", ONE, (1, "failed", "it has moved"))],
+            [],
+        ),
+        ("false alarm", [FIRST, SECOND, (9, 0, "routine check", None, [("no_consumer", "")])], []),
         ("needless loss", [SECOND, GAP, (30, "r", "interrupted"), (31, "r", "subscribed")], []),
         ("needless loss", [*rebooted(30), (31, *SECOND[1:]), GAP], [REBOOT]),
         (None, rebooted(70), [REBOOT]),
@@ -124,3 +136,16 @@ def test_qos_2_may_repeat_only_if_its_site_crashes_on_a_full_disk(machine, full_
 def test_a_busy_worker_leaves_when_its_site_stops_although_it_notices_later(machine, at_s, is_owed):
     events, stop = [(20, "r", "interrupted"), (31, "r", "subscribed")], Fault(Step(0, "stop", machine), at_s, 30)
     assert rules_broken(events, [stop], readers=(Actor("r", "shared", 1, "topic0"),)) == ["needless loss"] * is_owed
+
+
+@pytest.mark.parametrize(("script", "rules"), [("r", []), ("", ["false gap"])])
+def test_only_programs_of_one_name_may_share_a_gap(script, rules):
+    readers = Actor("r", "program", 1, "topic0"), Actor("twin", "program", 1, "topic0", script=script)
+    events = [FIRST, SECOND, (9, "r", "resumed"), (9, *GAP[1:]), (20, "twin", "subscribed")]
+    assert rules_broken(events, [Fault(Step(0, "kill", 1), 7, 8)], readers=readers) == rules
+
+
+@pytest.mark.parametrize(("message", "rules"), [(TWO, []), (ONE, ["repeat"])])
+def test_an_overlapping_deploy_may_repeat_only_the_old_handlers_last_message(message, rules):
+    events = [(*FIRST, BY_OLD_PROCESS), (*SECOND, BY_OLD_PROCESS), (5, "r", "got", message)]
+    assert rules_broken(events, [], readers=(Actor("r", "durable", 1, "topic0"),)) == rules

@@ -20,6 +20,11 @@ async def at_once(*_arguments, **_options):
     return None
 
 
+def twice(real, *arguments, **options):
+    real(*arguments, **options)
+    real(*arguments, **options)
+
+
 def commit_later(real, store, batch):
     """Keep the batch in memory until the next one comes."""
     if (earlier := vars(store).get("unwritten")) is not None:
@@ -90,6 +95,7 @@ PLANTED = {
     ),
     "unpublished will": ("protocols.mqtt.broker.MqttBroker._publish_will", nothing, "unplug", ("outdated status",)),
     "unlisted loss": ("protocols.delivery.lost.LostMessages.add", lambda *_arguments: [], "overflow", ("silent loss",)),
+    "doubled gap": ("delivery.gaps.GapReports.add", twice, "many-losses program", ("false gap",)),
     "no redial": (
         "host.connections.reconnect.Reconnector.on_event",
         nothing,
@@ -110,7 +116,7 @@ def test_a_planted_fault_is_found(name):
         kinds = (each.kind for each in breaches_of(simulate(plan)))
         return {kind for kind in kinds if any(word in kind for word in words)}
 
-    for plan in plans_having(range(200), needs.split(), allowed=()):
+    for plan in plans_having(range(200), needs.split(), allowed=needs.split()):
         with patch(f"dep2p.{target}", lambda *arguments, **options: fault(real, *arguments, **options)):
             found = kinds_in(plan)
         if found and found - kinds_in(plan):
