@@ -12,6 +12,8 @@ _DEDUP_WINDOW_S: Final = 30 * 86_400.0
 _DEDUP_ITEMS: Final = 20_000
 _SOON_S: Final = 3_600.0
 _FEW_BYTES: Final = 64 << 20
+_BOUNDS: Final = ("items_max", "bytes_max")
+NODE_BOUNDS_NOTE: Final = "node-bounds"
 
 
 def may_remove_soon(options: QueueOptions) -> bool:
@@ -19,6 +21,27 @@ def may_remove_soon(options: QueueOptions) -> bool:
     items_max, bytes_max = kept_bounds(options, has_blocks=True)
     is_brief = 0 < options.retention_s < _SOON_S or 0 < options.ttl_s < _SOON_S
     return is_brief or not retains(options) or items_max < _DEDUP_ITEMS or bytes_max < _FEW_BYTES
+
+
+def bounds_from_node(options: QueueOptions, of_node: QueueOptions) -> bytes:
+    """Name the bounds that a capture has from its node's settings. It stores them, since the settings may change."""
+    names = [each for each in _BOUNDS if getattr(options, each) == getattr(of_node, each) != getattr(_USUAL, each)]
+    return " ".join(names).encode()
+
+
+def unfinished_bounds(options: QueueOptions, from_node: bytes, *, has_blocks: bool) -> tuple[int, int]:
+    """Return how many unfinished messages make a capture full, and how many bytes.
+
+    A new channel makes all history unfinished. So a bound that is not the queue's own comes on top of what retention
+    would keep anyway.
+    """
+    items_max, bytes_max = options.items_max, options.bytes_max
+    kept_items, kept_bytes = kept_bounds(options, has_blocks=has_blocks) if retains(options) else (0, 0)
+    if items_max == _USUAL.items_max or b"items_max" in from_node:
+        items_max += kept_items
+    if bytes_max == _USUAL.bytes_max or b"bytes_max" in from_node:
+        bytes_max += kept_bytes
+    return items_max, bytes_max
 
 
 def with_capture_dedup(options: QueueOptions) -> QueueOptions:

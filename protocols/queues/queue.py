@@ -18,6 +18,7 @@ from dep2p.errors import (
 )
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow
 from dep2p.protocols.queues.aging.retention import LogRange, Retention, retains
+from dep2p.protocols.queues.capturing import NODE_BOUNDS_NOTE, unfinished_bounds
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.deduplication import OnDone, PendingPublish, ProducerDeduplication
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel, ExclusiveRegistry
@@ -310,7 +311,11 @@ class Queue:
             there, there_bytes = only.items, only.bytes
         else:
             there, there_bytes = self.items, self.size_bytes
-        return there + items > options.items_max or (there > 0 and there_bytes + size > options.bytes_max)
+        items_max, bytes_max = options.items_max, options.bytes_max
+        if options.capture:
+            from_node = self.notes.get(NODE_BOUNDS_NOTE, b"")
+            items_max, bytes_max = unfinished_bounds(options, from_node, has_blocks=self.has_blocks)
+        return there + items > items_max or (there > 0 and there_bytes + size > bytes_max)
 
     @property
     def joins_publishes(self) -> bool:

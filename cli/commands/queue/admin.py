@@ -339,6 +339,9 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
             state = f"messages were removed before it read them; {state}"
         run.print(printable(f"job         {reader.name}: {state}"))
     _warn_of_missing_partitions(run, found)
+    if not found.channels and found.options.capture:
+        run.say("a capture needs no channel: `dep2p queue browse QUEUE` shows its messages without holding them")
+        return
     if not found.channels:
         run.say("no channels yet: the first one gets all messages; `dep2p queue consume QUEUE CHANNEL` creates one")
         return

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from dep2p.base.seams import entropy
 from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import QueueNotFoundError, StoreError
+from dep2p.protocols.capture.condition import CaptureCondition
 from dep2p.protocols.capture.reconcile import answer, summary
 from dep2p.protocols.capture.wire import (
     Compare,
@@ -166,6 +167,13 @@ class History:
             queue.retention.cut_by = ""
             return None
         return ShortHistory(queue.name, cut_by, log.kept.items, age_s, queue.options.retention_s)
+
+    def condition(self) -> CaptureCondition:
+        """Return what its operator may need to know."""
+        return CaptureCondition(
+            self._queue.name,
+            crowding_channel="" if self.upkeep is None else self.upkeep.crowding_channel(),
+        )
 
     # Other copies
 

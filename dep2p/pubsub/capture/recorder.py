@@ -19,12 +19,13 @@ from dep2p.errors import (
     QueueFullError,
     RateLimitedError,
     StoreError,
+    StoreFullError,
     StreamClosedError,
 )
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.commit_pace import PROMPT_S, CommitPace
-from dep2p.protocols.queues.capturing import may_remove_soon
+from dep2p.protocols.queues.capturing import NODE_BOUNDS_NOTE, bounds_from_node, may_remove_soon
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.chain import is_brought_to
@@ -107,6 +108,9 @@ class Recorder:
         self._is_urgent = trio.Event()
         self._pace = CommitPace()
         self._is_closed = False
+        self._upkeep = history.upkeep
+        if NODE_BOUNDS_NOTE not in queue.notes and (from_node := bounds_from_node(queue.options, engine.defaults)):
+            queue.set_note(NODE_BOUNDS_NOTE, from_node)
 
     @property
     def is_idle(self) -> bool:
@@ -322,8 +326,10 @@ class Recorder:
             points = await engine.publish(
                 queue.namespace, queue.name, batch, timeout_s=0.0 if is_limited else _ROOM_WAIT_S
             )
-        except (StoreError, trio.Cancelled):
+        except (StoreError, trio.Cancelled) as error:
             self._doubtful_until = self._log.last_seq
+            if isinstance(error, StoreFullError) and self._upkeep is not None:
+                self._upkeep.refused()
             raise
         self._counts["messages_stored"] += len(batch)
         self._pubsub.router_trace.captured(queue.name, (each.message for each in entries), points)

@@ -32,6 +32,7 @@ from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp
 from dep2p.messaging.service import Messaging
+from dep2p.protocols.capture.condition import CaptureCondition
 from dep2p.protocols.capture.wire import (
     CAPTURE_KINDS,
     HISTORY_REQUEST,
@@ -211,6 +212,10 @@ class Captures:
     def short_histories(self) -> "list[ShortHistory]":
         """Return the queues whose bounds remove messages before the end of their retention period."""
         return [each.history.shortfall for each in self._running.values() if each.history.shortfall]
+
+    def conditions(self) -> list[CaptureCondition]:
+        """Describe the queues of this node."""
+        return [each.history.condition() for each in self._running.values()]
 
     def durable_waits(self) -> list[tuple[str, float]]:
         """Return the name of each durable subscription here, and the seconds that it has waited for its program."""

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 import trio
 
 from dep2p.errors import StoreError
-from dep2p.protocols.capture.disk_budget import DiskBudget, margin_bytes
+from dep2p.protocols.capture.disk_budget import DiskBudget, is_crowding, margin_bytes
 from dep2p.protocols.queues.aging.retention import DISK, LogRange, kept_bounds
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.log_copy import LogCopy
@@ -51,6 +51,8 @@ class Upkeep:
         self._budget = DiskBudget()
         self._grown_bytes = blocks.grown_bytes[self._log.id]
         self._fitting_items: float | None = None
+        self._unfinished = 0
+        self._is_crowded = False
         self._published = deque([_Count(trio.current_time(), queue.counts["published"])], maxlen=_RATE_STEPS)
 
     def stored(self, items: int, body_bytes: int) -> None:
@@ -59,6 +61,11 @@ class Upkeep:
         self._new_bytes += body_bytes
         if self._blocks.fills_block(self._new_items, self._new_bytes):
             self._is_due.set()
+
+    def refused(self) -> None:
+        """Note that the disk had no room for new messages."""
+        self._budget.stopped()
+        self._is_due.set()
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -111,14 +118,20 @@ class Upkeep:
 
     async def _keep_room(self) -> None:
         engine, log, blocks = self._engine, self._log, self._blocks
-        if not (grown := blocks.grown_bytes[log.id] - self._grown_bytes):
+        grown = blocks.grown_bytes[log.id] - self._grown_bytes
+        is_new_backlog = log.items != self._unfinished
+        if not (grown or is_new_backlog or (self._budget.is_pressing and log.kept)):
             return
+        self._unfinished = log.items
         room = await engine.call(blocks.room)
         each_bytes = await engine.call(blocks.bytes_per_message, log.id, self._samples()) + _INDEX_BYTES
         self._grown_bytes += grown
         stored = each_bytes * (log.items + log.kept.items)
         usable = stored + room.free
         self._fitting_items = max(stored, usable - margin_bytes(usable, room.total)) / each_bytes
+        self._is_crowded = is_crowding(each_bytes * log.items, usable)
+        if self._is_crowded:  # then it makes room when the channel goes, and not only after it has lost a message
+            self._budget.stopped()
         excess = self._budget.excess(
             grown_bytes=grown, stored_bytes=stored, free_bytes=room.free, disk_bytes=room.total
         )
@@ -147,6 +160,13 @@ class Upkeep:
             seqs += range(low + skipped, high + 1, step)
             skipped = (skipped - (high - low + 1)) % step
         return seqs
+
+    def crowding_channel(self) -> str:
+        """Return the channel that is furthest behind, if unfinished messages are about to fill the disk."""
+        channels = self._queue.channels
+        if not (self._is_crowded and channels):
+            return ""
+        return min(channels, key=lambda name: channels[name].ack_floor(self._log.id))
 
     def fits_s(self) -> float | None:
         """Return for how long the disk and the queue's bounds have room, at the rate of the last hour."""

@@ -9,6 +9,7 @@ from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, Memb
 from dep2p.api.control.replies import OutboxMessage, StoreCheckSummary
 from dep2p.daemon.api.monitor.store_faults import StoreFault
 from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
+from dep2p.protocols.capture.condition import CaptureCondition
 from dep2p.protocols.queues.hosts import HostedQueue
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ class NodeCondition:
     hosted: Sequence[HostedQueue] = ()
     copies: Sequence[tuple[str, "CopyInfo"]] = ()
     """The capturing queues that stay behind another copy."""
+    captures: Sequence[CaptureCondition] = ()
     histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
@@ -167,6 +169,22 @@ def _short_history(history: "ShortHistory") -> Attention:
     return _warn("drops", f"{text}: {history.cut_by} removes older ones", f"Raise the bound or {shorten}.", "queues")
 
 
+def _capture(capture: CaptureCondition) -> Iterator[Attention]:
+    queue = f"capturing queue {capture.queue}"
+    if capture.crowding_channel:
+        text = f"The channel {capture.crowding_channel} holds messages in over half of the disk space of the {queue}"
+        todo = "Consume them, or run `dep2p queue rm-channel`: on a full disk, the capture stops recording."
+        yield _warn("disk", text, todo, "queues")
+    if capture.expiry_wait_s:
+        text = f"The {queue} keeps expired history, because the clock has leapt or the node was off for long"
+        wait = _age(max(60.0, capture.expiry_wait_s))
+        todo = f"Check the clock. The history goes when a member confirms the time, or else within {wait}."
+        yield _warn("delays", text, todo, "queues")
+    if capture.unindexed:
+        text = f"The {queue} is building its index, with {_counted(capture.unindexed, 'message', 'messages')} left"
+        yield _warn("delays", text, "It records meanwhile. If the log reports damage, check the disk.", "queues")
+
+
 def _jobs(node: NodeCondition) -> Iterator[Attention]:
     retire = "If it has ended for good, run `dep2p queue forget-job`."
     if names := [f"{job.name} on {queue}" for queue, job in node.jobs if job.is_overtaken]:
@@ -199,6 +217,8 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         text = f"Other members host queues with the same names as this node's: {_some(names)}"
         yield _warn("queue_twins", text, "Export one of each pair, import it into the other, and delete it.", "queues")
     yield from map(_short_history, node.histories)
+    for capture in node.captures:
+        yield from _capture(capture)
     yield from _jobs(node)
     for name, copy in node.copies:
         how = f"is {_counted(copy.behind, 'message', 'messages')} behind" if copy.behind else "cannot be compared with"

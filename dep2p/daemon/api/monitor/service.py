@@ -343,6 +343,7 @@ class NodeMonitor:
                 ),
             ],
             copies=[each for realm in realms for each in node.services(realm.realm_id).captures.lagging()],
+            captures=[each for realm in realms for each in node.services(realm.realm_id).captures.conditions()],
             histories=[each for realm in realms for each in node.services(realm.realm_id).captures.short_histories()],
             durables=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_waits()],
             readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],

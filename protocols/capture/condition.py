@@ -1,0 +1,15 @@
+"""What `dep2p check` and `dep2p queue info` learn about a capturing queue. Pure."""
+
+from typing import NamedTuple
+
+
+class CaptureCondition(NamedTuple):
+    """The state of one capturing queue."""
+
+    queue: str
+    crowding_channel: str = ""
+    """The channel whose unfinished messages are about to fill the disk."""
+    expiry_wait_s: float = 0.0
+    """While messages stay only because the clock has leapt: for how long at most."""
+    unindexed: int = 0
+    """While its index is being built: the messages that are left."""
