@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
+from dep2p.protocols.queues.aging.expiry import Expiry
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage, not_in_flight
 from dep2p.protocols.queues.cursor import PartitionCursor
@@ -72,6 +73,7 @@ class ChannelQueue(Protocol):
     is_ephemeral: bool
     is_paused: bool
     move: ShardMove
+    expiry: Expiry
 
     @property
     def registry(self) -> ChannelRegistry: ...
@@ -323,7 +325,7 @@ class Channel:
 
     def _look_at(self, position: PartitionCursor, message: QueuedMessage, now: float, wall_us: int) -> bool:
         seq = message.seq
-        if message.expires_us and message.expires_us <= wall_us:
+        if 0 < message.expires_us <= wall_us and self.queue.expiry.has_expired(message.expires_us, wall_us):
             self.counts["expired"] += 1
             if self.queue.registry.trace is not None:
                 self.report_expired(self.queue.registry.trace, position.log.id, message)

@@ -17,6 +17,7 @@ from dep2p.errors import (
     QueueIsDistributedError,
 )
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow
+from dep2p.protocols.queues.aging.expiry import Expiry
 from dep2p.protocols.queues.aging.retention import LogRange, Retention, retains
 from dep2p.protocols.queues.capturing import NODE_BOUNDS_NOTE, unfinished_bounds
 from dep2p.protocols.queues.channel import Channel
@@ -139,7 +140,8 @@ class Queue:
             self.partition_ids[0], self.counts, None if self.is_ephemeral else registry.define
         )
         store = None if self.is_ephemeral else registry.store
-        self.retention: Retention = Retention(self.partition_ids[0], store)
+        self.expiry: Expiry = Expiry(self)
+        self.retention: Retention = Retention(self.partition_ids[0], store, self.expiry)
         self.dedup_window: DedupWindow = DedupWindow(self, store)
         self.locations: dict[int, ShardLocation] = {}
         """The location of each partition of a distributed queue whose controller this node is; its own logs stay
@@ -660,7 +662,7 @@ class Queue:
     def trim(self) -> None:
         """Remove finished messages that the retention does not keep; of very many, a part with each batch."""
         items_left, ranges_left = _GAP_ITEMS, _GAP_RANGES
-        due = self.retention.due(self.options, self.logs, self.registry.wall_us, has_blocks=self.has_blocks)
+        due = self.retention.due(self.options, self.logs, has_blocks=self.has_blocks)
         for partition, low, high in due:
             log = self.logs[partition]
             if low == log.trimmed + 1 or log.gaps.around(low - 1) == (log.trimmed + 1, low - 1):
@@ -726,6 +728,8 @@ class Queue:
                         wants.append(Read(log.id, last + 1, _SWEEP_ITEMS, 1 << 20))
                     break
                 if not message.expires_us or message.expires_us > wall_us:
+                    break
+                if not self.expiry.has_expired(message.expires_us, wall_us):
                     break
                 self.counts["expired"] += message.seq not in log.kept
                 if self.registry.trace is not None:

@@ -173,6 +173,7 @@ class History:
         return CaptureCondition(
             self._queue.name,
             crowding_channel="" if self.upkeep is None else self.upkeep.crowding_channel(),
+            expiry_wait_s=self._queue.expiry.wait_s,
         )
 
     # Other copies

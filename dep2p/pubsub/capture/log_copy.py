@@ -14,6 +14,7 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.key_set import PageNeededError
 from dep2p.protocols.capture.log_index import Floors, LogIndex, PruneStep, Removals, RepairedRun
 from dep2p.protocols.capture.wire import Place, S, decode, encode
+from dep2p.protocols.queues.aging.expiry import lifetime_s
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.queue import Queue
@@ -124,8 +125,7 @@ class LogCopy:
     @property
     def age_max_s(self) -> float:
         """The age at which a message expires here; 0: never."""
-        options = self._queue.options
-        return min(filter(None, (options.retention_s, options.ttl_s)), default=0.0)
+        return lifetime_s(self._queue.options)
 
     @property
     def backlog(self) -> int:
@@ -261,9 +261,12 @@ class LogCopy:
     def _expire(self) -> None:
         """Remove repaired messages by their first time: the queue's retention counts from their arrival here."""
         log, room = self._log, _EXPIRED_PER_TICK
-        oldest_us = self._engine.wall_us() - self.age_max_s * 1e6 if self.age_max_s else 0
-        for each in self._repaired:
-            for low, high in log.kept.inside(each.low, each.high) if each.stored_us < oldest_us else ():
+        expiry, age_max_s, wall_us = self._queue.expiry, self.age_max_s, self._engine.wall_us()
+        if self._repaired:
+            expiry.now_us(wall_us)
+        for each in self._repaired if age_max_s else ():
+            is_expired = expiry.is_older(each.stored_us, age_max_s, wall_us)
+            for low, high in log.kept.inside(each.low, each.high) if is_expired else ():
                 for seq in range(low, min(high + 1, low + room)):
                     self._queue.withdraw(log, seq)
                     room -= 1

@@ -32,3 +32,8 @@ class RealmClock:
             self._offset_ms = median if _TOLERANCE_MS < abs(median) < 2**48 else 0
             self._review_at_s = trio.current_time() + (_REVIEW_S if offsets else _UNKNOWN_S)
         return time.time_ns() // 1_000 + self._offset_ms * 1_000
+
+    def of_members_us(self) -> list[int]:
+        """Return the time of each connected member."""
+        own_us = time.time_ns() // 1_000
+        return [own_us + offset_ms * 1_000 for offset_ms in self._membership.clock_offsets_ms()]

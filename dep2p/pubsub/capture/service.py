@@ -169,9 +169,17 @@ class Captures:
                     with trio.move_on_after(_REVIEW_S if is_watching else math.inf):
                         await self._needs_review.wait()
                     await self._review()
+                    self._compare_clocks()
         finally:
             del self._store.captures[self._realm_id]
             unregister()
+
+    def _compare_clocks(self) -> None:
+        """Let the members confirm a leap of this node's clock, for which expiry waits."""
+        if self._running and (engine := self._store.engine) is not None:
+            members_us = self.clock.of_members_us()
+            for queue in self._running:
+                queue.expiry.compare(engine.wall_us(), members_us)
 
     def _serve_in(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from dep2p.protocols.queues.admin import SetRetention
+from dep2p.protocols.queues.aging.expiry import Expiry
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.range_set import Ranges
@@ -18,8 +19,6 @@ finishes a moment later, and a trim costs the store less than a gap.
 """
 _PERIODS: Final = 64
 """The number of periods into which ``retention_s`` is divided. A message is kept at most one period too long."""
-_LEAP_US: Final = 30 * 86_400 * 1_000_000
-"""If a capture seems to have been off for so long, the clock may be wrong."""
 DISK: Final = "the disk"
 _USUAL: Final = QueueOptions()
 _UNBOUNDED: Final = 1 << 62
@@ -71,10 +70,11 @@ def with_retention(options: QueueOptions, of: QueueOptions | SetRetention) -> Qu
 class Retention:
     """The retention of one queue. It dates finished messages by periods, so a message costs no write and no memory."""
 
-    def __init__(self, first_partition: int, store: Callable[[str, bytes | None], None] | None) -> None:
+    def __init__(self, first_partition: int, store: Callable[[str, bytes | None], None] | None, expiry: Expiry) -> None:
         """``store`` puts a definition into the next batch, or removes it (None); None for an ephemeral queue."""
         self._prefix = f"finished/{first_partition}/"
         self._store = store
+        self._expiry = expiry
         self._periods: dict[int, list[LogRange]] = {}
         """The messages that were finished in each period, by its end in Unix microseconds."""
         self._dated_us = 0
@@ -92,6 +92,7 @@ class Retention:
         if len(raw) % _RANGE.size:
             raise ValueError("a range is truncated")
         self._periods[end_us] = [LogRange(*each) for each in _RANGE.iter_unpack(raw)]
+        self._expiry.dated_us = max(self._expiry.dated_us, end_us)
 
     def keys(self) -> list[str]:
         """Return the keys of its definitions in the store."""
@@ -100,8 +101,7 @@ class Retention:
     def sweep(self, options: QueueOptions, logs: Mapping[int, PartitionLog], wall_us: int) -> None:
         """Date the messages that were finished lately. The next `due` looks at times, too."""
         self._is_swept = True
-        if options.capture and options.retention_s:
-            self._outlast_leap(options.retention_s * 1e6, wall_us)
+        wall_us = self._swept_us = self._expiry.now_us(wall_us)
         self._seen_us = {each: min(wall_us, self._seen_us.get(each, each)) for each in self._periods if each > wall_us}
         if not options.retention_s or abs(wall_us - self._dated_us) < options.retention_s * 1e6 / _PERIODS:
             return
@@ -113,18 +113,6 @@ class Retention:
         found = [LogRange(partition, *each) for partition, ranges in undated.items() for each in ranges]
         if found:
             self._set(wall_us, self._periods.get(wall_us, []) + found)
-
-    def _outlast_leap(self, retention_us: float, wall_us: int) -> None:
-        """Date anew the history that a leap of the clock would remove. No other copy would bring it back."""
-        known_us, self._swept_us = self._swept_us or max(self._periods, default=wall_us), wall_us
-        if wall_us - known_us < _LEAP_US:
-            return
-        spared: list[LogRange] = []
-        for end_us in [each for each in sorted(self._periods) if wall_us - each >= retention_us]:
-            spared += self._periods[end_us]
-            self._set(end_us, [])
-        if spared:
-            self._set(wall_us, self._periods.get(wall_us, []) + spared)
 
     def prune(self, logs: Mapping[int, PartitionLog]) -> None:
         """Forget the dates of messages that are gone, or unfinished again."""
@@ -142,7 +130,7 @@ class Retention:
             self._store(f"{self._prefix}{end_us}", b"".join([_RANGE.pack(*each) for each in period]) or None)
 
     def due(
-        self, options: QueueOptions, logs: Mapping[int, PartitionLog], wall_us: int, *, has_blocks: bool = False
+        self, options: QueueOptions, logs: Mapping[int, PartitionLog], *, has_blocks: bool = False
     ) -> Iterator[LogRange]:
         """Yield kept messages that have to go. The caller removes each range before it asks for the next, or stops."""
         if not retains(options):
@@ -153,7 +141,7 @@ class Retention:
                     yield LogRange(log.id, *next(iter(log.kept)))
         else:
             for end_us in sorted(self._periods) if self._is_swept and options.retention_s else ():
-                if wall_us - self._seen_us.get(end_us, end_us) >= options.retention_s * 1e6:
+                if self._expiry.is_older(self._seen_us.get(end_us, end_us), options.retention_s, self._swept_us):
                     yield from _kept_of(self._periods[end_us], logs)
                     self._set(end_us, [])
             for each in _kept_of(self.crowded_out, logs):

@@ -20,7 +20,9 @@ def warnings(node):
 
 @pytest.mark.parametrize("bound", ["items_max", "bytes_max"])
 @pytest.mark.parametrize("is_own", [False, True])
-async def test_history_fills_only_the_queues_own_bound_also_after_the_setting_has_gone(hubs, bound, is_own):
+async def test_history_fills_only_the_queues_own_bound_also_after_the_setting_has_gone(
+    autojump_clock, hubs, bound, is_own
+):
     async with hubs.run() as hub:
         await hub.queues.create("another")
         if not is_own:
@@ -39,7 +41,7 @@ def test_a_week_does_not_fill_the_default_bounds():
     assert min(unfinished_bounds(QueueOptions(capture="a", retention_s=1), b"", has_blocks=True)) > 1 << 60
 
 
-async def test_a_forgotten_channel_is_named_in_time_and_its_deletion_makes_room(hubs, disk):
+async def test_a_forgotten_channel_is_named_in_time_and_its_deletion_makes_room(autojump_clock, hubs, disk):
     async with hubs.run() as hub:
         await add_copy(hub)
         await hub.queues.of().create_channel("readings", "forgotten")

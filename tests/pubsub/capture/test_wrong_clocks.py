@@ -1,0 +1,58 @@
+"""A wrong clock neither deletes history nor hides it."""
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock, is_confirmed
+from tests.pubsub.capture.test_capture import numbered
+from tests.pubsub.capture.test_long_history import hubs, send
+from tests.pubsub.capture.test_reading_and_recording import warnings
+from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.queues.conftest import machine_clock
+
+__all__ = ["hubs", "machine_clock", "network"]
+DAY_S = 86_400
+HOUR_US = 3_600_000_000
+
+
+@pytest.mark.parametrize("option", ["retention_s", "ttl_s"])
+async def test_expiry_after_a_leap_waits_through_restarts_until_a_member_confirms_it(
+    autojump_clock, machine_clock, hubs, monkeypatch, option
+):
+    async with hubs.run() as hub:
+        await add_copy(hub, **{option: 7 * DAY_S})
+        await send(hub, [b"old"])
+    for days, is_held in ((10, True), (10, True), (0, False), (1, False), (10, True)):
+        machine_clock.wrong_by_s = days * DAY_S
+        async with hubs.run() as hub:
+            await trio.sleep(4)
+            assert (await stored(hub), "clock has leapt" in warnings(hub)) == ([b"old"], is_held)
+    async with hubs.run() as hub, hubs.run("other", beside=hub):
+        await trio.sleep(5)
+        assert await stored(hub) == [b"old"], "only the store's clock has leapt so far"
+        members_time = SimpleNamespace(time_ns=lambda: int(machine_clock.time() * 1e9))
+        monkeypatch.setattr("dep2p.pubsub.capture.realm_clock.time", members_time)
+        await trio.sleep(5)
+        assert (await stored(hub), warnings(hub)) == ([], "")
+
+
+async def test_what_was_stored_while_the_clock_was_behind_outlasts_its_correction(autojump_clock, machine_clock, hubs):
+    for number, days in enumerate((0, -10, 0)):
+        machine_clock.wrong_by_s = days * DAY_S
+        async with hubs.run() as hub:
+            await add_copy(hub)
+            await send(hub, numbered(number, number + 1))
+            assert (await stored(hub), warnings(hub)) == (numbered(0, number + 1), "")
+
+
+def test_the_nights_of_a_lone_laptop_each_count_after_a_day_of_running():
+    clock = ExpiryClock(0, 0)
+    for hour in [each for each in range(20 * 24) if each % 24 <= 8]:
+        clock.advance(hour * HOUR_US, 7 * 24 * HOUR_US)
+    assert clock.without_leaps(0) == -2 * 16 * HOUR_US
+
+
+def test_most_members_must_agree():
+    assert [is_confirmed(0, each) for each in ([], [9], [9, HOUR_US], [9, 9, HOUR_US])] == [False, True, False, True]
