@@ -29,6 +29,10 @@ ENVELOPE_FIRST: Final = re.compile(
     re.DOTALL,
 )
 """That start, a CBOR map of up to 23 headers, and the size of the envelope in one or two bytes."""
+_REPAIRED_THIRD: Final = re.compile(
+    re.escape(encode_text(SENDER_HEADER)) + rb"\x78\x34.{52}" + re.escape(REPAIRED_KEY) + rb"\x1b(\0.{7})", re.DOTALL
+)
+"""What follows the envelope of a message from another copy."""
 ENVELOPE_FRONT: Final = struct.Struct(">38s8s64sHH")
 """An envelope's author, seqno, signature, and the sizes of proof and topic. Proof, topic and encoded headers follow."""
 _TAGS_MAX: Final = 32
@@ -162,5 +166,10 @@ def readable_attributes(raw: bytes) -> Attributes:
 
 def repaired_us(attributes: bytes) -> int:
     """Return when another copy first stored a message, in Unix microseconds; 0 if it came from its author."""
-    value = readable_attributes(attributes).headers.get(_REPAIRED_HEADER) if REPAIRED_KEY in attributes else 0
+    if REPAIRED_KEY not in attributes:
+        return 0
+    if envelope := ENVELOPE_FIRST.match(attributes):  # decoding all headers takes ten times as long
+        if found := _REPAIRED_THIRD.match(attributes, envelope.end() + int.from_bytes(envelope[1] or envelope[2])):
+            return int.from_bytes(found[1])
+    value = readable_attributes(attributes).headers.get(_REPAIRED_HEADER)
     return value if isinstance(value, int) and 0 < value < 2**62 else 0

@@ -9,7 +9,6 @@ The parts are in the order of their use, and each has a checksum, so a reader ma
 import re
 import struct
 import zlib
-from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property
@@ -49,6 +48,7 @@ class BlockPart(IntEnum):
 _START: Final = struct.Struct(">5sQH")
 _ENTRY: Final = struct.Struct(">BII")
 """The method, the stored size and the CRC-32 of a part."""
+_FIRST_TIME: Final = struct.Struct(f">Q{TIMES_BYTES - 8}x")
 _SUM_BYTES: Final = 4
 HEAD_BYTES: Final = _START.size + len(BlockPart) * _ENTRY.size + _SUM_BYTES
 _METHODS: Final = ("none", "zstd", "zlib")
@@ -238,12 +238,9 @@ class MessageBlock:
         _require(len(headers) == len(signatures) == 2 * len(self.seqs))
         return headers, signatures
 
-    def count_before(self, time_us: int) -> int:
-        """Return how many of its messages were published before a time."""
-        times = self.times
-        return bisect_left(
-            range(0, len(times), TIMES_BYTES), time_us, key=lambda at: int.from_bytes(times[at : at + 8])
-        )
+    def published_us(self) -> list[int]:
+        """Return the time of each message."""
+        return [each for (each,) in _FIRST_TIME.iter_unpack(self.times)]
 
     def find(self, is_wanted: Callable[[bytes], object]) -> list[int]:
         """Return the numbers of the messages whose topics pass a test, or are not known."""

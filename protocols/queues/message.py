@@ -37,6 +37,8 @@ class NewMessage(Struct, frozen=True, gc=False):
     priority: int = 0
     delay_s: float = 0.0
     dedup_id: str = ""
+    published_us: int = 0
+    """The time that a captured message has in another copy; 0: now."""
 
 
 class QueuedMessage(Struct, frozen=True, gc=False):

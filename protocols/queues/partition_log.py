@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import compress
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
-from dep2p.protocols.queues.attributes import REPAIRED_KEY
+from dep2p.protocols.queues.attributes import REPAIRED_KEY, repaired_us
 from dep2p.protocols.queues.body_sizes import BodySizes
 from dep2p.protocols.queues.message import OVERHEAD_BYTES, QueuedMessage
 from dep2p.protocols.queues.range_set import Ranges
@@ -118,6 +118,7 @@ class PartitionLog:
         "cache",
         "gaps",
         "id",
+        "is_capture",
         "is_pinned",
         "items",
         "kept",
@@ -138,6 +139,7 @@ class PartitionLog:
         self.cache: LogCache = cache
         self.is_pinned: bool = is_pinned
         """Whether the messages are in memory only."""
+        self.is_capture: bool = False
         self.last_seq: int = record.last_seq
         """The last number that was given, also to messages that are not committed yet."""
         self.visible: int = record.last_seq
@@ -198,6 +200,11 @@ class PartitionLog:
         self.items += len(sizes)
         self.bytes += size
         self.cache.added(self, range(messages[0].seq, messages[-1].seq + 1), size)
+
+    def dated(self, message: QueuedMessage) -> QueuedMessage:
+        """Return a stored message with its one time. Until 0.6.0, a copy stored the time at which it fetched one."""
+        first_us = repaired_us(message.attributes) if self.is_capture and not message.author else 0
+        return message if first_us in (0, message.published_us) else structs.replace(message, published_us=first_us)
 
     def take_back(self, seqs: range) -> None:
         """Remove messages that were not committed: their numbers stay unused."""

@@ -203,6 +203,7 @@ class Queue:
             log = self.logs[partition] = PartitionLog(
                 partition, record, self.registry.cache, is_pinned=self.is_ephemeral
             )
+            log.is_capture = bool(self.options.capture)
             for channel in self.channels.values():
                 known = record if channel.id in record.cursors else None
                 channel.add_partition(log, known, log.trimmed)
@@ -368,11 +369,12 @@ class Queue:
             made = made_for.setdefault(log, [])
             for each in group:
                 body, attributes, priority, due_us, head = each.body, each.attributes, each.priority, 0, plain_head
-                if priority or each.delay_s:
+                published_us = each.published_us or wall_us
+                if priority or each.delay_s or each.published_us:
                     due_us = wall_us + round(each.delay_s * 1e6) if each.delay_s else 0
-                    head = pack_meta(wall_us, due_us, expires_us, 0, priority) + author
+                    head = pack_meta(published_us, due_us, expires_us, 0, priority) + author
                 rows.append(MessageRow(partition, seq, head + attributes, body))
-                made.append(QueuedMessage(seq, wall_us, due_us, expires_us, 0, priority, attributes, body, author))
+                made.append(QueuedMessage(seq, published_us, due_us, expires_us, 0, priority, attributes, body, author))
                 seq += 1
             publish.runs.append(Run(partition, first, len(group)))
         for log, made in made_for.items():

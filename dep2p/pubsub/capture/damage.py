@@ -22,7 +22,7 @@ from dep2p.queues.broker.engine import QueueEngine
 _PATIENCE_S: Final = 60.0
 """For so long after damage is found, readers use another copy, or wait for one. Then they get a gap."""
 _LATE_US: Final = 60_000_000
-"""A message that is older than its place by this much had come by repair, and keeps its first time."""
+"""A message that is older than its place by this much had come by repair, and is marked so again."""
 
 
 class Replacement(NamedTuple):
@@ -93,15 +93,12 @@ class LogDamage:
         engine, log, options = self._engine, self._log, self._queue.options
         assert engine.blocks is not None
         earlier = log.stored(0, part.start - 1)
-        first_us = await self._time_at(earlier[-1][1], 0) if earlier else 0
-        last_us = await self._time_at(part.stop, engine.wall_us())
+        late_us = await self._time_at(earlier[-1][1]) - _LATE_US if earlier else 0
         rows: list[MessageRow] = []
-        at_us = first_us
         for seq, message, stored_us in found:
-            at_us = max(at_us, min(stored_us, last_us))  # a search by time needs times that rise with the numbers
-            expires_us = at_us + round(options.ttl_s * 1e6) if options.ttl_s else 0
-            attributes = attributes_of(message, stored_us if stored_us < at_us - _LATE_US else 0)
-            rows.append(MessageRow(log.id, seq, pack_meta(at_us, 0, expires_us, 0, 0) + attributes, message.data))
+            expires_us = stored_us + round(options.ttl_s * 1e6) if options.ttl_s else 0
+            attributes = attributes_of(message, stored_us if stored_us < late_us else 0)
+            rows.append(MessageRow(log.id, seq, pack_meta(stored_us, 0, expires_us, 0, 0) + attributes, message.data))
         await engine.call(engine.blocks.mend, log.id, rows, options.compression)
         self.collect()
         for row in rows:
@@ -110,6 +107,6 @@ class LogDamage:
         if not (self._was_skipped or self._queue.counts["dropped_damaged"]):
             await engine.call(engine.blocks.withdraw_loss, rows)
 
-    async def _time_at(self, seq: int, unknown_us: int) -> int:
+    async def _time_at(self, seq: int) -> int:
         found = await self._engine.inspector.page(self._log, seq, 1, 1)
-        return found[0].published_us if found and not is_damaged(found[0]) else unknown_us
+        return found[0].published_us if found else 0

@@ -130,6 +130,8 @@ class DurableNames:
         cursor = (await LogReader(engine.inspector, self._queue).ack_floors(to))[log.id]
         following = await engine.inspector.page(log, cursor + 1, 1, 1) if cursor < log.visible else []
         since_us = following[0].published_us if following else engine.wall_us()
+        if not isinstance(to, str):  # older messages from another copy may follow
+            since_us = min(since_us, round(to * 1e6))
         return Position(since_s=since_us / 1e6, log=self._log_id, cursors={self._log_id: cursor})
 
     def _find(self, durable: str) -> tuple[str, PositionNote]:

@@ -50,6 +50,7 @@ from dep2p.pubsub.capture.upkeep import Upkeep
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.inspector import readable
 from dep2p.queues.broker.log_reader import LogReader
+from dep2p.queues.broker.time_search import TimeSearch
 
 _PAGE_ITEMS: Final = 1_024
 _PAGE_BYTES: Final = 786_432
@@ -154,6 +155,8 @@ class History:
             with suppress(StoreError):
                 await self.copy.tick()
                 self.shortfall = await self._shortfall()
+                while await TimeSearch(self._engine.inspector, self._queue).summarize():
+                    self._engine.changed()
             await trio.sleep(_TICK_S)
 
     async def _shortfall(self) -> ShortHistory | None:

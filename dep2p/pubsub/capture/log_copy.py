@@ -244,7 +244,7 @@ class LogCopy:
         self.index.add((seq, stream, seqno), topic, bool(stored_us))
         self._unsaved += 1
         period_us = self.age_max_s * 1e6 / _PERIODS
-        if stored_us and 0 < period_us < message.published_us - stored_us:
+        if stored_us and 0 < period_us < self._engine.wall_us() - stored_us:
             period, last = int(stored_us // period_us), self._repaired[-1] if self._repaired else None
             if last is not None and (last.high + 1, last.period) == (seq, period):
                 last.high, last.stored_us = seq, max(last.stored_us, stored_us)

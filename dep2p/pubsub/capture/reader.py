@@ -149,6 +149,8 @@ class Reader:
         removed."""
         self._first_ends: dict[int, int] = {}
         """The end of each log when the subscription began. Later messages are live, and none replaces another."""
+        self._timed_starts: dict[int, Opened] = {}
+        """If it has begun at a time: each log as it was then."""
         self._clock = CopyClock()
         self._last_until = 0
         self._owes_caught_up = catch_up.reports_caught_up
@@ -191,6 +193,8 @@ class Reader:
             self._take_name(found, is_placed)
             if len(opened) < len(self._sources) and not is_placed:
                 self._report_doubtful_start()
+        if not self._catch_up.resume and (self._durable is None or self._durable.is_new):
+            self._timed_starts = {each.log: each for each in opened.values() if each.since_us}
         for each in opened.values():
             self._note_coverage(each)
 
@@ -677,7 +681,9 @@ class Reader:
                     if missing and self._must_ask_others(source, opened, step, message):
                         return False
                     step = self._after_gap(step, missing)
-                if message.topic in validated and not await self._is_valid(message):
+                if self._is_too_old(opened.log, row) or (
+                    message.topic in validated and not await self._is_valid(message)
+                ):
                     self._take(step)
                     continue
                 last_id, last_s = message.id, message.received_at_s
@@ -690,6 +696,11 @@ class Reader:
             return True
         finally:
             self._end_page(last_id, opened, last_s)
+
+    def _is_too_old(self, log: int, row: Row) -> bool:
+        """Times need not rise, so older history may follow the start. A live message counts whatever its time."""
+        start = self._timed_starts.get(log)
+        return start is not None and row[1] < start.since_us and OUT_OF_TURN < row[0] <= start.end
 
     def _end_page(self, last_id: bytes, opened: Opened, at_s: float) -> None:
         if last_id and self._durable is not None:

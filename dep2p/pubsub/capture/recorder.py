@@ -314,8 +314,14 @@ class Recorder:
         # A message that leaves the log just before a crash is in no index, so such a queue also stores ids.
         has_ids = not queue.has_blocks or may_remove_soon(queue.options)
         batch = [
-            NewMessage(message.data, attributes, message.topic, dedup_id=message.id.hex() if has_ids else "")
-            for message, attributes, _ in entries
+            NewMessage(
+                message.data,
+                attributes,
+                message.topic,
+                dedup_id=message.id.hex() if has_ids else "",
+                published_us=stored_us,
+            )
+            for message, attributes, stored_us in entries
         ]
         size = sum([len(each.body) for each in batch])
         if (realm := engine.realms.get(queue.namespace)) is not None:

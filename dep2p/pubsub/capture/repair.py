@@ -43,7 +43,7 @@ from dep2p.pubsub.capture.damage import Replacement
 from dep2p.pubsub.capture.envelope import authentic, sender_of, stream_of
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.capture.recorder import Recorder
-from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, read_listed
+from dep2p.pubsub.capture.sources import SAME_CLOCK_US, CaptureSource, CopyClock, Sources, read_listed
 from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId
 
@@ -314,7 +314,7 @@ class Repair:
                 if message is None or not is_captured(message.topic):
                     continue
                 if seq := places.get(key_of(stream_of(message), int.from_bytes(message.seqno))):
-                    found[seq] = Replacement(seq, message, max(1, clock.local_us(row[1])))
+                    found[seq] = Replacement(seq, message, clock.kept_us(row[1]))
             if found and (not seqs or sum([len(each.message.data) for each in found.values()]) > _MENDED_BYTES):
                 await self._damage.mend(part, [found[seq] for seq in sorted(found)])
                 self._context.counts["messages_repaired"] += len(found)
@@ -342,10 +342,11 @@ class Repair:
         if not await self._sources.learn_authors([sender_of(message.author) for message, _ in signed]):
             raise PeerNotFoundError("no hub has answered about the authors of the missing messages")
         now_us, age_max_us = context.wall_us(), self._copy.age_max_s * 1e6
+        latest_us = now_us + SAME_CLOCK_US  # or a wrong time could make a message the last value for good
         accepted: list[tuple[RpcMessage, int]] = []
         context.counts["repairs_refused"] += len(rows) - len(signed)
         for message, theirs_us in signed:
-            stored_us = max(1, min(now_us, clock.local_us(theirs_us)))
+            stored_us = min(clock.kept_us(theirs_us), latest_us)
             is_expired = 0 < age_max_us < now_us - stored_us
             if is_expired or await self._copy.paged(self._copy.may_have_removed, message, stored_us):
                 other.expired.raise_to(key_of(stream_of(message), int.from_bytes(message.seqno)))

@@ -13,7 +13,7 @@ from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, Pa
 from dep2p.types import PeerId
 
 _OTHERS_WAIT_S: Final = 2.0
-_SAME_CLOCK_US: Final = 2_000_000
+SAME_CLOCK_US: Final = 2_000_000
 _MESSAGE_BYTES_MAX: Final = 64 << 20
 
 T = TypeVar("T")
@@ -38,18 +38,19 @@ class CopyClock(NamedTuple):
     @classmethod
     def read(cls, asked_us: int, theirs_us: int, answered_us: int) -> Self:
         """Compare the time in a reply, which is 0 from dep2p 0.3, with this node's before and after the request."""
-        if not theirs_us or asked_us - _SAME_CLOCK_US <= theirs_us <= answered_us:
+        if not theirs_us or asked_us - SAME_CLOCK_US <= theirs_us <= answered_us:
             return cls()
         return cls(theirs_us - answered_us, theirs_us, trio.current_time())
 
     def local_us(self, stored_us: int) -> int:
         """Return one of its times on this node's clock. A time in its future is from before it was set back."""
-        if (
-            self.lead_us < 0
-            and stored_us - self.read_us > (trio.current_time() - self.read_at_s) * 1e6 + _SAME_CLOCK_US
-        ):
+        if self.lead_us < 0 and stored_us - self.read_us > (trio.current_time() - self.read_at_s) * 1e6 + SAME_CLOCK_US:
             return stored_us
         return stored_us - self.lead_us
+
+    def kept_us(self, stored_us: int) -> int:
+        """Return the time under which this copy stores one of its messages: the same, unless the clocks disagree."""
+        return max(1, stored_us if abs(self.lead_us) <= SAME_CLOCK_US else self.local_us(stored_us))
 
 
 class Sources(Protocol):

@@ -17,6 +17,7 @@ from dep2p.protocols.queues.admin import (
     RangeBarrier,
 )
 from dep2p.protocols.queues.aging.retention import retains
+from dep2p.protocols.queues.blocks import BlockPart, MessageBlock
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.message import QueuedMessage, damaged, decode_row, encode_meta, is_damaged
@@ -227,14 +228,15 @@ class QueueInspector:
         if log.is_pinned:
             found = [log.rows[seq] for seq in sorted(log.rows) if from_seq <= seq <= log.visible]
             return found[:items_max]
-        return list(map(readable, await self.rows(log, from_seq, items_max, bytes_max)))
+        return [log.dated(readable(row)) for row in await self.rows(log, from_seq, items_max, bytes_max)]
 
-    async def around_time(self, log: PartitionLog, time_us: int) -> tuple[int, int]:
-        """Return bounds of the last number before a time."""
-        blocks = self._engine.blocks
-        if blocks is None or not blocks.is_watched(log.id):
-            return log.trimmed, log.visible
-        return await self._engine.call(blocks.around_time, log.id, log.trimmed, log.visible, time_us)
+    async def block_after(self, log: PartitionLog, after: int, last: BlockPart) -> MessageBlock | None:
+        """Return the block of the next message, up to a part; None if that message is in no sound block."""
+        blocks, rest = self._engine.blocks, log.stored(after + 1, log.visible)
+        if blocks is None or not rest:
+            return None
+        block = await self._engine.call(blocks.block_after, log.id, rest[0][0] - 1, last)
+        return block if block is not None and rest[0][0] in block.seqs else None
 
     async def rows(self, log: PartitionLog, from_seq: int, items_max: int, bytes_max: int) -> list[MessageRow]:
         """Do as `page`, without decoding the messages."""

@@ -10,6 +10,7 @@ from dep2p.protocols.queues.names import message_id, parse_message_id
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.inspector import QueueInspector, StoredMessage, shown_messages
+from dep2p.queues.broker.time_search import TimeSearch
 
 _PAGE_ITEMS: Final = 1_024
 _PAGE_BYTES: Final = 1_048_576
@@ -22,7 +23,7 @@ class LogReader:
 
     def __init__(self, inspector: QueueInspector, queue: Queue) -> None:
         self._page = inspector.page
-        self._around_time = inspector.around_time
+        self._inspector = inspector
         self._queue = queue
 
     async def ack_floors(self, position: LogPosition) -> dict[int, int]:
@@ -39,8 +40,10 @@ class LogReader:
         return message.seq - 1 if log is own else await self._before_time(log, message.published_us)
 
     async def _before_time(self, log: PartitionLog, time_us: int) -> int:
-        """Bisect: times rise with numbers. A damaged message counts as late, so that none is skipped."""
-        low, high = await self._around_time(log, time_us)
+        """Outside a capture, times rise with numbers. A damaged message counts as late, so that none is skipped."""
+        if log.is_capture:
+            return await TimeSearch(self._inspector, self._queue).before(time_us)
+        low, high = log.trimmed, log.visible
         while low < high:
             middle = (low + high) // 2
             found = await self._page(log, middle + 1, 1, 1)
@@ -95,6 +98,8 @@ def not_stored(queue: str, text: str) -> QueueMessageNotFoundError:
 
 
 def _matches(message: QueuedMessage, request: BrowseMessages) -> bool:
+    if not isinstance(request.start, str) and 0 < message.published_us < round(request.start * 1e6):
+        return False
     key, tag = request.key, request.tag
     if not key and not tag:
         return True

@@ -170,25 +170,6 @@ class BlockHistory:
                 after, decoded = block.seqs[-1], decoded + bool(seqs)
         return found, after
 
-    def around_time(self, partition: int, low: int, high: int, time_us: int) -> tuple[int, int]:
-        """Narrow the bounds of the last number before a time. It bisects the blocks, and decodes only their times."""
-        end = high
-        with self._file.reading_rows() as db:
-            while low < end:
-                middle = (low + end) // 2
-                rows = numbers_around(db, partition, middle + 1, end, 2)
-                block = read_block(db, rows[0], BlockPart.TIMES) if rows and is_block(rows[0]) else None
-                if block is None:
-                    end = middle
-                    continue
-                early = block.count_before(time_us)
-                reached = max(low, min(high, block.seqs.start + early - 1))
-                if early:
-                    low = reached
-                if early < len(block.seqs):
-                    high = end = reached if early else min(reached, middle)
-        return low, high
-
     def block_after(self, partition: int, after: int, last: BlockPart) -> MessageBlock | None:
         """Return the block of the next message, checked up to a part; None if that is in no sound block."""
         with self._file.reading_rows() as db:

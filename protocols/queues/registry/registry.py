@@ -475,7 +475,7 @@ class QueueRegistry:
         for row in rows:
             if row.seq > log.trimmed and not log.is_gone(row.seq):
                 try:
-                    message = decode_row(row)
+                    message = log.dated(decode_row(row))
                 except ProtocolError as error:
                     damaged.append(error)
                     message = damaged_message(row.seq)

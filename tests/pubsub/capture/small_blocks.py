@@ -10,6 +10,8 @@ SIZES = {
     "protocols.capture.key_set._SPARE_PAGES": 0,
     "protocols.queues.recent._BYTES_MAX": 4_000,
     "protocols.queues.body_sizes._COARSE_ITEMS": 16,
+    "queues.broker.time_search._TAIL_ITEMS": 16,
+    "protocols.queues.time_stretches._FINENESS": 2,
     "pubsub.capture.log_copy._UNSAVED_PER_STREAM": 1,
     "pubsub.capture.history._UNSAVED_PER_TOPIC": 1,
 }

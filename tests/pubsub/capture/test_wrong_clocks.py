@@ -4,10 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from msgspec import structs
 
 from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock, is_confirmed
+from dep2p.protocols.queues.message import NewMessage
+from dep2p.protocols.queues.time_stretches import TimeStretch, decode_stretches, encode_stretches
 from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import hubs, send
+from tests.pubsub.capture.test_long_history import hubs, read, send
 from tests.pubsub.capture.test_reading_and_recording import warnings
 from tests.pubsub.capture.test_repair import add_copy, network, stored
 from tests.queues.conftest import machine_clock
@@ -56,3 +59,47 @@ def test_the_nights_of_a_lone_laptop_each_count_after_a_day_of_running():
 
 def test_most_members_must_agree():
     assert [is_confirmed(0, each) for each in ([], [9], [9, HOUR_US], [9, 9, HOUR_US])] == [False, True, False, True]
+
+
+async def test_a_search_by_time_finds_exactly_its_readings_among_times_that_go_up_and_down(
+    autojump_clock, machine_clock, hubs
+):
+    for number, days in enumerate((-2, 0, -1, 3, -1, 0)):
+        machine_clock.wrong_by_s = days * DAY_S
+        async with hubs.run() as hub:
+            await add_copy(hub)
+            await send(hub, numbered(12 * number, 12 * number + 12))
+    async with hubs.run() as hub:
+        expected = [*numbered(12, 24), *numbered(36, 48), *numbered(60, 72)]
+        assert await read(hub, since_s=3_600) == expected
+        async with hub.queues.of().browse("readings", start=machine_clock.time() - 3_600) as found:
+            assert [each.body async for each in found] == expected
+
+
+async def exported_times(node):
+    async with node.queues.of().export("readings") as exported:
+        return [each.published_s async for each in exported]
+
+
+@pytest.mark.parametrize("stores_arrival", [False, True], ids=["0.7", "0.6"])
+async def test_a_fetched_reading_has_its_first_time(autojump_clock, hubs, monkeypatch, stores_arrival):
+    def undated(*fields, **named):
+        return structs.replace(NewMessage(*fields, **named), published_us=0)
+
+    if stores_arrival:
+        monkeypatch.setattr("dep2p.pubsub.capture.recorder.NewMessage", undated)
+    async with hubs.run("other") as other, hubs.run(beside=other) as hub:
+        await add_copy(other)
+        await send(other, numbered(0, 12))
+        await add_copy(hub)
+        times = await exported_times(other)
+        assert await exported_times(hub) == times
+        async with hub.queues.of().consume("readings", "work", from_start=True, count=1) as messages:
+            assert (await anext(messages)).published_s == times[0]
+
+
+def test_the_stretches_of_a_week_are_few_and_keep_the_latest_time():
+    week = [TimeStretch(block, 10**9 if block == 777 else block) for block in range(75_000)]
+    stretches = decode_stretches(encode_stretches(week))
+    assert len(stretches) < 400
+    assert next(each for each in stretches if each.until >= 777).latest_us == 10**9

@@ -116,13 +116,6 @@ def test_random_commits_seals_removals_and_kills_match_the_store_in_memory(tmp_p
     store.close()
 
 
-def test_the_blocks_give_the_place_of_a_time(tmp_path):
-    with contextlib.closing(sealed(tmp_path, rows := readings(450))) as store:
-        for row in rows:
-            low, high = store.history.around_time(1, 20, 450, int.from_bytes(row.meta[:8]))
-            assert (low, high) == ((max(20, row.seq - 1),) * 2 if row.seq <= 400 else (400, 450))
-
-
 def test_a_lone_message_of_a_capture_writes_about_one_page(tmp_path):
     store = sealed(tmp_path, readings(100))
     assert log_of(store.path).stat().st_size < 100 * 1.5 * 8_192
