@@ -34,6 +34,9 @@ class RealmClock:
         return time.time_ns() // 1_000 + self._offset_ms * 1_000
 
     def of_members_us(self) -> list[int]:
-        """Return the time of each connected member."""
-        own_us = time.time_ns() // 1_000
-        return [own_us + offset_ms * 1_000 for offset_ms in self._membership.clock_offsets_ms()]
+        """Return a time that each connected member has reached. Without a ledger, only its record tells one."""
+        membership = self._membership
+        if offsets_ms := membership.clock_offsets_ms():
+            return [time.time_ns() // 1_000 + each * 1_000 for each in offsets_ms]
+        connected = [each for each in membership.members() if membership.verified_connection(each.peer)]
+        return [int(each.issued_s * 1e6) for each in connected]

@@ -177,9 +177,8 @@ class Captures:
     def _compare_clocks(self) -> None:
         """Let the members confirm a leap of this node's clock, for which expiry waits."""
         if self._running and (engine := self._store.engine) is not None:
-            members_us = self.clock.of_members_us()
             for queue in self._running:
-                queue.expiry.compare(engine.wall_us(), members_us)
+                queue.expiry.confirm(engine.wall_us(), self.clock.of_members_us)
 
     def _serve_in(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery

@@ -1,11 +1,11 @@
 """Whether a queue's messages are old enough to go. Only a capture doubts the machine's clock. Pure."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from msgspec import DecodeError, msgpack
 
-from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock, is_confirmed
+from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock
 from dep2p.protocols.queues.options import QueueOptions
 
 _NOTE: Final = "clock"
@@ -76,12 +76,12 @@ class Expiry:
         self.now_us(wall_us)
         return self.is_older(expires_us - round(options.ttl_s * 1e6), options.ttl_s, wall_us)
 
-    def compare(self, wall_us: int, members_us: Sequence[int]) -> None:
-        """Take the times of the connected members."""
-        if self._clock is not None and self._clock.leaps and is_confirmed(wall_us, members_us):
-            self.now_us(wall_us)  # if the clock was just corrected, its leap is undone and not confirmed
-            self._clock.leaps.clear()
-            self._store()
+    def confirm(self, wall_us: int, members_us: Callable[[], Sequence[int]]) -> None:
+        """After a leap, ask for the times that the members' clocks have reached."""
+        if self._clock is not None and self._clock.leaps:
+            self.now_us(wall_us)
+            if self._clock.confirm(members_us()):
+                self._store()
 
     @property
     def wait_s(self) -> float:

@@ -10,7 +10,7 @@ old when that clock is corrected.
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 _DAY_US: Final = 86_400_000_000
 _TOLERANCE_US: Final = 300_000_000
@@ -30,11 +30,6 @@ class _Leap(Struct, array_like=True):
     def left_us(self, lifetime_us: int) -> int:
         is_plausible = self.to_us - self.from_us < _IMPLAUSIBLE_US
         return (min(lifetime_us, _DAY_US) if is_plausible else lifetime_us) - self.waited_us
-
-
-def is_confirmed(wall_us: int, members_us: Sequence[int]) -> bool:
-    """Whether most of the other members' clocks show about this time."""
-    return 2 * sum([abs(each - wall_us) <= _TOLERANCE_US for each in members_us]) > len(members_us)
 
 
 class ExpiryClock(Struct, array_like=True):
@@ -69,6 +64,17 @@ class ExpiryClock(Struct, array_like=True):
         if is_due:
             self.stored_us = self.now_us
         return is_due
+
+    def confirm(self, members_us: Sequence[int]) -> bool:
+        """Take a time that each member's clock has reached, and count what most agree on. Return whether it is news."""
+        credible = sorted([each for each in members_us if each <= self.wall_us + _TOLERANCE_US], reverse=True)
+        if 2 * len(credible) <= len(members_us):
+            return False
+        reached_us, before = credible[len(members_us) // 2], self.leaps
+        self.leaps = [leap for leap in before if leap.to_us > reached_us + _TOLERANCE_US]
+        if self.leaps and self.leaps[0].from_us + _TOLERANCE_US < reached_us:
+            self.leaps[0] = structs.replace(self.leaps[0], from_us=reached_us)
+        return self.leaps != before
 
     def without_leaps(self, time_us: int) -> int:
         """Return the time that lies as far back as another, if the leaps do not count."""

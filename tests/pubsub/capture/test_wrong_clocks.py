@@ -1,12 +1,11 @@
 """A wrong clock neither deletes history nor hides it."""
 
-from types import SimpleNamespace
-
 import pytest
 import trio
 from msgspec import structs
 
-from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock, is_confirmed
+from dep2p.base.seams import time
+from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.time_stretches import TimeStretch, decode_stretches, encode_stretches
 from tests.pubsub.capture.test_capture import numbered
@@ -22,8 +21,9 @@ HOUR_US = 3_600_000_000
 
 @pytest.mark.parametrize("option", ["retention_s", "ttl_s"])
 async def test_expiry_after_a_leap_waits_through_restarts_until_a_member_confirms_it(
-    autojump_clock, machine_clock, hubs, monkeypatch, option
+    autojump_clock, machine_clock, hubs, option
 ):
+    machine_clock.START_S = time.time() - 10 * DAY_S  # it is the clock of stores, and members have the true time
     async with hubs.run() as hub:
         await add_copy(hub, **{option: 7 * DAY_S})
         await send(hub, [b"old"])
@@ -33,10 +33,6 @@ async def test_expiry_after_a_leap_waits_through_restarts_until_a_member_confirm
             await trio.sleep(4)
             assert (await stored(hub), "clock has leapt" in warnings(hub)) == ([b"old"], is_held)
     async with hubs.run() as hub, hubs.run("other", beside=hub):
-        await trio.sleep(5)
-        assert await stored(hub) == [b"old"], "only the store's clock has leapt so far"
-        members_time = SimpleNamespace(time_ns=lambda: int(machine_clock.time() * 1e9))
-        monkeypatch.setattr("dep2p.pubsub.capture.realm_clock.time", members_time)
         await trio.sleep(5)
         assert (await stored(hub), warnings(hub)) == ([], "")
 
@@ -57,8 +53,14 @@ def test_the_nights_of_a_lone_laptop_each_count_after_a_day_of_running():
     assert clock.without_leaps(0) == -2 * 16 * HOUR_US
 
 
-def test_most_members_must_agree():
-    assert [is_confirmed(0, each) for each in ([], [9], [9, HOUR_US], [9, 9, HOUR_US])] == [False, True, False, True]
+@pytest.mark.parametrize(
+    ("members_h", "doubted_h"), [([], 9), ([9], 0), ([7], 2), ([0], 9), ([99], 9), ([9, 0], 9), ([9, 9, 0], 0)]
+)
+def test_a_leap_counts_as_far_as_most_members_have_come(members_h, doubted_h):
+    clock = ExpiryClock(0, 0)
+    clock.advance(9 * HOUR_US, HOUR_US)
+    clock.confirm([each * HOUR_US for each in members_h])
+    assert clock.without_leaps(0) == -doubted_h * HOUR_US
 
 
 async def test_a_search_by_time_finds_exactly_its_readings_among_times_that_go_up_and_down(
