@@ -18,7 +18,6 @@ from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import GAPS_MAX, CopyPurpose, GapSubject, decode_topic_record
-from dep2p.protocols.delivery.sender import NOT_TAKEN
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.losses import DropRecorder, OnLoss
@@ -43,8 +42,8 @@ _CAUSES: Final = {
 """By counter, which also names the note."""
 
 
-def is_for_subscriptions(message: Receipt | LostMessage) -> bool:
-    """Whether a message is a publish that programs may read."""
+def makes_gap(message: Receipt | LostMessage) -> bool:
+    """Whether a message is a publish that programs may read. Its author counts its loss, even if it had arrived."""
     if not message.topic:
         return False
     if message.head:
@@ -53,11 +52,6 @@ def is_for_subscriptions(message: Receipt | LostMessage) -> bool:
 
     record = decode_topic_record(message.body)
     return record.purpose is not CopyPurpose.ONLY_CAPTURES and not is_share_key(record.group or b"")
-
-
-def makes_gap(message: Receipt | LostMessage) -> bool:
-    """Whether its author counts a lost message. Of one that has arrived, only the reader knows if a program has it."""
-    return message.reason != NOT_TAKEN and is_for_subscriptions(message)
 
 
 class GapReport(Struct, eq=False):

@@ -14,7 +14,7 @@ import trio
 from msgspec import Struct, msgpack
 
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.gaps import is_for_subscriptions, makes_gap
+from dep2p.delivery.gaps import makes_gap
 from dep2p.delivery.lost_list import LostList
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
@@ -164,9 +164,7 @@ class UnconfirmedLosses:
             run = b"" if message.head else decode_topic_record(message.body).run
             epochs = [each.epoch for each in spans if each.lane == lane and each.low <= number <= each.high]
             if epochs and len(found) < ASKED_MAX:
-                is_uncounted = is_for_subscriptions(message) and not makes_gap(message)
-                gap_key = self._context.gaps.key_of(message) if is_uncounted else None
-                found[SentPlace(lane, number, epochs[-1], run, gap_key)] = message
+                found[SentPlace(lane, number, epochs[-1], run)] = message
         return found
 
     async def _request(self, connection: Connection, question: PlacesAsked) -> PlacesHandled | None:

@@ -19,7 +19,7 @@ class SentPlace(Struct, array_like=True, frozen=True):
     epoch: _Name
     run: _Name
     gap_key: str | None = None
-    """Set if the author's gaps leave the message out. The reader then counts it, unless a program has it."""
+    """An author of release 0.6.0 sets it if its gaps leave the message out. The reader may then count it."""
 
 
 class PlacesAsked(Struct, array_like=True, frozen=True):
