@@ -1,5 +1,7 @@
 """Telling the daemon that a program has handled messages, so that their senders get an acknowledgement."""
 
+from collections import deque
+from itertools import dropwhile, islice
 from typing import Final
 from urllib.parse import quote
 
@@ -11,11 +13,16 @@ from dep2p.api.control.replies import MessagesConfirmed
 from dep2p.base.seams import entropy
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError
+from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.timing.backoff import Backoff
 
 CONFIRM_S: Final = 10.0
 """How long a confirmation is retried. A daemon that is down for longer has forgotten the message."""
 _BACKOFF: Final = Backoff(first_s=0.1, max_s=2.0)
+_UNCOMMITTED_MAX: Final = 1_024
+"""So many of the latest confirmed messages may come again, if the daemon crashes before its commit."""
+_REPEATS_MAX: Final = 131_072
+"""More than a daemon lets one subscription leave unconfirmed."""
 
 
 async def confirm(transport: Transport, path: str, call: ConfirmNotify | ConfirmMessages) -> Exception | None:
@@ -50,19 +57,48 @@ class TopicReader:
         """Whether the daemon waits for a confirmation."""
         self.taken: str = ""
         """The text of the error, once the subscription has lost its durable name."""
+        self.ids: deque[bytes] = deque()
+        """Of the messages that a restarted daemon may bring again."""
         self._confirmed = 0
+
+    def add(self, messages: list[TopicMessage]) -> None:
+        """Count messages that have come."""
+        self.received += len(messages)
+        self.ids += [each.id for each in messages]
 
     async def confirm(self, unread: int, error: str | None = None) -> None:
         """Confirm all messages that were received, except the last ``unread``. If cancelled, it may be repeated.
         ``error`` rejects the last of the confirmed ones."""
         handled = self.received - unread
+        if error is not None and len(self.ids) > unread:  # its publisher may replay it
+            self.ids[-1 - unread] = b""
         while handled > self._confirmed and self._transport.may_have_feeds:
             with anyio.move_on_after(CONFIRM_S):  # a daemon that was only paused still waits, and does not ask again
                 path = f"/v1/topic-readers/{quote(self._id, safe='')}"
                 outcome = await _confirmed(self._transport, path, ConfirmMessages(handled=handled, error=error))
                 if isinstance(outcome, MessagesConfirmed):
                     self._confirmed = max(self._confirmed, handled)
+                    for _ in range(len(self.ids) - (self.received - self._confirmed) - _UNCOMMITTED_MAX):
+                        self.ids.popleft()
                     if isinstance(outcome.taken, str):
                         self.taken = outcome.taken
                 break
         self.is_asked = False
+
+
+class HandledMessages:
+    """What a program has handled on the earlier connections of one subscription."""
+
+    def __init__(self) -> None:
+        self._ids: dict[bytes, None] = {}
+
+    def add(self, lost: TopicReader) -> None:
+        """Remember the messages of a connection that has ended, once the program has read them all."""
+        self._ids |= dict.fromkeys(lost.ids)
+        self._ids = dict.fromkeys(islice(self._ids, max(0, len(self._ids) - _REPEATS_MAX), None))
+
+    def skip(self, messages: list[TopicMessage]) -> list[TopicMessage]:
+        """Leave out the repeats at the start. A confirmation counts messages, so it cannot pass over later ones."""
+        if not self._ids:
+            return messages
+        return list(dropwhile(lambda each: each.id in self._ids, messages))

@@ -36,7 +36,7 @@ from dep2p.api.topics import BaseSubscription, BaseTopic, ReaderOptions
 from dep2p.base.arguments import checks_every_call
 from dep2p.base.seams import entropy, time
 from dep2p.client.background import Background
-from dep2p.client.confirmation import CONFIRM_S, TopicReader
+from dep2p.client.confirmation import CONFIRM_S, HandledMessages, TopicReader
 from dep2p.client.delivery import FULL_TIMEOUT_S, ClientReceipt, ClientTopicPublish
 from dep2p.client.gathers import giving
 from dep2p.client.handler_feed import OpenFeed, end_if_withdrawn
@@ -359,6 +359,7 @@ class ClientSubscription(BaseSubscription):
         self._transport = transport
         self._open_feed: OpenFeed = partial(opened_feed, transport)
         self._reader: TopicReader | None = None
+        self._handled = HandledMessages()
         self._give = giving(transport, place.realm)
         self._stack = AsyncExitStack()
         self._items: NoticingEventStream[list[TopicMessage] | ConfirmLine | Lagged] | None = None
@@ -445,18 +446,25 @@ class ClientSubscription(BaseSubscription):
                 self._reader.is_asked = True
             elif isinstance(item, Lagged):
                 if isinstance(item, FeedInterrupted):
-                    self._reader = None
+                    self._forget_reader()
                 if self._valued:
                     self._review_values(self._valued, item)
                 self.lagged_total += item.count
                 return item
             else:
-                self._ready.extend(item)
+                self._ready.extend(self._handled.skip(item))
                 if self._reader is not None:
-                    self._reader.received += len(item)
+                    self._reader.add(item)
                 self._watch_for_slow_message()
         self._is_in_hand = True
         return self._ready.popleft()
+
+    def _forget_reader(self) -> None:
+        """Have what it could not confirm skipped when it returns. Values are meant to come again."""
+        reads_values = "retained" in self._feed.params or "last" in self._feed.params
+        if self._reader is not None and not reads_values:
+            self._handled.add(self._reader)
+        self._reader = None
 
     def _prepare_direct(self) -> bool:
         """For the blocking client: let the next `__anext__` run without an event loop, if it can."""
