@@ -1,0 +1,335 @@
+"""All seats of one realm. Pure.
+
+Invariants, which `SeatTable.check` asserts where the state shows them:
+
+- A seat is owed an unsettled message once, however often its author sends it.
+- After `take_changes`, every settled message that a seat is owed is below its log's ``stored_end``. So a restart finds
+  the message, or else its number, which becomes a gap.
+- A message is stored for all its logs or for none, so one that a program finishes from disk has passed no seat by.
+"""
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import takewhile
+from typing import Final, Generic
+
+from dep2p.base.topic_patterns import PatternSet, has_wildcard, pattern_tokens
+from dep2p.protocols.delivery.seats.choice import choose_seat, make_equal, successor_of
+from dep2p.protocols.delivery.seats.parts import (
+    C,
+    FilterLog,
+    OpenMessage,
+    Seat,
+    SeatChanges,
+    SeatEntry,
+    SeatOwner,
+    SeatState,
+    StoredLog,
+    StoredOpenMessage,
+    StoredSeat,
+)
+from dep2p.protocols.delivery.seats.position import SeatPosition
+
+_UNREPORTED_MAX: Final = 65_536
+"""Settled messages that wait for their lane. None comes to a node that only gossip serves."""
+
+
+class SeatTable(Generic[C]):
+    """``new_key`` returns a `FilterLog.key`."""
+
+    def __init__(self, new_key: Callable[[], str]) -> None:
+        self.logs: dict[str, FilterLog[C]] = {}
+        self.open: dict[bytes, OpenMessage[C]] = {}
+        self.memory_bytes: int = 0
+        self._new_key = new_key
+        self._patterns: PatternSet[FilterLog[C]] = PatternSet()
+        self._changed_logs: dict[FilterLog[C], None] = {}
+        self._changed_open: dict[bytes, None] = {}
+
+    def restore(self, logs: Mapping[str, StoredLog], open_messages: Mapping[bytes, StoredOpenMessage]) -> list[Seat[C]]:
+        """Take what `take_changes` has returned in earlier runs, and return the seats."""
+        seats: list[Seat[C]] = []
+        for name, stored in logs.items():
+            log = self._add_log(FilterLog(name, stored.key or self._new_key(), stored.end))
+            seats += [Seat(log, each.owner, each.position.until(log.end), each.gap) for each in stored.seats]
+        by_key = {each.key: each for each in self.logs.values()}
+        for message_id, each in open_messages.items():
+            places = [(by_key[key], number) for key, number in each.places if key in by_key]
+            self.open[message_id] = OpenMessage(each.deadline_s, places, each.outcome, is_stored=True)
+        return seats
+
+    def _add_log(self, log: FilterLog[C]) -> FilterLog[C]:
+        assert log.filter not in self.logs
+        self.logs[log.filter] = log
+        if has_wildcard(log.filter):
+            self._patterns.add(pattern_tokens(log.filter), log)
+        return log
+
+    def logs_of(self, topic: str) -> list[FilterLog[C]]:
+        """Return the logs whose filters match a topic."""
+        found = self._patterns.match(topic) if self._patterns.count else []
+        exact = self.logs.get(topic)
+        return found if exact is None else [exact, *found]
+
+    # Subscriptions
+
+    def take(self, name: str, owner: SeatOwner) -> tuple[Seat[C], int]:
+        """Return the seat of a new subscription, and how much of its gap comes from seats that look alike."""
+        log = self.logs.get(name) or self._add_log(FilterLog(name, self._new_key()))
+        choice, unshared = choose_seat(log, owner), 0
+        if choice.among:
+            most = max(each.count for each in choice.among)
+            make_equal(choice.among)
+            unshared = most - choice.among[0].count
+        source = choice.among[0] if choice.among else choice.copied
+        if source is None:
+            seat = Seat(log, owner, SeatPosition.at(log.end))
+        else:
+            seat = Seat(log, owner, source.position.until(log.end), source.gap)
+            source.copied_for.add(owner.name)
+        seat.state = SeatState.TAKEN
+        log.is_passed_by = False
+        self._changed_logs[log] = None
+        if (ended := choice.among[0] if choice.among else choice.replaced) is not None:
+            self.drop(ended)
+        return seat, unshared
+
+    def leave(self, seat: Seat[C]) -> Seat[C] | None:
+        """Note that a subscription has ended. Returns the seat of its successor, if that has got a gap instead."""
+        assert seat.state is SeatState.CLOSING
+        seat.state = SeatState.LEFT
+        seat.given.clear()
+        if (successor := successor_of(seat)) is None:
+            return None
+        coming_again = sum(number < successor.since for number in self.unsettled_of(seat))
+        self.add_gap(successor, seat.gap + seat.position.count(successor.since) - coming_again)
+        self.drop(seat)
+        return successor
+
+    def drop(self, seat: Seat[C]) -> None:
+        """Remove a seat, and the messages that only it was owed."""
+        log = seat.log
+        del log.seats[seat]
+        self._changed_logs[log] = None
+        self._sweep(log)
+        if not log.seats:
+            del self.logs[log.filter]
+            if has_wildcard(log.filter):
+                self._patterns.remove(pattern_tokens(log.filter))
+
+    def _sweep(self, log: FilterLog[C]) -> None:
+        for number in [each for each in log.memory if not log.is_owed(each)]:
+            self._unload(log, number)
+        for message_id in list(self.open):
+            self._close_if_unowed(message_id)
+
+    def add_gap(self, seat: Seat[C], count: int) -> None:
+        """Count lost messages, or with a negative number those of which its program has read."""
+        seat.gap += count
+        assert seat.gap >= 0
+        self._changed_logs[seat.log] = None
+
+    # Messages that come
+
+    def enter(self, entry: SeatEntry[C], logs: Iterable[FilterLog[C]], deaf: Collection[Seat[C]] = ()) -> None:
+        """Have each seat of some logs owed an unsettled message, unless it is already, or is ``deaf`` to it."""
+        message = self.open.get(entry.id) or OpenMessage(entry.deadline_s, [])
+        assert message.outcome is None
+        for log in logs:
+            number = log.end
+            if deaf or message.places:
+                skipping = [each for each in log.seats if each in deaf or _is_owed(message, each)]
+                if len(skipping) == len(log.seats):
+                    continue
+                for each in skipping:
+                    each.position.finish(range(number, number + 1))
+            log.end += 1
+            log.memory[number] = entry
+            self.memory_bytes += 0 if entry.logs else entry.size_bytes
+            entry.logs += 1
+            message.places.append((log, number))
+            if message.is_stored:
+                self._store_soon(log, number)
+        if message.places:
+            self.open[entry.id] = message
+
+    def is_held(self, message_id: bytes) -> bool:
+        """Whether a program has an unsettled message, or will get it without its author."""
+        message = self.open.get(message_id)
+        if message is None or message.outcome is not None:
+            return False
+        return any(seat.holds(number) for log, number in message.places for seat in log.seats)
+
+    def unsettled_of(self, seat: Seat[C]) -> dict[int, bytes]:
+        """Return the ids of the unsettled messages that a seat is owed, by number."""
+        return {
+            number: message_id
+            for message_id, message in self.open.items()
+            if message.outcome is None
+            for log, number in message.places
+            if log is seat.log and seat.position.owes(number)
+        }
+
+    def settle(self, message_id: bytes, outcome: str, *, is_reported: bool) -> None:
+        """Note that the author may forget a message. ``is_reported``: its lane will recognise a repetition."""
+        if (message := self.open.get(message_id)) is None:
+            return
+        if message.outcome is None:
+            message.outcome = outcome
+            for log, number in message.places:
+                if number in log.memory:
+                    self._store_soon(log, number)
+            if message.is_stored:
+                self._changed_open[message_id] = None
+        if is_reported or len(self.open) > _UNREPORTED_MAX:
+            self.close(message_id)
+        else:
+            self._close_if_unowed(message_id)
+
+    def close(self, message_id: bytes) -> None:
+        """Take a message for a new one if it comes again."""
+        if (message := self.open.pop(message_id, None)) is not None and message.is_stored:
+            self._changed_open[message_id] = None
+
+    def _close_if_unowed(self, message_id: bytes) -> None:
+        if (message := self.open.get(message_id)) is None:
+            return
+        awaits_its_lane = message.is_stored and message.outcome is not None
+        if not awaits_its_lane and not any(log.is_owed(number) for log, number in message.places):
+            self.close(message_id)
+
+    # Messages that go
+
+    def give(self, seat: Seat[C], message_id: bytes) -> None:
+        """Note that a subscription gets its next message."""
+        number = seat.next
+        assert seat.state is SeatState.TAKEN
+        assert number < seat.log.end
+        assert message_id not in seat.given
+        seat.given[message_id] = number
+        seat.given_end = number + 1
+
+    def finish(self, seat: Seat[C], message_id: bytes) -> bool:
+        """Owe a seat a given message no more, and return whether it was one. `settle` or `release` follows."""
+        if (number := seat.given.pop(message_id, None)) is None:
+            return False
+        log = seat.log
+        seat.position.finish(range(number, number + 1))
+        if number < log.stored_end:
+            self._changed_logs[log] = None
+        if number in log.memory and not log.is_owed(number):
+            self._unload(log, number)
+        return True
+
+    def release(self, message_id: bytes) -> bool:
+        """Note that a seat has finished a message unhandled. Returns whether that is this node's loss to count.
+
+        The author counts an unsettled one, unless another program confirms it.
+        """
+        message = self.open.get(message_id)
+        is_left_to_author = message is not None and message.outcome is None and not self.is_held(message_id)
+        self._close_if_unowed(message_id)
+        return not is_left_to_author
+
+    def skip_missing(self, seat: Seat[C], end: int) -> tuple[int, list[bytes]]:
+        """Pass the next numbers, which the disk lacks. Returns how many are lost, and the ids left to their authors."""
+        assert end <= seat.log.stored_end
+        numbers, before = range(seat.next, end), seat.count
+        unsettled = [each for number, each in self.unsettled_of(seat).items() if number in numbers]
+        seat.position.finish(numbers)
+        left = [each for each in unsettled if not self.release(each)]
+        lost = before - seat.count - len(left)
+        self.add_gap(seat, lost)
+        return lost, left
+
+    # The disk
+
+    def _store_soon(self, log: FilterLog[C], number: int) -> None:
+        log.due.append(number)
+        self._changed_logs[log] = None
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether `take_changes` must be part of the next commit."""
+        return bool(self._changed_logs or self._changed_open)
+
+    def take_changes(self) -> SeatChanges[C]:
+        """Return what a commit writes: each log up to its last settled message that a seat is owed."""
+        changes = SeatChanges[C]()
+        while due := [each for each in self._changed_logs if each.due]:
+            for log in due:
+                self._store_due(log, changes)
+        for log in self._changed_logs:
+            first = min([log.stored_end, *(each.position.first for each in log.seats)])
+            if first > log.removed_end:
+                changes.removed_ends[log.key] = log.removed_end = first
+            if self.logs.get(log.filter, log) is log:
+                changes.logs[log.filter] = _stored_log(log, is_empty=first == log.stored_end) if log.seats else None
+        for message_id in self._changed_open:
+            message = self.open.get(message_id)
+            changes.open[message_id] = _stored_message(message) if message and message.is_stored else None
+        self._changed_logs = {}
+        self._changed_open = {}
+        return changes
+
+    def _store_due(self, log: FilterLog[C], changes: SeatChanges[C]) -> None:
+        """Store the unsettled messages before them too, or those would come after them."""
+        start = log.stored_end
+        log.stored_end = max([start, *(number + 1 for number in log.due if number in log.memory)])
+        log.due = []
+        unstored = takewhile(lambda number: number >= start, reversed(log.memory))
+        for number in sorted(each for each in unstored if each < log.stored_end):
+            entry = log.memory[number]
+            changes.added.append((log, number, entry))
+            if (message := self.open.get(entry.id)) is not None:
+                message.is_stored = True
+                self._changed_open[entry.id] = None
+                for other, its_number in message.places:
+                    if its_number >= other.stored_end:
+                        self._store_soon(other, its_number)
+
+    def unload(self, added: Iterable[tuple[FilterLog[C], int, SeatEntry[C]]], bytes_max: float = -math.inf) -> None:
+        """Take the messages of a commit out of memory, while that holds more than so many bytes."""
+        for log, number, _entry in added:
+            assert number < log.stored_end
+            if self.memory_bytes > bytes_max and number in log.memory:
+                self._unload(log, number)
+
+    def _unload(self, log: FilterLog[C], number: int) -> None:
+        entry = log.memory.pop(number)
+        entry.logs -= 1
+        self.memory_bytes -= 0 if entry.logs else entry.size_bytes
+
+    def check(self) -> None:
+        """Assert the invariants that take a walk over all messages."""
+        entries = {entry: None for log in self.logs.values() for entry in log.memory.values()}
+        assert self.memory_bytes == sum(each.size_bytes for each in entries)
+        for log in self.logs.values():
+            assert log.seats
+            assert log.removed_end <= log.stored_end <= log.end
+            assert all(map(log.is_owed, log.memory))
+            for seat in log.seats:
+                owed = [number for numbers in seat.position.owed(log.end) for number in numbers]
+                assert all(number in log.memory or log.removed_end <= number < log.stored_end for number in owed)
+                assert all(map(seat.position.owes, seat.given.values()))
+                unsettled = list(self.unsettled_of(seat).values())
+                assert len(unsettled) == len(set(unsettled))
+        for message in () if self.has_changes else self.open.values():
+            for log, number in message.places:
+                must_be_stored = message.is_stored or message.outcome is not None
+                assert not (must_be_stored and number >= log.stored_end and log.is_owed(number))
+
+
+def _is_owed(message: OpenMessage[C], seat: Seat[C]) -> bool:
+    return any(log is seat.log and seat.position.owes(number) for log, number in message.places)
+
+
+def _stored_log(log: FilterLog[C], *, is_empty: bool) -> StoredLog:
+    end = 0 if is_empty else log.stored_end
+    seats = [StoredSeat(each.owner, each.position.until(end), each.gap) for each in log.seats]
+    return StoredLog(seats, "" if is_empty else log.key, end)
+
+
+def _stored_message(message: OpenMessage[C]) -> StoredOpenMessage:
+    places = [(log.key, number) for log, number in message.places if number < log.stored_end]
+    return StoredOpenMessage(message.deadline_s, places, message.outcome)
