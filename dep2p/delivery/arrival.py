@@ -16,6 +16,7 @@ from dep2p.protocols.delivery.parcels import LaneReport
 from dep2p.protocols.delivery.readers.rows import is_share_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import CopyPurpose, TopicRecord
+from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.pubsub.logged import GroupChoice, mark_of
 from dep2p.types import PeerId
 
@@ -65,6 +66,8 @@ class Arrival(Struct, eq=False):
     index: int = 0
     """Its place in ``signed``."""
     age_s: int = 0
+    left_s: int = NUMBER_MAX
+    """The rest of its time to live, if its sender has told that."""
     is_question: bool = False
     """Whether such a message only asks about one that pub/sub brings."""
     is_kept: bool = False

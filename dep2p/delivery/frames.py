@@ -7,10 +7,10 @@ from typing import Final
 from msgspec import structs
 
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.receipts import Receipt, seconds_left
 from dep2p.delivery.signatures import sign_records
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, TOPIC_LANES
 from dep2p.protocols.delivery.records import RECORDS_MAX, RecordBatch, decode_topic_record, encode_records
 from dep2p.protocols.delivery.wire import encode_batch, fits_batch
 from dep2p.protocols.wire.compression import Compression
@@ -38,6 +38,7 @@ class FrameWriter:
         self._roomy_bytes = max(_RECORDS_BYTES, context.limits.message_bytes_max - _RECORDS_BYTES)
         """A record up to this size leaves room for gaps in its frame."""
         self._gaps = context.gaps
+        self._usual_ttl_s = context.limits.delivery_age_max_s
 
     def encode_direct(self, messages: list[Receipt]) -> list[bytes]:
         """Encode messages that have a head."""
@@ -86,7 +87,10 @@ class FrameWriter:
         ages_s = [int(now - each.created_s) for each in messages]
         takes_gaps = not is_parcel and len(messages[0].body) <= self._roomy_bytes
         gaps = self._gaps.to_send_with(messages) if takes_gaps else (dict[str, int](), 0)
-        return encode_records(numbers, RecordBatch(signature, records, [], ages_s, *gaps), self._compression)
+        batch = RecordBatch(signature, records, [], ages_s, *gaps)
+        if messages[0].lane in TOPIC_LANES:  # only these go straight into seats
+            batch.left_s = [seconds_left(each, now, self._usual_ttl_s) for each in messages]
+        return encode_records(numbers, batch, self._compression)
 
 
 def _parts(messages: list[Receipt]) -> Iterator[list[Receipt]]:

@@ -90,10 +90,11 @@ class _Changes:
     def __init__(self) -> None:
         self.pending = _PendingCommit()
         self._taken = _PendingCommit()
+        self.preparations: dict[Callable[[], None], None] = {}
 
     @property
     def has_changes(self) -> bool:
-        return bool(self.pending.additions) or not self.pending.batch.is_empty
+        return bool(self.pending.additions or self.preparations) or not self.pending.batch.is_empty
 
     def due_s(self) -> float:
         """Return the time until which the pending changes may wait."""
@@ -102,6 +103,9 @@ class _Changes:
 
     def take_changes(self, *, with_publishes: bool = True) -> DeliveryBatch:
         """Return all pending changes; new messages are included only if ``with_publishes`` is true."""
+        preparations, self.preparations = self.preparations, {}
+        for prepare in preparations:
+            prepare()
         self._taken, self.pending = self.pending, _PendingCommit()
         taken = self._taken
         if not with_publishes:
@@ -221,6 +225,11 @@ class Journal:
         """See `DeliveryStore.read`."""
         return await self._commits.read(lambda: self.store.read(realm, lane, numbers, items_max, bytes_max))
 
+    async def last_numbers(self, realm: str) -> dict[str, int]:
+        """Return the highest stored number of each lane. Raises StoreError."""
+        stored = await self._commits.read(lambda: self.store.load(realm, 1, 0))
+        return {key: last for key, (_count, last) in stored.backlogs.items()}
+
     async def read_lost(self, realm: str, peer: str, after: int) -> list[LostMessage]:
         """See `DeliveryStore.read_lost`."""
         return await self._commits.read(lambda: self.store.read_lost(realm, peer, after))
@@ -240,6 +249,12 @@ class Journal:
             pending.due_s = trio.current_time() + _LAZY_S if is_lazy else -math.inf
             self._commits.kick()
         return pending.batch
+
+    def before_commit(self, prepare: Callable[[], None]) -> None:
+        """Ask for a commit soon, and have a function add its changes when that begins."""
+        if self.is_durable and prepare not in self._changes.preparations:
+            self._changes.preparations[prepare] = None
+            self._changed(is_lazy=True)
 
     def add(self, addition: Addition) -> None:
         """Write a message with the next commit."""

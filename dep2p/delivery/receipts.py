@@ -1,5 +1,6 @@
 """The sender's handle of a reliable message: its state, and a way to wait for its end."""
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -150,6 +151,11 @@ async def report_ends(receipts: Mapping[int, Receipt], on_end: Callable[[int], N
     finally:
         for each, waiters in watched.items():
             waiters.callbacks.remove(each)
+
+
+def seconds_left(message: Receipt, now: float, usual_ttl_s: float) -> int:
+    """Return the rest of a message's time to live, rounded up."""
+    return max(0, math.ceil(message.created_s + (message.ttl_s or usual_ttl_s) - now))
 
 
 def copy_of_receipt(original: Receipt, peer: PeerId, lane: int, body: bytes) -> Receipt:

@@ -430,7 +430,8 @@ class ReceiveLink:
             message, number = message_of_record(key, record), numbers[index]
             size += len(record.data) + len(record.headers) + len(record.topic)
             if self._begin(window, number, len(record.data), frame):
-                arrivals.append(Arrival(self, number, author, message, record, signed, index, batch.ages_s[index]))
+                times_s = batch.ages_s[index], batch.left_s[index]
+                arrivals.append(Arrival(self, number, author, message, record, signed, index, *times_s))
         if batch.gaps_id:
             self._windows.topics.report_gaps(self.key, batch.gaps, batch.gaps_id)
         return size
@@ -455,6 +456,7 @@ class ReceiveLink:
         else:
             refusal, state = reason if verdict == "rejected" else None, "repeated" if arrival.is_repeat else "received"
             self._settle(number, refusal, len(message.data), {HeaderKey.TOPIC: message.topic}, state)
+            self._context.journal.before_commit(self._note_window)  # in one commit with the seats
             self._sleeper.wake()  # it reports all results of this step together
 
     def send_cursor(self, report: LaneReport) -> None:

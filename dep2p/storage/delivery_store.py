@@ -159,9 +159,8 @@ class DeliveryBatch:
         """Return a batch with the messages at these positions, and nothing else."""
         starts = [0, *itertools.accumulate(self.groups)]
         added = [row for at in positions for row in self.added[starts[at] : starts[at + 1]]]
-        return DeliveryBatch(
-            added=added, windows={(row.realm, row.peer): self.windows[row.realm, row.peer] for row in added}
-        )
+        lanes = {(row.realm, row.peer) for row in added}
+        return DeliveryBatch(added=added, windows={key: each for key, each in self.windows.items() if key in lanes})
 
 
 @dataclass(slots=True)

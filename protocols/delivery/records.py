@@ -47,6 +47,8 @@ class CopyPurpose(IntEnum):
     ONLY_CAPTURES = 2
     NO_CAPTURES = 3
     """A capture gets a copy of its own, because this one is out of its author's order, or is inherited."""
+    ONLY_SEATS = 4
+    """From a node to itself: it came while no program ran, so it waits for none that lacks a seat."""
 
 
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
@@ -117,6 +119,8 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     """How many messages of each `GapSubject` the sender has given up for this receiver."""
     gaps_id: _Count = 0
     """The same in each repetition of these gaps."""
+    left_s: list[_Count] = []
+    """The rest of each record's time to live; one number if it is the same for all, and none if it is not told."""
 
 
 _encode: Final = msgpack.Encoder().encode
@@ -131,13 +135,14 @@ def encode_records(numbers: Sequence[int], batch: RecordBatch, compression: Comp
     is_in_a_row = numbers[-1] - numbers[0] < len(numbers)
     skipped = [] if is_in_a_row else [after - before - 1 for before, after in pairwise(numbers)]
     ages_s = batch.ages_s if any(batch.ages_s) else []
-    payload = _encode(structs.replace(batch, skipped=skipped, ages_s=ages_s))
+    left_s = batch.left_s[:1] if len(set(batch.left_s)) == 1 else batch.left_s
+    payload = _encode(structs.replace(batch, skipped=skipped, ages_s=ages_s, left_s=left_s))
     flags, body = compressed_body(compression, payload)
     return [HEADER.pack(VERSION, _ACK_REQUESTS, flags, numbers[0], len(body)), bytes(body)]
 
 
 def decode_records(frame: Frame, zstd: Zstd | None) -> tuple[list[int], RecordBatch]:
-    """Return the numbers and the content of a frame, with an age for each record. Raises :class:`ProtocolError`."""
+    """Return the numbers and the content of a frame, with the times of each record. Raises :class:`ProtocolError`."""
     if not frame.req_id or frame.flags & ~(0 if zstd is None else COMPRESSED):
         raise ProtocolError(f"a frame of records has the flags 0x{frame.flags:04x} and the req_id {frame.req_id}")
     try:
@@ -146,7 +151,9 @@ def decode_records(frame: Frame, zstd: Zstd | None) -> tuple[list[int], RecordBa
         raise ProtocolError(f"a frame of records is malformed: {error}") from None
     count = len(batch.records)
     batch.ages_s = batch.ages_s or [0] * count
+    if len(batch.left_s) <= 1:
+        batch.left_s = (batch.left_s or [NUMBER_MAX]) * count
     numbers = list(accumulate([each + 1 for each in batch.skipped] or [1] * (count - 1), initial=frame.req_id))
-    if not len(numbers) == len(batch.ages_s) == count or numbers[-1] > NUMBER_MAX:
+    if not len(numbers) == len(batch.ages_s) == len(batch.left_s) == count or numbers[-1] > NUMBER_MAX:
         raise ProtocolError("the numbers or ages of a frame do not match its records")
     return numbers, batch

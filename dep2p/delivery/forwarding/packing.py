@@ -1,6 +1,5 @@
 """Makes the parcels of one upload from the next messages of an author's lanes."""
 
-import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -9,7 +8,7 @@ from msgspec import msgpack, structs
 
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.receipts import Receipt, seconds_left
 from dep2p.delivery.sender import READ_BYTES
 from dep2p.delivery.signatures import sign_records
 from dep2p.protocols.delivery.parcels import Parcel, ParcelAddress, shared_runs, signed_with
@@ -77,7 +76,7 @@ def make_parcel(
     """Return records with the ages that their messages have now."""
     now = trio.current_time()
     ages_s = [max(0, int(now - each.created_s)) for each in receipts]
-    left_s = [max(0, math.ceil(each.created_s + (each.ttl_s or log.policy.age_max_s) - now)) for each in receipts]
+    left_s = [seconds_left(each, now, log.policy.age_max_s) for each in receipts]
     return Parcel(addresses, records, ages_s, left_s)
 
 

@@ -183,6 +183,7 @@ class ForwardedMessages:
                     outer.source, outer.number, outer.author, checked.messages[index], record, checked.signed
                 )
                 each.index, each.age_s = index, outer.age_s + parcel.ages_s[index]
+                each.left_s = parcel.left_s[index] - outer.age_s
                 each.place, each.on_outcome = (key, run, number), on_outcome
                 outcomes.note_new(run)
                 unsettled.add(index)
@@ -218,6 +219,7 @@ class ForwardedMessages:
         assert arrival.place is not None
         key, run, number = arrival.place
         self._outcomes(key).add(run, number, reason)
+        self._context.journal.before_commit(self.save)  # in one commit with the seats
         return key
 
     def _confirm(self, arrival: Arrival, reason: str) -> None:
