@@ -59,7 +59,10 @@ class TopicReader:
         """The text of the error, once the subscription has lost its durable name."""
         self.ids: deque[bytes] = deque()
         """Of the messages that a restarted daemon may bring again."""
+        self.gaps: int = 0
+        """See `ConfirmLine.gaps`."""
         self._confirmed = 0
+        self._confirmed_gaps = 0
 
     def add(self, messages: list[TopicMessage]) -> None:
         """Count messages that have come."""
@@ -72,12 +75,14 @@ class TopicReader:
         handled = self.received - unread
         if error is not None and len(self.ids) > unread:  # its publisher may replay it
             self.ids[-1 - unread] = b""
-        while handled > self._confirmed and self._transport.may_have_feeds:
+        while (handled > self._confirmed or self.gaps > self._confirmed_gaps) and self._transport.may_have_feeds:
             with anyio.move_on_after(CONFIRM_S):  # a daemon that was only paused still waits, and does not ask again
                 path = f"/v1/topic-readers/{quote(self._id, safe='')}"
-                outcome = await _confirmed(self._transport, path, ConfirmMessages(handled=handled, error=error))
+                call = ConfirmMessages(handled=handled, error=error, gaps=self.gaps)
+                outcome = await _confirmed(self._transport, path, call)
                 if isinstance(outcome, MessagesConfirmed):
                     self._confirmed = max(self._confirmed, handled)
+                    self._confirmed_gaps = call.gaps
                     for _ in range(len(self.ids) - (self.received - self._confirmed) - _UNCOMMITTED_MAX):
                         self.ids.popleft()
                     if isinstance(outcome.taken, str):

@@ -444,6 +444,7 @@ class ClientSubscription(BaseSubscription):
             if isinstance(item, ConfirmLine):
                 self._reader = self._reader or TopicReader(self._transport, item.confirm)
                 self._reader.is_asked = True
+                self._reader.gaps = item.gaps or 0
             elif isinstance(item, Lagged):
                 if isinstance(item, FeedInterrupted):
                     self._forget_reader()

@@ -34,6 +34,7 @@ from dep2p.protocols.control_link.opening import (
     LINK_PATH,
     MEMBER_LINK_PATH,
     MEMBER_TOKEN_HEADER,
+    PROCESS_HEADER,
     SILENCE_MAX_S,
     upgrade_request,
 )
@@ -99,6 +100,7 @@ class Transport:
             raise ConfigError(f"{tcp!r} is not HOST:PORT: write it like 127.0.0.1:4780")
         self._address = DaemonAddress(socket, host.strip("[]"), int(port), tls)
         self._headers = [("host", self._address.host_header), ("user-agent", _user_agent())]
+        self._headers.append((PROCESS_HEADER, _PROCESS))
         self._member = member
         target = LINK_PATH
         if member is not None:
@@ -676,6 +678,9 @@ def _problem(status: int, content: bytes) -> Exception:
     except ValueError:
         problem = {"detail": content[:200].decode("latin-1")}
     return error_from_problem(problem, status)
+
+
+_PROCESS: Final = os.urandom(4).hex()
 
 
 def _user_agent() -> str:

@@ -13,7 +13,7 @@ _ANSWER_S: Final = 5.0
 """How long the caller waits to hear of a recall. The recall itself goes on."""
 
 
-class DroppedMessages(Struct):
+class OutboxDrop(Struct):
     """The result of one request."""
 
     log: MessageLog

@@ -34,7 +34,8 @@ _LAPSED: Final = "lapsed "
 _TOPICS_MAX: Final = 256
 """Losses on further topics are counted for the most similar of these."""
 _CAUSES: Final = {
-    "messages_dropped_slow_program": "a slow subscription ended, or the outbox had no room for its backlog",
+    "messages_dropped_slow_program": "the outbox could not keep the backlog of a slow subscription",
+    "messages_expired_in_seat": "they had expired when their program subscribed again",
     "messages_dropped_program_gone": "their program did not subscribe again after this node's start",
     "messages_dropped_site_gone": "they were jobs of an MQTT site that has left, or did not return",
     "messages_lost_forgotten": "they failed, and `dep2p outbox ls --failed` had no room to keep them",

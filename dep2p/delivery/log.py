@@ -47,7 +47,7 @@ from dep2p.protocols.delivery.lanes import (
     MAIN_LANE,
     PARCEL_LANES,
     PRECAUTION_LANE,
-    SLOW_LANES,
+    RETIRED_LANES,
     UNASKED_LANE,
     UNCAPTURED_LANE,
     LanePrefixes,
@@ -75,7 +75,7 @@ _LOST_LINES_PER_S: Final = 0.1
 """The rate limit for logging lost messages; a summary line counts the suppressed ones."""
 _UNLISTED: Final = frozenset((PRECAUTION_LANE, *HELD_JOB_LANES))
 """The lanes of spare copies. They are not counted, and their end is no loss."""
-_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *SLOW_LANES, *_UNLISTED))
+_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *RETIRED_LANES, *_UNLISTED))
 """The lanes of messages for which no sender here waits."""
 _NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE, UNCAPTURED_LANE, *JOB_LANES}
 _PREFIX_NOTE: Final = "prefix "
@@ -182,7 +182,7 @@ class MessageLog:
                     *stored.backlogs[key],
                     unfilled_from.get(key, NUMBER_MAX + 1),
                 )
-            if sending.lane in SLOW_LANES:  # its subscription has ended with the last run
+            if sending.lane in RETIRED_LANES:
                 context.drops.lose("messages_dropped_slow_program", sending.drop_all(DROPPED))
         for plan in plans:
             target = self.lane(*split_key(plan.target))

@@ -1,34 +1,31 @@
 """Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them.
 
 Invariant: a message leaves its sender only by a verdict, and only a program that has had it gives one. A message that
-its last holder returns is `unread`, so its sender repeats it, with all after it, for the next subscription.
+its last program returns is left to its sender, which repeats it, with all after it, for the next subscription.
 """
 
-from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.overtaken_programs import OvertakenPrograms
 from dep2p.delivery.program_filters import ProgramFilters
-from dep2p.delivery.vacancies import PassedMessage, ProgramVacancies, Vacancy
+from dep2p.delivery.program_gaps import ProgramGaps
+from dep2p.delivery.seat_store import SeatedMessage
+from dep2p.delivery.seats import ProgramSeats
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.protocols.delivery.readers.rows import group_key_of
-from dep2p.protocols.delivery.records import NO_GROUP, GapSubject
+from dep2p.protocols.delivery.records import CopyPurpose
 from dep2p.pubsub.logged import GroupChoice
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
-from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.delivery.slow_programs import SlowPrograms, SubscriptionLane
 
 _REMEMBERED_MAX: Final = 16_384
 """Messages whose fate is remembered, for a lane that brings them after gossip did, or once more."""
@@ -36,8 +33,6 @@ _AWAITED_MAX: Final = 131_072
 """Above this, the oldest message that waits for its program is left to its sender's retry."""
 _EARLY_MAX: Final = 512
 """Messages reach programs before their commit while those hold fewer than this."""
-_RETURNING: Final = PeerId("programs")
-"""In place of a member, for the gaps that wait for this node's programs."""
 _STUCK_S: Final = 10.0
 _ROOM_CHECK_S: Final = 1.0
 _OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
@@ -89,9 +84,11 @@ class ProgramFeed:
     def __init__(self, log: MessageLog, pubsub: PubSub, resend: Callable[[str], None]) -> None:
         """``resend``: has the senders repeat what waits for a topic or pattern."""
         self._log, context = log, log.context
-        self._slow_lanes: dict[Subscription, SubscriptionLane] = {}
         self.filters: ProgramFilters = ProgramFilters(context, resend)
-        self._vacancies = ProgramVacancies(context)
+        self.room: WaitQueue = WaitQueue()
+        self._seats = ProgramSeats(log, self)
+        self._table = self._seats.table
+        self.gaps: ProgramGaps = ProgramGaps(self._seats, self.filters, pubsub.logged)
         self._origins: dict[bytes, object] = {}
         """The handles that have published own messages, and must not hear them."""
         self._context = context
@@ -101,12 +98,10 @@ class ProgramFeed:
         self._own = context.gate.rights.own
         self._verdicts = _Verdicts()
         self._awaited: dict[bytes, list[Arrival]] = {}
-        self._holders: dict[bytes, int] = {}
-        """How many subscriptions have each reliable message."""
-        self._overtaken = OvertakenPrograms(self._vacancies)
+        self._with_workers: dict[bytes, int] = {}
+        """How many workers have each unsettled message for which no author has chosen one. They have no seats."""
         self._unread: dict[bytes, None] = {}
         """Messages that came, and that no program has handled or holds."""
-        self._room = WaitQueue()
         self._stalled: dict[LaneSource, set[Subscription]] = {}
         """The stuck subscriptions that each link passes by. Its sender keeps their messages."""
         self._is_behind = True
@@ -116,7 +111,7 @@ class ProgramFeed:
     def restore(self) -> None:
         """Expect the programs of the last run."""
         self.filters.restore()
-        self._vacancies.restore()
+        self._seats.restore()
 
     def may_come_by_gossip(self, arrival: Arrival) -> bool:
         """Whether this node also accepts a copy from gossip."""
@@ -128,10 +123,23 @@ class ProgramFeed:
         )
         return is_gossiped and not self._logged.is_brought(headers)
 
+    def _is_held(self, message_id: bytes) -> bool:
+        return message_id in self._with_workers or self._table.is_held(message_id)
+
+    def _verdict_of(self, message_id: bytes) -> _Verdict | None:
+        seated = self._table.open.get(message_id)
+        if seated is not None and seated.outcome is not None:  # perhaps from an earlier run
+            return _Verdict("rejected", seated.outcome) if seated.outcome else _HANDLED
+        return self._verdicts.of(message_id)
+
+    def has_seat(self, topic: str) -> bool:
+        """Whether a topic has a seat, with or without its program."""
+        return bool(self._table.logs_of(topic))
+
     def has_come(self, arrival: Arrival) -> bool:
         """Whether a subscription has got the message already."""
         message_id = arrival.message.id
-        if message_id in self._holders or self._verdicts.of(message_id) is not None:
+        if self._is_held(message_id) or self._verdict_of(message_id) is not None:
             return True
         if not self.may_come_by_gossip(arrival) or message_id in self._unread:
             return False
@@ -140,25 +148,47 @@ class ProgramFeed:
 
     def holds_gossiped(self, arrival: Arrival) -> bool:
         """Whether a program may have a message from gossip, and has yet to finish it."""
-        return arrival.message.id in self._holders and self.may_come_by_gossip(arrival)
+        return self._is_held(arrival.message.id) and self.may_come_by_gossip(arrival)
 
     @property
     def is_unused(self) -> bool:
         """Whether no program of this node subscribes, did so lately, or is expected to."""
-        return self.filters.is_empty and not (self._awaited or self._holders or self._origins)
+        return self.filters.is_empty and not (self._awaited or self._table.logs or self._origins)
 
     def is_awaited(self, arrival: Arrival) -> bool:
         """Whether a program that is not subscribed now should get the message all the same."""
         topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
         if self.filters.is_returning(topic):
             return True
-        is_owed_to_program = was_returned or arrival.is_for_programs or self._context.is_draining
+        had_program = arrival.is_for_programs and arrival.purpose is not CopyPurpose.ONLY_SEATS
+        is_owed_to_program = was_returned or had_program or self._context.is_draining
         return is_owed_to_program and self.filters.was_read(topic)
 
-    def forget(self, arrival: Arrival) -> None:
-        """Wait no longer for a program."""
-        self._awaited.pop(arrival.message.id, None)
-        self._origins.pop(arrival.message.id, None)
+    def wait_for_program(self, arrival: Arrival) -> None:
+        """Leave a message that no program takes now to its sender. Empty seats keep its place in their order."""
+        if (content := self._for_empty_seats(arrival)) is not None:
+            self._seats.add_for_absent(content, arrival.left_s, stays_with_author=True)
+            content.left = arrival
+        arrival.source.settle(arrival, "unsubscribed")
+        arrival.let_go()
+
+    def settle_without_program(self, arrival: Arrival) -> None:
+        """Let the sender forget a message that no program has taken. Empty seats keep it."""
+        message_id, verdict = arrival.message.id, _Verdict("kept")
+        if (content := self._for_empty_seats(arrival)) is not None:
+            self._seats.add_for_absent(content, arrival.left_s, stays_with_author=False)
+            self._table.settle(message_id, "", is_reported=True)
+            self._seats.store.save()
+            verdict = _HANDLED  # which waits for the commit
+        self._awaited.pop(message_id, None)
+        self._origins.pop(message_id, None)
+        verdict.settle(arrival)
+
+    def _for_empty_seats(self, arrival: Arrival) -> SeatedMessage | None:
+        message = arrival.message
+        if arrival.payload is None or not self.has_seat(message.topic):
+            return None
+        return SeatedMessage(message, arrival.author, arrival.payload, self._origins.get(message.id))
 
     async def offer(self, arrival: Arrival) -> bool:
         """Give a message to the programs, when one has room. Returns False if it has no reader among them now."""
@@ -179,15 +209,15 @@ class ProgramFeed:
                 source.settle(arrival, "unsubscribed")
                 return True
             size = len(arrival.payload) + message.headers.size_bytes
-            has_room = any(self._has_room(one, size) for one in programs)
+            has_room = any(self._seats.has_room(one, size) for one in programs)
             is_paused = any(one.holds_publishers for one in programs)
-            if not is_paused and (has_room or self._may_hold(arrival, programs)):
-                payload, groups = arrival.payload, arrival.groups
+            if not is_paused and (has_room or self._may_wait_in_seats(arrival, programs)):
+                content, groups = SeatedMessage(message, arrival.author, arrival.payload, origin), arrival.groups
                 if self.may_come_by_gossip(arrival):
                     self._logged.mark_seen(message)
                 self._await(arrival, "here")
                 self._context.counts["topic_messages_delivered_direct"] += 1
-                self._give(message, arrival.author, payload, origin, groups, is_held=not has_room)
+                self._give(content, arrival.left_s, groups, may_overflow=has_room)
                 return True
             stuck_s = stuck_s or trio.current_time() + _STUCK_S
             # A hub forwards all topics of all its leaves on one link.
@@ -196,15 +226,17 @@ class ProgramFeed:
                 self._context.start(partial(self._resume, source, message.topic))
                 continue
             with trio.move_on_after(_ROOM_CHECK_S):
-                await self._room.wait()
+                await self.room.wait()
         return True
 
     def _repeat_verdict(self, arrival: Arrival) -> bool:
         """Settle a message with which a program is done already, and return whether it is one."""
-        known = self._verdicts.of(arrival.message.id)
+        known = self._verdict_of(arrival.message.id)
         if known is None:
             return False
         known.settle(arrival)
+        self._table.settle(arrival.message.id, known.reason, is_reported=True)
+        self._seats.store.save()
         if known.kind == "rejected":
             self._allow_replay(arrival.message.id)
         return True
@@ -214,31 +246,16 @@ class ProgramFeed:
         message = arrival.message
         if not self._pubsub.joined.has_subscription(message.topic):
             return False
-        if message.id not in self._holders:
+        if not self._is_held(message.id):
             for one in self._logged.programs(message.topic):
                 one.want_confirmation(message.id)
         self._await(arrival, "here" if has_come else "absent")
         return True
 
-    def _has_room(self, subscription: Subscription, size_bytes: int) -> bool:
-        return subscription.has_room(size_bytes) and subscription not in self._slow_lanes
-
-    def _may_hold(self, arrival: Arrival, programs: list[Subscription]) -> bool:
+    def _may_wait_in_seats(self, arrival: Arrival, programs: list[Subscription]) -> bool:
         """Whether a message for full buffers can leave its link, on which other readers' messages may follow."""
         has_others = arrival.is_kept or self._log.serves_several(self._own, arrival.message.topic)
-        return has_others and self._slow.can_hold(programs)
-
-    @cached_property
-    def _slow(self) -> "SlowPrograms":
-        from dep2p.delivery.slow_programs import SlowPrograms
-
-        return SlowPrograms(
-            self._log, self._slow_lanes, self._overtaken, self._put, self._watch, self._release, self._room
-        )
-
-    def _release(self, message_id: bytes) -> None:
-        if message_id in self._holders:
-            self.unread(message_id)
+        return has_others and self._seats.has_memory and all(one.group is None for one in programs)
 
     async def _resume(self, source: LaneSource, topic: str) -> None:
         """Have a stalled link's sender repeat its messages, in order, once a program has emptied its buffer."""
@@ -248,77 +265,61 @@ class ProgramFeed:
                 self._resend(topic)
         self._stalled.pop(source, None)
 
-    def offer_early(
-        self,
-        message: RpcMessage,
-        author: PeerId,
-        payload: bytes,
-        origin: object | None,
-        groups: GroupChoice,
-        *,
-        is_caught_up: bool,
-    ) -> None:
+    def offer_early(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, is_caught_up: bool) -> None:
         """Give the programs a message that is about to enter a lane to this node, if that keeps the order.
 
         Its lane then only waits for their verdict. ``is_caught_up``: the lanes to this node are empty.
         """
+        message, origin = content.message, content.origin
         subscribed = self._logged.programs(message.topic, with_groups=groups.is_open)
-        programs, size = [one for one in subscribed if one.hears(origin)], len(payload) + message.headers.size_bytes
+        programs, size = [one for one in subscribed if one.hears(origin)], content.size_bytes
         if len(programs) < len(subscribed):
             self._origins[message.id] = origin
         has_room = (
-            bool(programs) and all(self._has_room(one, size) for one in programs) and len(self._holders) < _EARLY_MAX
+            bool(programs)
+            and all(self._seats.has_room(one, size) for one in programs)
+            and len(self._table.open) + len(self._with_workers) < _EARLY_MAX
         )
         self._is_behind = not has_room or (self._is_behind and not is_caught_up)
         if not self._is_behind:
-            self._give(message, author, payload, origin, groups)
+            self._give(content, left_s, groups, may_overflow=True)
 
     def leave_to_lane(self) -> None:
         """Note that a message enters a lane to this node without `offer_early`, so that none overtakes it."""
         self._is_behind = True
 
-    def _give(
-        self,
-        message: RpcMessage,
-        author: PeerId,
-        payload: bytes,
-        origin: object | None,
-        groups: GroupChoice,
-        *,
-        is_held: bool = False,
-    ) -> None:
-        chosen, is_own, now = self._logged.chosen(message, origin, groups), author == self._own, trio.current_time()
+    def _give(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, may_overflow: bool) -> None:
+        message, is_own = content.message, content.author == self._own
+        chosen = self._logged.chosen(message, content.origin, groups)
+        made = public_message(self._context, message, content.author, content.payload)
         self._unread.pop(message.id, None)
+        if chosen:
+            self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
+            if is_own:
+                self._pubsub.router_trace.delivered_locally(message, len(chosen), trio.current_time())
+        self._put(chosen, content, left_s, made, may_overflow=may_overflow)
         if not chosen:  # another reader of the group has it
             self.handled((message.id,))
-            return
-        self._holders[message.id] = len(chosen)
-        if not self._vacancies.is_empty:
-            self._vacancies.add(PassedMessage(message, author, payload, origin))
-        self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
-        if is_own:
-            self._pubsub.router_trace.delivered_locally(message, len(chosen), now)
-        if is_held:
-            for one in chosen:
-                self._slow.hold(one, message, author, payload)
-            return
-        size = len(payload) + message.headers.size_bytes
-        ready = [
-            one for one in chosen if self._has_room(one, size) or not self._slow.keep(one, message, author, payload)
-        ]
-        self._put(ready, message, author, payload)
 
-    def _put(self, chosen: list[Subscription], message: RpcMessage, author: PeerId, payload: bytes) -> None:
-        made = public_message(self._context, message, author, payload)
-        for subscription in chosen:
-            self._watch(subscription, message.id)
-            subscription.put_logged(made, partial(self._dropped, subscription))
+    def _put(
+        self,
+        chosen: Sequence[Subscription],
+        content: SeatedMessage,
+        left_s: float,
+        made: TopicMessage,
+        *,
+        may_overflow: bool,
+    ) -> None:
+        if workers := [one for one in chosen if one.group is not None]:
+            self._with_workers[made.id] = len(workers)
+        self._seats.add(content, left_s, made, may_overflow=may_overflow)
+        for one in workers:
+            one.put_logged(made, self._dropped_by_worker)
 
-    def _watch(self, subscription: Subscription, message_id: bytes) -> None:
-        """Note a message that waits in memory for a subscription, if another may confirm it first."""
-        holders = self._holders.get(message_id, 0)
-        if holders != 1 or self._vacancies.keeps(message_id):
-            self._overtaken.add(subscription, message_id, is_settled=not holders)
+    def expect_verdict(self, arrival: Arrival) -> None:
+        """Note that a program gets a message from its seat, before its sender has repeated it."""
+        if self._is_held(arrival.message.id):
+            self._awaited.setdefault(arrival.message.id, [arrival])
 
     def _await(self, arrival: Arrival, verdict: TopicVerdict) -> None:
         if len(self._awaited) >= _AWAITED_MAX:
@@ -338,83 +339,36 @@ class ProgramFeed:
         """Give subscriptions a message. As in `_give`, it counts for programs that are slower, or not back yet."""
         if not self._logged.programs(message.topic):  # only the MQTT broker gets it
             self.gossip_ignored(message.id)
-        elif message.sender is not None and not self._vacancies.is_empty:
-            self._vacancies.add(PassedMessage(signed, message.sender, message.body, None))
-        if holders := sum(one.is_program for one in chosen):
-            self._holders[message.id] = holders
+        elif message.sender is not None and self._verdict_of(message.id) is None:
+            content = SeatedMessage(signed, message.sender, message.body)
+            self._put([one for one in chosen if one.is_program], content, math.inf, message, may_overflow=True)
         for one in chosen:
-            if one.is_program:
-                self._watch(one, message.id)
-                one.put_logged(message, partial(self._dropped, one))
-            else:
+            if not one.is_program:
                 one.put(message)
 
     def gossip_ignored(self, message_id: bytes) -> None:
         """Leave a message to its lane, although this node has seen it."""
-        if message_id not in self._holders:
-            self.unread(message_id)
+        if not self._is_held(message_id):
+            self._mark_unread(message_id)
 
     # What subscriptions report
-
-    def report_gap(self, subject: GapSubject, count: int) -> None:
-        """Tell programs of their lost messages. Without one, store the count for a program that returns."""
-        for one in (programs := self.concerned_by(subject)):
-            one.put_missed(count)
-        if not programs:
-            self._context.gaps.add(_RETURNING, subject.key, count)
-        elif subject.concerns(NO_GROUP):
-            self._vacancies.add_gap(subject.topic, count)
-
-    def concerned_by(self, subject: GapSubject) -> list[Subscription]:
-        """Return the subscriptions that lack the messages of a gap."""
-        return [one for one in self._logged.programs(subject.topic) if subject.concerns(_group_key(one))]
-
-    def _report_stored_gaps(self) -> None:
-        gaps = self._context.gaps
-        for key, count in gaps.counts(_RETURNING).items():
-            if self.concerned_by(subject := GapSubject.parse(key)):
-                gaps.remove(_RETURNING, {key: count})
-                if self.filters.was_read(subject.topic) or self.filters.is_overdue(subject.topic):
-                    self.report_gap(subject, count)
 
     def subscriptions_changed(self, name: str, subscription: Subscription, *, has_new: bool) -> None:
         """Act on a subscription that has begun or ended."""
         self._pubsub.joined.readers_changed()
         if subscription.is_program and subscription.group is None:
-            if not has_new:
-                self._overtaken.vacate(subscription)
-            elif (vacancy := self._vacancies.fill(name, subscription)) is not None:
-                self._catch_up(subscription, vacancy)
+            if has_new:
+                self._seats.open(name, subscription)
+            else:
+                self._seats.close(subscription)
         if has_new:
-            self._report_stored_gaps()
-        elif self._slow_lanes:
-            self._slow.release_ended()
+            self.gaps.tell_new_program()
         topic = self._pubsub.topics_by_name.get(name)
         self.filters.set(name, is_open=topic is not None and any(one.is_program for one in topic.subscriptions))
-        self._room.wake_all()
-        if has_new:
+        self.room.wake_all()
+        # What has passed a stuck subscription by must enter its empty seat before any later message.
+        if has_new or any(subscription in each for each in self._stalled.values()):
             self._resend(name)
-
-    def _catch_up(self, subscription: Subscription, vacancy: Vacancy) -> None:
-        """Give a program that is back what the others have got meanwhile."""
-        missed = vacancy.count
-        for each in filter(None, vacancy.passed.values()):
-            if not subscription.hears(each.origin):
-                missed -= 1
-                continue
-            has_room = self._has_room(subscription, each.size_bytes)
-            if not (has_room or self._slow.can_hold([subscription])):
-                break
-            missed -= 1
-            if each.message.id in self._holders:
-                self._holders[each.message.id] += 1
-            if has_room:
-                self._put([subscription], each.message, each.author, each.payload)
-            else:
-                self._slow.hold(subscription, each.message, each.author, each.payload)
-        if missed:
-            self._context.counts["messages_missed_at_restart"] += missed
-            self._overtaken.put_missed(subscription, missed)
 
     def handled(self, message_ids: Sequence[bytes]) -> None:
         """Settle messages that a program has handled."""
@@ -430,47 +384,59 @@ class ProgramFeed:
     def _allow_replay(self, message_id: bytes) -> None:
         """Forget a reported rejection. The lane answers a repetition itself, so what comes again is a replay."""
         self._verdicts.remove(message_id)
-        self.unread(message_id)
+        self._mark_unread(message_id)
 
     def _decide(self, message_ids: Sequence[bytes], verdict: _Verdict) -> None:
         self._verdicts.add(message_ids, verdict)
-        self._overtaken.settle(message_ids)
-        for message_id in message_ids if self._awaited or self._holders else ():
-            self._holders.pop(message_id, None)
+        outcome = "" if verdict.kind == "handled" else verdict.reason or "the handler failed"
+        for message_id in message_ids if self._awaited or self._table.open or self._with_workers else ():
+            self._with_workers.pop(message_id, None)
             self._origins.pop(message_id, None)
-            for arrival in self._awaited.pop(message_id, ()):
+            arrivals = self._awaited.pop(message_id, ())
+            self._table.settle(message_id, outcome, is_reported=bool(arrivals))
+            for arrival in arrivals:
                 verdict.settle(arrival)
-        if self._room.tasks:
-            self._room.wake_all()
+        self._seats.store.save()
+        if self.room.tasks:
+            self.room.wake_all()
 
-    def _is_held_by_another(self, message_id: bytes) -> bool:
-        if (left := self._holders.pop(message_id, 1) - 1) > 0:
-            self._holders[message_id] = left
-        return left > 0
+    def _take_from_worker(self, message_id: bytes) -> bool:
+        """Return whether a worker had the message."""
+        count = self._with_workers.pop(message_id, 0)
+        if count > 1:
+            self._with_workers[message_id] = count - 1
+        return count > 0
 
-    def _dropped(self, subscription: Subscription, message_id: bytes) -> None:
-        self._overtaken.drop(subscription, message_id)
-        if message_id in self._holders and not self._is_held_by_another(message_id):
+    def _dropped_by_worker(self, message_id: bytes) -> None:
+        if self._take_from_worker(message_id) and not self._is_held(message_id):
+            self.failed(message_id, _OVERFLOWED)
+
+    def overflowed(self, message_id: bytes) -> None:
+        """Reject an unsettled message that the full buffer of its last program has dropped."""
+        seated = self._table.open.get(message_id)
+        if seated is not None and seated.outcome is None and not self._is_held(message_id):
             self.failed(message_id, _OVERFLOWED)
 
     def unread(self, message_id: bytes) -> None:
-        """Leave a message to its sender: no program got it, or one has ended without handling it."""
-        if message_id in self._holders:
-            if self._is_held_by_another(message_id):
-                return
-            self._is_behind = True
-            self._vacancies.take_back_kept(message_id)  # after `offer_early`, it has no arrival yet
+        """Leave a message to its sender: no program got it, or a worker has ended without handling it."""
+        if self._take_from_worker(message_id):
+            self.leave_to_authors([message_id])
+        else:
+            self.gossip_ignored(message_id)
+
+    def leave_to_authors(self, message_ids: Iterable[bytes]) -> None:
+        """Have messages repeated that a program has let go, unless another one has them."""
+        for message_id in message_ids:
+            if not self._is_held(message_id):
+                self._is_behind = True
+                self._mark_unread(message_id)
+
+    def _mark_unread(self, message_id: bytes) -> None:
         if len(self._unread) >= _REMEMBERED_MAX:
             for old in list(islice(self._unread, _REMEMBERED_MAX // 16)):
                 del self._unread[old]
         self._unread[message_id] = None
         for arrival in self._awaited.get(message_id, ()):
-            self._vacancies.take_back(arrival.message)
             arrival.source.settle(arrival, "unsubscribed")
             if self._logged.programs(arrival.message.topic):
                 self._resend(arrival.message.topic)
-
-
-def _group_key(subscription: Subscription) -> bytes:
-    group = subscription.group
-    return NO_GROUP if group is None else group_key_of(group.topic, group.group)

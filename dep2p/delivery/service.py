@@ -16,7 +16,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.limits import Limits
 from dep2p.delivery.ages import MessageAges
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
-from dep2p.delivery.dropping import DroppedMessages
+from dep2p.delivery.dropping import OutboxDrop
 from dep2p.delivery.entry import AppendedPublishes, LogEntry, SingleEntry, TopicDraft
 from dep2p.delivery.journal import Journal
 from dep2p.delivery.log import DROPPED, MessageLog, logger
@@ -81,7 +81,7 @@ def _body_to_replay(message: LostMessage) -> bytes:
     return encode_topic_record(structs.replace(decode_topic_record(message.body), run=b""))
 
 
-async def _warn_if_too_late(dropped: DroppedMessages) -> None:
+async def _warn_if_too_late(dropped: OutboxDrop) -> None:
     if await dropped.may_arrive():
         logger.warning(MAY_ARRIVE)
 
@@ -452,9 +452,9 @@ class ReliableDelivery:
         self.context.start(partial(_warn_if_too_late, dropped))
         return dropped.count
 
-    def begin_drop(self, message_id: str | None, peer: PeerId | None) -> DroppedMessages:
+    def begin_drop(self, message_id: str | None, peer: PeerId | None) -> OutboxDrop:
         """Do `drop`, and leave it to the caller to ask whether they may still arrive. For the daemon."""
-        dropped = DroppedMessages(self._log)
+        dropped = OutboxDrop(self._log)
         lanes = [each for each in self._log.listed_lanes() if peer in (None, each.peer)]
         if self.topics is not None and peer in (None, self.own_peer):
             self._log.unaddressed.note_missing()

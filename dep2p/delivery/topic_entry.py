@@ -20,6 +20,7 @@ from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.reboot_gaps import RebootGaps
 from dep2p.delivery.receipts import Receipt, TopicPublish
+from dep2p.delivery.seat_store import SeatedMessage
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
@@ -186,10 +187,8 @@ class TopicEntry(LogEntry):
             parts.programs.leave_to_lane()
         elif is_own_reader:
             parts.programs.offer_early(
-                message,
-                parts.own,
-                draft.body,
-                self.origin,
+                SeatedMessage(message, parts.own, draft.body, self.origin),
+                self.ttl_s or parts.log.policy.age_max_s,
                 GroupChoice(not has_jobs, audience.sent_to),
                 is_caught_up=parts.log.is_caught_up(parts.own),
             )

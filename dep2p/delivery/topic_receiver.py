@@ -19,6 +19,7 @@ from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
 from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.record_entry import RecordEntry
+from dep2p.delivery.seat_store import SeatedMessage
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.service import TTL_MAX_S
 from dep2p.errors import (
@@ -49,7 +50,6 @@ if TYPE_CHECKING:
     from dep2p.delivery.forwarding.reader import ForwardedMessages
 
 _TRACED_MAX: Final = 4_096
-_TOLD_GAPS_MAX: Final = 16_384
 _BROKER_NOTE: Final = "broker"
 
 
@@ -90,8 +90,6 @@ class TopicReceiver:
         self._context = log.context
         self._pubsub = pubsub
         self._membership = membership
-        self._told_gaps: FIFOCache[tuple[str, int], None] = FIFOCache(_TOLD_GAPS_MAX)
-        """The sender and id of recent reports. A question, another lane or a holder may repeat them."""
         self._router_trace = pubsub.router_trace
         self._traced_as: FIFOCache[bytes, bytes] = FIFOCache(_TRACED_MAX)
         """The group for which each recent message came first. Its copy for other readers is no repeat."""
@@ -146,6 +144,7 @@ class TopicReceiver:
 
     async def _deliver(self, arrivals: list[Arrival]) -> None:
         source = arrivals[0].source
+        await self._programs.gaps.until_stored()
         arrivals = [each for each in arrivals if await self._admit(each)]
         if jobs := [each for each in arrivals if each.job_of and each.is_shared_job]:
             arrivals = [each for each in arrivals if not each.is_shared_job]
@@ -185,21 +184,11 @@ class TopicReceiver:
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
         """Tell subscriptions, once, how many messages of each topic a sender has given up. See `ArrivalReader`."""
         sender, _lane = split_key(key)
-        counts = {GapSubject.parse(each): count for each, count in gaps.items()}
-        if all(self._rights.lacks(sender, RightKind.PUBLISH, each.topic) for each in counts):
-            return False  # they come again, perhaps when their sender has the right again
-        if (sender, gaps_id) in self._told_gaps:
-            return not any(one.has_unread_gap() for each in counts for one in self._programs.concerned_by(each))
-        self._told_gaps[sender, gaps_id] = None
-        self.count_gaps(sender, gaps)
-        return False
+        return self._programs.gaps.take_report(sender, gaps, gaps_id)
 
     def count_gaps(self, author: PeerId, gaps: dict[str, int]) -> None:
         """See `ArrivalReader`."""
-        for key, count in gaps.items():
-            subject = GapSubject.parse(key)
-            if not self._rights.lacks(author, RightKind.PUBLISH, subject.topic):
-                self._programs.report_gap(subject, count)
+        self._programs.gaps.count(author, gaps)
 
     # Checks
 
@@ -254,7 +243,8 @@ class TopicReceiver:
     def _is_read_here(self, arrival: Arrival) -> bool:
         """Whether a program or the MQTT broker needs the content."""
         topic = arrival.message.topic
-        return arrival.is_shared_job or self._pubsub.joined.has_subscription(topic) or self.is_broker_expected(topic)
+        has_program = self._pubsub.joined.has_subscription(topic) or self._programs.has_seat(topic)
+        return arrival.is_shared_job or has_program or self.is_broker_expected(topic)
 
     async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
         """Remove the seal and ask the validators; return the reason of a rejection."""
@@ -372,13 +362,16 @@ class TopicReceiver:
             return False
         if not self._context.journal.is_durable and self.broker is None:
             return False
-        topic, filters = arrival.message.topic, self._programs.filters
-        is_subscribed = bool(self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open))
-        is_late = filters.is_overdue(topic) and filters.was_read(topic)
-        has_ended_with_node = self._context.is_draining and filters.was_read(topic)
-        is_wanted = is_subscribed or filters.is_returning(topic) or is_late or has_ended_with_node
+        is_wanted = self._programs.has_seat(arrival.message.topic) or self._has_program(arrival)
         # Left with its sender, an unfinished message would follow later ones if its program crashed.
         return is_wanted and (self._programs.holds_gossiped(arrival) or not self._programs.has_come(arrival))
+
+    def _has_program(self, arrival: Arrival) -> bool:
+        """Whether a program reads a message's topic, or has ended only with this node."""
+        topic, filters = arrival.message.topic, self._programs.filters
+        if self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open) or filters.is_returning(topic):
+            return True
+        return (filters.is_overdue(topic) or self._context.is_draining) and filters.was_read(topic)
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Append messages to the lanes of this node's programs; return those that must be tried again."""
@@ -388,11 +381,12 @@ class TopicReceiver:
                 assert each.record is not None
                 is_caught_up = self._log.is_caught_up(self._rights.own)
                 record = structs.replace(each.record, author=each.author)
+                if not self._has_program(each):
+                    record.purpose = CopyPurpose.ONLY_SEATS
                 await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 if entry.kept and each.payload is not None and not self._programs.has_come(each):
-                    self._programs.offer_early(
-                        each.message, each.author, each.payload, None, each.groups, is_caught_up=is_caught_up
-                    )
+                    content = SeatedMessage(each.message, each.author, each.payload)
+                    self._programs.offer_early(content, TTL_MAX_S, each.groups, is_caught_up=is_caught_up)
                 appended.append((each, entry))
                 if self._programs.may_come_by_gossip(each):
                     self._pubsub.logged.mark_seen(each.message)
@@ -417,23 +411,22 @@ class TopicReceiver:
         """Settle a message that no program has taken."""
         message, settle = arrival.message, arrival.source.settle
         if self._programs.is_awaited(arrival) and not arrival.is_unreadable:
-            settle(arrival, "unsubscribed")
+            self._programs.wait_for_program(arrival)
         elif arrival.refusal:
-            settle(arrival, "rejected", arrival.refusal)
+            self._programs.settle_without_program(arrival)
         elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
-            self._programs.forget(arrival)
             if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):
                 self._context.drops.lose("messages_dropped_program_gone")
-                self._programs.report_gap(GapSubject(message.topic), 1)
+                self._programs.gaps.add(GapSubject(message.topic), 1)
             if self._programs.may_come_by_gossip(arrival):
                 self._pubsub.logged.mark_seen(message)
-            settle(arrival, "kept")
+            self._programs.settle_without_program(arrival)
         elif self._captures.captures_here(message.topic):
             settle(arrival, "absent")
         elif arrival.departure and not self._programs.filters.was_read(message.topic):
             settle(arrival, "rejected", arrival.departure)
         else:
-            settle(arrival, "unsubscribed")
+            self._programs.wait_for_program(arrival)
 
 
 def _may_pass(error: Dep2pError, arrival: Arrival) -> bool:

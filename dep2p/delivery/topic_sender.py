@@ -159,6 +159,7 @@ class DeliveryTopics:
 
     def restore(self) -> None:
         """See `DeliveryOfTopics`."""
+        self._programs.restore()
         self.readers.restore()
         if self._log.uploads is not None:
             for lane in filter(self._log.recalls.is_due, list(self._log.lanes.values())):
@@ -170,7 +171,6 @@ class DeliveryTopics:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The log and the captures must be running."""
-        self._programs.restore()
         self._pubsub.interest.expect_own(self._is_expected)
         try:
             async with trio.open_nursery() as nursery:

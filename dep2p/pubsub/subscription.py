@@ -2,12 +2,14 @@
 
 from collections import deque
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Final, Protocol, Self
 
 import trio
 
 from dep2p.api.topics import BaseSubscription
 from dep2p.gossipsub.topic_types import Lagged, OnFull, TopicMessage
+from dep2p.protocols.delivery.seats.parts import NAMELESS, SeatOwner
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.pubsub.job_outcomes import JobOutcomes
 from dep2p.pubsub.unconfirmed import ConfirmationWanted, MessageOutcomes, Unconfirmed
@@ -25,6 +27,8 @@ _QUICK_PUSHES_MAX: Final = 3
 Waking it for fewer costs more than their writes."""
 _ITEMS_PER_STEP: Final = 64
 """Messages after which a loop that never waits gives other tasks a turn."""
+SUBSCRIBER: Final[ContextVar[SeatOwner]] = ContextVar("subscriber", default=NAMELESS)
+"""The program for which a daemon subscribes."""
 
 
 def program_name() -> str:
@@ -50,6 +54,17 @@ class SubscriptionOwner(MessageOutcomes, Protocol):
     def count_lagged(self, policy: OnFull) -> None: ...
 
 
+class SubscriptionSeat(MessageOutcomes, Protocol):
+    """Keeps the reliable messages that a subscription is owed, also beyond its end."""
+
+    def pass_gap(self, count: int) -> Callable[[], None] | None:
+        """Note that a gap leaves the buffer. Returns what to call when the program has read it, if that matters."""
+        ...
+
+    def leave(self) -> None:
+        """Note that the program finishes no more messages."""
+
+
 class SubscriptionTrace(Protocol):
     """The node's trace, as a subscription uses it."""
 
@@ -72,7 +87,7 @@ class Subscription(BaseSubscription):
     is_program: bool = True
     """False for the MQTT broker, which reads the log by itself."""
     _on_dropped: Callable[[bytes], None] | None = None
-    _on_gap_read: Callable[[int], None] | None = None
+    _seat: SubscriptionSeat | None = None
 
     def __init__(
         self,
@@ -147,13 +162,17 @@ class Subscription(BaseSubscription):
             self._outcomes.message_handled(given.id)  # the loop was left, not broken by an error
             self._finish_batch()
         self.close()
+        if self._seat is not None:
+            self._seat.leave()
         if self._unconfirmed is not None:
             self._unconfirmed.return_all()
         for item in (*self._given.values(), *self._given_batch, *self._items):
             if isinstance(item, TopicMessage):
                 self._outcomes.message_returned(item.id)
         self._given.clear()
-        self._on_dropped = None  # it refers to this subscription
+        self._on_dropped = None
+        if self._seat is not None:  # it refers to this subscription
+            self._seat, self._outcomes, self._unconfirmed = None, self._owner, None
         if self.trace is not None:
             for item in self._items:
                 if isinstance(item, TopicMessage):
@@ -179,13 +198,12 @@ class Subscription(BaseSubscription):
         """Whether its program has got a message, and has yet to confirm it. Called by the router's shell."""
         return self._unconfirmed is not None and message_id in self._unconfirmed
 
-    def report_to(self, outcomes: MessageOutcomes, on_gap_read: Callable[[int], None]) -> MessageOutcomes:
-        """Replace who learns what becomes of its messages, and return the earlier one. Called by the router's shell."""
+    def take_seat(self, seat: SubscriptionSeat) -> None:
+        """Report to a seat what becomes of its messages. Called by the router's shell."""
         assert self.group is None
-        earlier, self._outcomes, self._on_gap_read = self._outcomes, outcomes, on_gap_read
+        self._seat = self._outcomes = seat
         if self._unconfirmed is not None:
-            self._unconfirmed.outcomes = outcomes
-        return earlier
+            self._unconfirmed.outcomes = seat
 
     def close(self) -> None:
         """Close the subscription: buffered messages are still yielded, then iteration ends. Idempotent."""
@@ -431,6 +449,14 @@ class Subscription(BaseSubscription):
                 self._given[task] = item
             if self._is_pausing and self._stays_half_empty():
                 self._resume()
-        elif self._on_gap_read is not None:
-            self._on_gap_read(item.count)
+        else:
+            self._pass_gap(item.count)
         return item
+
+    def _pass_gap(self, count: int) -> None:
+        if self._seat is None or (on_read := self._seat.pass_gap(count)) is None:
+            return
+        if self._unconfirmed is None:
+            on_read()
+        else:
+            self._unconfirmed.add_gap(on_read)

@@ -5,6 +5,7 @@ the messages, and once in a while to bound the memory, so ordinary traffic costs
 """
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -45,6 +46,10 @@ class Unconfirmed:
         self.outcomes: MessageOutcomes = outcomes
         self._ids: deque[bytes] = deque()
         self._passed = 0
+        self.gaps_passed: int = 0
+        """How many gaps of reliable messages were passed on."""
+        self._gaps: deque[tuple[int, Callable[[], None]]] = deque(maxlen=_AWAITED_MAX)
+        """The unconfirmed ones, each with the number of messages before it."""
         self.awaited: dict[bytes, None] = {}
         """Messages that a publisher waits for, and that were not passed on yet."""
         self.is_wanted: bool = True
@@ -79,6 +84,12 @@ class Unconfirmed:
             self._ids += message_ids
             self._passed += len(message_ids)
 
+    def add_gap(self, on_read: Callable[[], None]) -> None:
+        """Note a gap that is passed on now. In the socket of a program that hangs, it has not been read."""
+        self._gaps.append((self._passed, on_read))
+        self.gaps_passed += 1
+        self.is_wanted = True
+
     def want(self, message_id: bytes) -> None:
         """Note that a publisher waits for this message."""
         if message_id in self:
@@ -92,11 +103,15 @@ class Unconfirmed:
             del self.awaited[next(iter(self.awaited))]
         self.awaited[message_id] = None
 
-    def confirm(self, handled: int, error: str | None = None) -> None:
+    def confirm(self, handled: int, error: str | None = None, gaps: int = 0) -> None:
         """Report the first ``handled`` messages as handled, or with ``error`` the last of them as failed.
+        The gaps before them are read, and so are the first ``gaps``.
         Raises ``ValueError`` for more than were passed on."""
         if not 0 <= handled <= self._passed:
             raise ValueError(f"is {handled}, but the subscription has sent {self._passed} messages")
+        while self._gaps and (self._gaps[0][0] < handled or self.gaps_passed - len(self._gaps) < gaps):
+            _before, on_read = self._gaps.popleft()
+            on_read()
         count, take = len(self._ids) - (self._passed - handled), self._ids.popleft
         self.outcomes.message_handled(*[take() for _ in range(count if error is None else count - 1)])
         if error is not None and count > 0:

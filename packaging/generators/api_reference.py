@@ -172,7 +172,7 @@ PARTS: Final[Mapping[str, str]] = {
     "Simulation": "agenda make_router mesh_degree mesh_degree_min mesh_sybil_share metrics",
     "Session": "attach close collect detach handle link next_deadline on_deadline over scope trace",
     "Subscription": "has_ample_room has_room hears is_over is_program next_batch put put_all put_local put_logged "
-    "has_passed_on has_unread_gap put_job put_missed report_to wants_all",
+    "has_passed_on has_unread_gap put_job put_missed take_seat wants_all",
     "BlockList": "__init__ load watched",
     "Tracer": "__init__ attach counters is_on log run writer_state",
 }

@@ -13,6 +13,8 @@ from dep2p.protocols.wire.frame import REQ_ID_MAX
 LINK_PATH: Final = "/v1/link"
 MEMBER_LINK_PATH: Final = "/v1/member-link"
 """Asks for a link to another member. An older daemon would ignore a mere header, and carry the calls out itself."""
+PROCESS_HEADER: Final = "dep2p-process"
+"""Tells apart the processes of a client that have the same id, as they do in containers."""
 MEMBER_TOKEN_HEADER: Final = "dep2p-member-token"
 CONTROL_STREAM: Final = "$dep2p/control"
 """The name of the stream that carries a link between two members."""

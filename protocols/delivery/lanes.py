@@ -24,9 +24,9 @@ PROGRAM_LANES: Final = range(19, 35)
 """From a node to itself: received messages that wait for its programs, by their subscriptions."""
 PARCEL_LANES: Final = range(35, 37)
 """From a hub: what the programs of leaves have published, and what their MQTT clients have."""
-SLOW_LANES: Final = range(37, 101)
-"""Without a link: what one subscription of this node has handled, and a slower one has not."""
-PRECAUTION_LANE: Final = SLOW_LANES.stop
+RETIRED_LANES: Final = range(37, 101)
+"""Releases up to 0.6.0 have kept messages there that ended with their run."""
+PRECAUTION_LANE: Final = RETIRED_LANES.stop
 """As `UNASKED_LANE`, where the node knew the readers until it lost touch. Nobody waits for it or is told of it."""
 UNCAPTURED_LANE: Final = PRECAUTION_LANE + 1
 """Without a link: what a member has refused because it no longer captures it."""

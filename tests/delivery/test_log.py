@@ -258,27 +258,10 @@ async def test_the_slower_of_two_subscriptions_misses_nothing_and_delays_nobody(
             for body in sent:
                 await fleet.hub.publish_reliably("a", body)
             assert await read(fast, 1) == sent
-            assert len(reader.delivery().oldest()) == 2
             assert await read(slow) == sent
         await trio.sleep(5)
         assert not reader.delivery().outbox() + reader.delivery().lost()
         assert await read(fast) == []
-
-
-@in_a_fleet
-async def test_what_a_slow_subscription_leaves_unread_at_a_restart_is_counted(fleet):
-    async with fleet.running("reader") as reader:
-        before = reader.delivery().counts
-        async with reader.subscribe("a") as fast, reader.subscribe("a", buffer_bytes=1_000):
-            await trio.sleep(5)
-            for _ in range(10):
-                await fleet.hub.publish_reliably("a", bytes(1_000))
-            assert len(await read(fast, 5)) == 10
-    async with fleet.running("reader") as reader:
-        assert (before + reader.delivery().counts)["messages_dropped_slow_program"] == 9
-        assert not reader.delivery().outbox()
-    async with fleet.running("reader") as reader:
-        assert [each.count for each in reader.losses.unacknowledged] == [9]
 
 
 @in_a_fleet

@@ -70,7 +70,7 @@ async def test_one_that_is_late_gets_a_gap(fleet):
 
 
 @in_a_fleet
-async def test_one_that_misses_a_whole_run_gets_a_gap(fleet):
+async def test_two_that_cannot_be_told_apart_get_the_larger_gap(fleet):
     await leave_a_backlog(fleet)
     async with fleet.running("reader") as node, node.subscribe("a.b") as first:
         assert await read(first, 10) == SENT
@@ -79,7 +79,7 @@ async def test_one_that_misses_a_whole_run_gets_a_gap(fleet):
 
 
 @in_a_fleet
-async def test_one_that_exits_before_the_other_at_a_reboot_gets_a_gap(fleet):
+async def test_one_that_exits_before_the_other_at_a_reboot_gets_what_came_in_between(fleet):
     async with fleet.running("reader") as node, node.subscribe("a.b") as first:
         async with node.subscribe("a.>"):
             await trio.sleep(5)
@@ -87,7 +87,7 @@ async def test_one_that_exits_before_the_other_at_a_reboot_gets_a_gap(fleet):
         assert await read(first, 2) == SENT
     async with fleet.running("reader") as node, node.subscribe("a.b") as first, node.subscribe("a.>") as second:
         assert await read(first) == []
-        assert await read(second) == [Lagged(len(SENT))]
+        assert await read(second) == SENT
 
 
 @in_a_fleet
@@ -142,16 +142,14 @@ async def test_one_whose_node_has_lost_its_right_meanwhile_gets_nothing(fleet):
 
 
 @in_a_fleet
-async def test_messages_beyond_the_bound_become_a_gap(fleet):
+async def test_a_backlog_beyond_the_memory_comes_from_disk(fleet):
     backlog = [*SENT, *numbers(300)]
     await leave_a_backlog(fleet)
     await publish(fleet, backlog[len(SENT) :])
     async with fleet.running("reader", delivery_queue_bytes_max=2**16) as node, node.subscribe("a.b") as first:
         assert await read(first, 10) == backlog
         async with node.subscribe("a.b") as second:
-            gap, *kept = await read(second, 5)
-    assert kept
-    assert kept == backlog[: -gap.count]
+            assert await read(second, 5) == backlog
 
 
 def take_image(fleet):
@@ -168,7 +166,7 @@ BUFFERS = {"large": {}, "dropping": {"buffer_items": 2}, "on disk": {"buffer_byt
 
 @pytest.mark.parametrize("buffer", BUFFERS)
 @pytest.mark.parametrize("has_crashed", [False, True])
-def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed, buffer):
+def test_one_that_was_behind_the_other_goes_on_where_it_was(tmp_path, has_crashed, buffer):
     async def story(fleet):
         async with (
             fleet.running("reader") as node,
@@ -183,8 +181,7 @@ def test_one_that_was_behind_the_other_gets_a_gap(tmp_path, has_crashed, buffer)
             crash_at_image(fleet)
         async with fleet.running("reader") as node, node.subscribe("a.b") as fast, node.subscribe("a.>") as slow:
             assert await read(fast) == []
-            assert await read(slow) == [Lagged(len(SENT))]
-            assert node.counters()["delivery_messages_missed_at_restart"] == len(SENT)
+            assert await read(slow) == ([Lagged(3), *SENT[3:]] if buffer == "dropping" else SENT)
 
     in_a_fleet(story)(tmp_path)
 
@@ -213,19 +210,19 @@ def test_one_that_has_caught_up_before_a_crash_gets_no_gap(tmp_path, buffer, is_
 
 
 @in_a_fleet
-async def test_a_gap_lasts_until_its_program_has_read_it(fleet):
+async def test_a_backlog_lasts_until_its_program_has_read_it(fleet):
     await leave_a_backlog(fleet)
     async with fleet.running("reader") as node, node.subscribe("a.b") as first:
         assert await read(first, 10) == SENT
     async with fleet.running("reader") as node, node.subscribe("a.>"):
         await trio.sleep(1)
-    for expected in [Lagged(len(SENT))], []:
+    for expected in SENT, []:
         async with fleet.running("reader") as node, node.subscribe("a.>") as second:
             assert await read(second, 1) == expected
 
 
 @pytest.mark.parametrize("buffer_items", [2, 100])
-def test_one_that_a_later_program_has_overtaken_gets_a_gap(tmp_path, buffer_items):
+def test_one_that_a_later_program_has_overtaken_misses_nothing(tmp_path, buffer_items):
     async def story(fleet):
         async with fleet.running("reader") as node, node.subscribe("a.b"), node.subscribe("a.>"):
             await trio.sleep(5)
@@ -237,7 +234,7 @@ def test_one_that_a_later_program_has_overtaken_gets_a_gap(tmp_path, buffer_item
                 take_image(fleet)
         crash_at_image(fleet)
         async with fleet.running("reader") as node, node.subscribe("a.>") as slow:
-            assert await read(slow) == [Lagged(len(SENT))]
+            assert await read(slow) == SENT
 
     in_a_fleet(story)(tmp_path)
 

@@ -88,12 +88,12 @@ def test_a_session_gets_one_copy_when_the_log_is_faster_than_gossip(both_ways, m
 @pytest.mark.long_except("publish-True")
 @pytest.mark.parametrize("is_stuck", [True, False])
 @pytest.mark.parametrize("kind", ["mqtt2", "publish"])
-def test_the_slower_program_of_a_killed_node_hears_what_it_lacks_of_gossip(kind, is_stuck, gossip_first):
+def test_the_slower_program_of_a_killed_node_gets_what_gossip_has_brought(kind, is_stuck, gossip_first):
     readers = Actor("fast", "program", 1, "topic"), Actor("slow", "program", 1, "topic")
     faults = [Step(0, "stuck", 1, "slow", 10), Step(8.5, "crash", 1, "slow", 5)] if is_stuck else []
     history = between_two_members(kind, readers, *faults, Step(8, "kill", 1, lasts_s=3))
     told = sum(each.detail.count for each in history.events if (each.who, each.what) == ("slow", "gap"))
-    assert (numbers_of(history, "slow"), told) == (([6], 5) if is_stuck else ([1, 2, 3, 4, 5, 6], 0))
+    assert (numbers_of(history, "slow"), told) == ([1, 2, 3, 4, 5, 6], 0)
 
 
 @pytest.mark.long_except("mqtt2-session", "publish-other")

@@ -184,6 +184,8 @@ class ConfirmMessages(Call, frozen=True, kw_only=True):
 
     handled: int
     error: str | None = None
+    gaps: int = 0
+    """As in the last line that has asked for a confirmation. An unconfirmed gap comes again after a restart."""
 
 
 class StreamCall(OptionalPayloadCall, frozen=True, kw_only=True):

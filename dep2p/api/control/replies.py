@@ -628,6 +628,8 @@ class ConfirmLine(Reply, frozen=True, kw_only=True):
     """GET /v1/topics/{topic}/messages with ``confirm``: report the handled messages under this reader's id."""
 
     confirm: str
+    gaps: int | UnsetType = UNSET
+    """How many gaps of reliable messages have come before this line, if any."""
 
 
 class DeliveryReceipt(Reply, frozen=True, kw_only=True):

@@ -4,10 +4,10 @@ import hmac
 import logging
 from functools import cache
 from typing import Final
-from urllib.parse import unquote
 
 from dep2p.api.control.link import QueuePublishOp
 from dep2p.base.concurrency.imports import import_in_thread
+from dep2p.daemon.api.caller_names import program_of, subscriber_of
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.link.operation import operations_of
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
@@ -38,6 +38,7 @@ from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken
 from dep2p.errors import AccessDeniedError
 from dep2p.node.queue_store import load_queue_modules
 from dep2p.protocols.control_link.opening import LINK_PATH, LINK_PROTOCOL, MEMBER_LINK_PATH
+from dep2p.pubsub.subscription import SUBSCRIBER
 from dep2p.tracing.event_log import PROGRAM
 
 _logger = logging.getLogger("dep2p.daemon.control")
@@ -51,8 +52,6 @@ async def openapi(_control: Control, _request: HttpRequest) -> ASGIApp:
     return HttpResponse(openapi_document(all_routes()), "application/json")
 
 
-_OWN_AGENT: Final = "dep2p-client ("
-_PROGRAM_CHARS_MAX: Final = 80
 _QUEUE_PREFIX: Final = "/v1/queue"
 """The path prefix of the queue routes, which are loaded on the first call."""
 _ROUTES: Final = [
@@ -122,7 +121,8 @@ class ControlApp:
         try:
             issued = self._check_caller(scope)
             if UPGRADE in scope.get("extensions", ()):  # calls over a link inherit the name from its opening
-                PROGRAM.set(_program_of(scope, issued))
+                PROGRAM.set(program_of(scope, issued))
+                SUBSCRIBER.set(subscriber_of(scope, issued))
             if _asks_for_link(scope, LINK_PATH):
                 credentials = [header for header in scope["headers"] if header[0] in (b"host", b"authorization")]
                 scope["extensions"][UPGRADE](ControlLink(self.link_api, issued, credentials))
@@ -188,15 +188,6 @@ class ControlApp:
         ):
             raise Problem("D1008", "the bearer token is missing or wrong")
         return None
-
-
-def _program_of(scope: Scope, issued: IssuedToken | None) -> str:
-    """Name the caller by its User-Agent, in which dep2p's client gives its script and process id, and by its token."""
-    agent = next((value for name, value in scope["headers"] if name == b"user-agent"), b"").decode("latin-1")
-    if agent.startswith(_OWN_AGENT):
-        agent = unquote(agent.removeprefix(_OWN_AGENT).removesuffix(")"))
-    name = "".join(filter(str.isprintable, agent[:_PROGRAM_CHARS_MAX])) or "an HTTP client"
-    return name if issued is None else f"{name}, token {issued.name}"
 
 
 def _asks_for_link(scope: Scope, path: str) -> bool:

@@ -102,7 +102,7 @@ class RetainedSubscription(Subscription):
         if stamp and stamp <= stamp_max() and message.sender is not None:
             version = (stamp, message.seqno or 0, peer_id_bytes(message.sender))
             if not self._advance(message.topic, version, bool(message.body), wall_ms()):
-                self._owner.message_handled(message.id)
+                self._outcomes.message_handled(message.id)
                 return
         super().put(message)
 

@@ -8,6 +8,7 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from hashlib import sha256
 from typing import Final
 
 import trio
@@ -20,6 +21,8 @@ from dep2p.daemon.node_interface import MessagingInterface, StreamInterface
 from dep2p.daemon.problems import Problem
 from dep2p.errors import AccessDeniedError, Dep2pError, NoHandlerError, RequestTimeoutError
 from dep2p.protocols.control_link.opening import CONTROL_STREAM, LINK_PROTOCOL, MEMBER_TOKEN_HEADER, SILENCE_MAX_S
+from dep2p.protocols.delivery.seats.parts import SeatOwner
+from dep2p.pubsub.subscription import SUBSCRIBER
 from dep2p.tracing.event_log import PROGRAM
 from dep2p.types import PeerId
 
@@ -27,6 +30,7 @@ _logger = logging.getLogger("dep2p.daemon.control")
 
 _ADMITTED: Final = b"ok"
 _REFUSED: Final = b"refused"
+_NAME_CHARS_MAX: Final = 128
 _LINKS_MAX: Final = 64
 _ITEM_BYTES: Final = 16_384
 """An item arrives whole or not at all, and a client on a thin link must see progress."""
@@ -65,6 +69,12 @@ class _ItemBytes(trio.abc.Stream):
         await trio.lowlevel.checkpoint()
 
 
+def _subscriber_of(stream: StreamInterface) -> SeatOwner:
+    """Name a program as its own daemon does, together with that member and its token here."""
+    name, process = (str(stream.headers.get(each, ""))[:_NAME_CHARS_MAX] for each in ("program", "process"))
+    return SeatOwner(f"{name} {stream.peer} {sha256(stream.body).hexdigest()[:8]}", process)
+
+
 def serve_members(control: Control, link_for: Callable[[bytes], ControlLink]) -> Callable[[], None]:
     """Serve links in every realm, now and later; return the function that ends it."""
 
@@ -77,6 +87,7 @@ def serve_members(control: Control, link_for: Callable[[bytes], ControlLink]) ->
             return
         _logger.info("a member opened a control link", extra={"peer": stream.peer})
         PROGRAM.set(f"a program at the member {stream.peer}")
+        SUBSCRIBER.set(_subscriber_of(stream))
         await stream.send(_ADMITTED)
         try:
             await link.run(_ItemBytes(stream), b"")
@@ -150,10 +161,11 @@ async def _verdict(stream: StreamInterface) -> bytes:
 async def _hold_stream(
     messaging: MessagingInterface, peer: PeerId, token: bytes, *, task_status: trio.TaskStatus[ForwardedLink]
 ) -> None:
-    link = None
+    link, owner = None, SUBSCRIBER.get()
+    headers = {"program": owner.name, "process": owner.process}
     try:
         async with messaging.stream(
-            peer, CONTROL_STREAM, token, headers=None, open_timeout_s=SILENCE_MAX_S / 2, idle_timeout_s=math.inf
+            peer, CONTROL_STREAM, token, headers=headers, open_timeout_s=SILENCE_MAX_S / 2, idle_timeout_s=math.inf
         ) as stream:
             if await _verdict(stream) != _ADMITTED:
                 raise Problem("D1008", f"the member {peer} refuses the token: it is wrong, revoked or expired")

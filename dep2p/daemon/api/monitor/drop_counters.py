@@ -261,8 +261,18 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_messages_dropped_slow_program", "drops", "topics",
-        "A slow subscription missed reliable messages that another one had handled: it ended, or the outbox was full",
+        "A slow subscription missed reliable messages that another one had handled, because the outbox was full",
         "Speed up its program, or raise limits.delivery_disk_bytes_max.",
+    ),
+    ShownCounters(
+        "delivery_seat_messages_not_stored", "refusals", "topics",
+        "The outbox has no room for the backlog of a slow subscription, which may get a gap instead",
+        "Speed up its program, free some disk space, or raise limits.delivery_disk_bytes_max.",
+    ),
+    ShownCounters(
+        "delivery_messages_expired_in_seat", "drops", "topics",
+        "Reliable messages had expired when their program subscribed again",
+        "Publish them with a longer ttl_s, or speed up the program.",
     ),
     ShownCounters(
         "delivery_parcels_refused_full", "refusals", "outbox",
@@ -276,8 +286,8 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_messages_missed_at_restart", "drops", "topics",
-        "A program may have missed messages at this node's restart, because a faster program had confirmed them",
-        "Capture the topic and use durable names. For a large backlog, raise limits.delivery_queue_bytes_max.",
+        "A program may have missed messages at a restart: it came back late, or another has its script and filter",
+        "Give each program a script of its own, or capture the topic and use durable names.",
     ),
     ShownCounters(
         "delivery_programs_returned_late", "drops", "log",

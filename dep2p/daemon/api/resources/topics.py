@@ -107,12 +107,12 @@ class TopicTable:
         self.histories: dict[str, HistorySubscription] = {}
         """Those of them that read from a capture."""
 
-    def confirm(self, reader: str, handled: int, failure: str | None = None) -> None:
+    def confirm(self, reader: str, handled: int, failure: str | None = None, gaps: int = 0) -> None:
         """Note that a reader has handled its first ``handled`` messages. Raises :class:`Problem` D5011, D1005."""
         if reader not in self.unconfirmed:
             raise Problem("D5011", f"no subscription {reader[:40]!r} is waiting for a confirmation: it may have ended")
         try:
-            self.unconfirmed[reader].confirm(handled, failure)
+            self.unconfirmed[reader].confirm(handled, failure, gaps)
         except ValueError as error:
             raise Problem("D1005", f"'handled' {error}", field="handled") from None
 
@@ -371,7 +371,7 @@ class TopicLines:
 
     def _line(self, item: TopicMessage | Lagged) -> TopicLine | ConfirmLine | CaughtUpLine | dict[str, object]:
         if isinstance(item, ConfirmationWanted):
-            return ConfirmLine(confirm=self._id)
+            return ConfirmLine(confirm=self._id, gaps=self._table.unconfirmed[self._id].gaps_passed or UNSET)
         if isinstance(item, CaughtUp):
             self._is_complete = self._reading.catch_up is not None and not self._reading.catch_up.is_live
             return CaughtUpLine(caught_up=True)

@@ -1,0 +1,147 @@
+"""A subscription's seat outlives its program, and goes to the next process of its script."""
+
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+import trio
+from msgspec import msgpack
+
+from dep2p import Lagged
+from dep2p.client.confirmation import HandledMessages, TopicReader
+from dep2p.daemon.api.caller_names import subscriber_of
+from dep2p.errors import StoreFullError
+from dep2p.pubsub.subscription import SUBSCRIBER
+from tests.delivery.test_log import in_a_fleet, numbers, read
+from tests.delivery.test_returning_programs import SENT, publish
+
+
+@asynccontextmanager
+async def program(node, script, pid, pattern="a.>", **options):
+    agent = f"dep2p-client ({script}, pid {pid})".encode()
+    before = SUBSCRIBER.set(subscriber_of({"headers": [(b"user-agent", agent)]}, None))
+    async with node.subscribe(pattern, **options) as messages:
+        SUBSCRIBER.reset(before)
+        await trio.sleep(1)
+        yield messages
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "pause_s", "expected"),
+    [
+        (("slow.py", 2), ("slow.py", 3), 50, SENT),
+        (("slow.py", 2), ("slow.py", 3), 70, []),
+        (("slow.py", 2), ("other.py", 3), 0, []),
+        (("pytest", 2), ("pytest", 2), 0, []),
+        (("dep2p", 2), ("dep2p", 3), 0, []),
+    ],
+)
+def test_only_the_next_process_of_a_script_takes_its_seat(tmp_path, first, second, pause_s, expected):
+    async def story(fleet):
+        async with program(fleet.hub, "fast.py", 1) as fast:
+            async with program(fleet.hub, *first):
+                await publish(fleet, SENT[:3])
+            await publish(fleet, SENT[3:])
+            assert await read(fast, 1) == SENT
+            await trio.sleep(pause_s)
+            async with program(fleet.hub, *second) as messages:
+                assert await read(messages, 5) == expected
+        assert not fleet.hub.losses.unacknowledged
+
+    in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_a_process_that_overlaps_its_predecessor_is_told_what_it_lacks(fleet):
+    async def run_old(task_status):
+        async with program(fleet.hub, "slow.py", 2):
+            task_status.started()
+            await trio.sleep(10)
+
+    async with program(fleet.hub, "fast.py", 1) as fast, trio.open_nursery() as nursery:
+        await nursery.start(run_old)
+        await publish(fleet, SENT)
+        await read(fast, 1)
+        async with program(fleet.hub, "slow.py", 3) as new:
+            assert await read(new, 20) == [Lagged(len(SENT))]
+
+
+@in_a_fleet
+async def test_a_renamed_script_gets_a_copy_after_a_reboot_and_expired_messages_are_a_gap(fleet):
+    async with fleet.running("r") as node, program(node, "fast.py", 1) as fast, program(node, "slow.py", 2):
+        await fleet.hub.publish_reliably("a.b", b"old command", ttl_s=20)
+        await publish(fleet, SENT)
+        await read(fast, 1)
+    await trio.sleep(30)
+    async with fleet.running("r") as node, program(node, "new.py", 3) as new, program(node, "slow.py", 4) as slow:
+        assert await read(new, 5) == await read(slow, 5) == [Lagged(1), *SENT]
+        async with program(node, "fast.py", 5) as fast:
+            assert await read(fast, 5) == []
+
+
+@in_a_fleet
+async def test_a_body_is_stored_once_for_all_seats_and_leaves_memory(fleet):
+    sent = [each * 100_000 for each in numbers(6)]
+    async with (
+        fleet.running("r") as node,
+        program(node, "fast.py", 1) as fast,
+        program(node, "slow.py", 2, buffer_bytes=1) as slow,
+        program(node, "other.py", 3, "a.b", buffer_bytes=1) as other,
+    ):
+        store = node.delivery().context.journal.store
+        before = store.used_bytes
+        await publish(fleet, sent)
+        await read(fast, 1)
+        assert 500_000 < store.used_bytes - before < 700_000
+        assert node.delivery().topics.parts.programs._table.memory_bytes == 0
+        assert await read(slow, 5) == await read(other, 5) == sent
+        assert store.used_bytes - before < 50_000
+
+
+@in_a_fleet
+async def test_on_a_full_disk_the_receipts_come_and_a_reboot_leaves_a_gap(fleet):
+    async with fleet.running("r") as node, program(node, "fast.py", 1) as fast, program(node, "slow.py", 2):
+        reserve = node.delivery().context.journal.store._reserve
+        with patch.object(reserve, "fill", side_effect=StoreFullError("no room")):
+            await publish(fleet, SENT[:3])
+            await read(fast, 10)
+        assert not fleet.hub.delivery().outbox()
+        assert node.counters()["delivery_seat_messages_not_stored"] == 3
+        await publish(fleet, SENT[3:])
+        await read(fast, 1)
+    async with fleet.running("r") as node, program(node, "slow.py", 3) as slow:
+        assert await read(slow, 5) == [Lagged(3), *SENT[3:]]
+        assert [each.count for each in node.losses.unacknowledged] == [3]
+
+
+@in_a_fleet
+async def test_the_gap_that_the_previous_release_has_stored_reaches_its_programs(fleet):
+    async with fleet.running("r") as node:
+        node.delivery().context.note("vacancies a.>", msgpack.encode([2, 7]))
+    async with fleet.running("r") as node, program(node, "one.py", 1) as one, program(node, "two.py", 2) as two:
+        assert await read(one, 1) == await read(two, 1) == [Lagged(7)]
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_gap_in_the_socket_of_a_program_counts_until_it_is_confirmed(tmp_path, is_confirmed):
+    async def story(fleet):
+        async with fleet.running("r") as node, program(node, "hung.py", 1) as messages:
+            unconfirmed = messages.pass_on()
+            await fleet.hub.publish_reliably("a.b", b"", ttl_s=5)
+            assert Lagged(1) in await read(messages, 600)
+            unconfirmed.confirm(0, None, is_confirmed)
+        async with fleet.running("r") as node, program(node, "hung.py", 2) as messages:
+            assert await read(messages, 5) == ([] if is_confirmed else [Lagged(1)])
+
+    in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_a_client_skips_what_it_has_handled_on_a_lost_connection(fleet):
+    async with fleet.hub.subscribe("a.>") as messages:
+        await publish(fleet, SENT)
+        got = [await anext(messages) for _ in SENT]
+    lost, handled = TopicReader(None, "id"), HandledMessages()
+    lost.add(got[:3])
+    handled.add(lost)
+    assert handled.skip(got[1:]) == got[3:]
