@@ -56,6 +56,8 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     is_from_client: bool = False
     is_provisional: bool = False
     """Whether this node is out of touch, and keeps a copy for the readers that it has yet to learn."""
+    is_learning: bool = False
+    """Whether it is learning them just now. Gossip would bring one this message before its backfill."""
     has_undeclared: bool = False
     """See `Addressees.has_undeclared`."""
     version: int = 0
@@ -165,6 +167,8 @@ class ReaderLanes:
 
     def needs_gossip(self, audience: Audience) -> bool:
         """Whether a subscriber is no reader, or one that the log has never reached with records."""
+        if audience.is_learning:
+            return False
         if audience.present == audience.readers:
             return len(audience.readers) <= MARKS_MAX and not all(map(self._is_served, audience.readers))
         readers: Collection[PeerId] = set(audience.readers)

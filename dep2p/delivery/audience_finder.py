@@ -121,6 +121,7 @@ class AudienceFinder:
             wait_for=publish.wait_for,
             has_undeclared=found.has_undeclared,
             is_provisional=not is_in_touch,
+            is_learning=not is_in_touch and self._touch.is_answer_expected(),
             version=self.version,
         )
 
@@ -155,6 +156,7 @@ class AudienceFinder:
             is_from_client=True,
             has_undeclared=found.has_undeclared,
             is_provisional=not is_in_touch,
+            is_learning=not is_in_touch and self._touch.is_answer_expected(),
             version=self.version,
         )
         return self._with_vacancies(audience, topic, replaced)

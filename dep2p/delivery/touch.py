@@ -83,7 +83,7 @@ class RealmTouch:
         if self.knows(topic) or (self._is_answer_overdue and not waits_again):
             return
         with trio.move_on_after(timeout_s) as scope:
-            while not self.knows(topic) and self._is_answer_expected():
+            while not self.knows(topic) and self.is_answer_expected():
                 with trio.move_on_after(_LOOK_S):  # a dial fails without an event
                     await self._waiting.wait()
         self._is_answer_overdue = scope.cancelled_caught
@@ -93,7 +93,8 @@ class RealmTouch:
         """Whether the node has only just begun to look for its members."""
         return trio.current_time() < self._started_s + _STARTING_S
 
-    def _is_answer_expected(self) -> bool:
+    def is_answer_expected(self) -> bool:
+        """Whether a neighbour is telling this node the readers, or is about to."""
         host, topology = self._host, self._topology
         if self._hubs.is_leaf:
             return bool(topology.hubs()) or (self.is_starting and topology.expects_hub())

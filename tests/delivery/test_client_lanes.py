@@ -5,7 +5,10 @@ import trio
 
 from dep2p import Identity
 from dep2p.daemon.mqtt.headers import native_headers
+from dep2p.delivery.audience import ReaderLanes
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES
+from dep2p.protocols.delivery.readers.exchange import EqualExchange
+from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.protocols.delivery.sender_keys import will_id_for
 from dep2p.protocols.mqtt.packets import MqttMessage
 from tests.delivery.test_changing_readers import capture, history
@@ -38,6 +41,43 @@ async def test_a_reading_keeps_its_time_at_a_site_that_first_starts_offline(flee
         assert reading.received_at_s - reading.published_at_s > 99
 
 
+def test_a_reading_during_the_first_exchange_of_readers_does_not_overtake_the_offline_ones(tmp_path, monkeypatch):
+    """The site has learnt of a subscriber that it has never reached, and not yet of the capture."""
+
+    async def story(fleet):
+        await capture(fleet.hub)
+        async with fleet.running("display") as display, display.subscribe("a.>"):
+            site_id = fleet.identities.setdefault("site", Identity.generate()).peer_id
+            for each in (fleet.hub, display):
+                fleet.network.partition(each.peer_id, site_id)
+            async with fleet.running("site") as site:
+                await publish(site, "sensor", "a.temp", b"0")
+                known, held, handle = site.delivery().topics.readers.known, [], EqualExchange.handle
+
+                def hold_back(exchange, message):
+                    is_late = held or isinstance(message, TableNews)
+                    is_display = isinstance(message, TableNews) and not message.table.rows[0].is_capture
+                    if known in vars(exchange).values() and is_late and not is_display:
+                        held.append(message)
+                    else:
+                        handle(exchange, message)
+
+                monkeypatch.setattr(EqualExchange, "handle", hold_back)
+                monkeypatch.setattr(ReaderLanes, "_is_served", lambda *_: False)
+                fleet.network.heal()
+                await trio.sleep(70)
+                assert list(known.directory.of_topic("a.temp")) == [display.peer_id]
+                await publish(site, "sensor", "a.temp", b"1")
+                await trio.sleep(1)
+                monkeypatch.undo()
+                await fleet.cut(site, fleet.hub)
+                fleet.network.heal()
+                await trio.sleep(90)
+                assert await history(fleet.hub) == numbers(2)
+
+    in_a_fleet(story)(tmp_path)
+
+
 @pytest.mark.long_except("True")
 @pytest.mark.parametrize("is_leaf", [False, True])
 def test_clients_keep_their_lanes_through_a_restart_and_a_capture_its_one_order(tmp_path, is_leaf):
@@ -46,6 +86,8 @@ def test_clients_keep_their_lanes_through_a_restart_and_a_capture_its_one_order(
             await capture(reader)
             await trio.sleep(5)
         async with fleet.running("site", is_leaf=is_leaf) as site:
+            while not site.delivery().topics.touch.knows("a.>"):  # noqa: ASYNC110  (no client passes a backfill)
+                await trio.sleep(1)
             for body in numbers(70):
                 await publish(site, "sensor", "a.temp", body)
                 await trio.sleep(0.1)

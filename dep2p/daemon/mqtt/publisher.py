@@ -482,7 +482,7 @@ class RealmPublisher:
     def _reachable_of(self, audience: Audience) -> Audience:
         """Return the readers of a message of QoS 0. A capture takes it as a plain publish."""
         readers = [peer for peer in audience.readers if self._is_reachable(peer) or peer in audience.present]
-        return replace(audience, readers=readers, capturing=[], closing=(), is_provisional=False)
+        return replace(audience, readers=readers, capturing=[], closing=(), is_provisional=False, is_learning=False)
 
     def backlog_of(self, peer: PeerId) -> tuple[int, int]:
         """Return the number and the bytes of the clients' messages that wait in the log for a member."""
