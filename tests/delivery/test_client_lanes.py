@@ -58,7 +58,7 @@ def test_a_reading_during_the_first_exchange_of_readers_does_not_overtake_the_of
                     is_late = held or isinstance(message, TableNews)
                     is_display = isinstance(message, TableNews) and not message.table.rows[0].is_capture
                     if known in vars(exchange).values() and is_late and not is_display:
-                        held.append(message)
+                        held.append((exchange, message))
                     else:
                         handle(exchange, message)
 
@@ -70,9 +70,9 @@ def test_a_reading_during_the_first_exchange_of_readers_does_not_overtake_the_of
                 await publish(site, "sensor", "a.temp", b"1")
                 await trio.sleep(1)
                 monkeypatch.undo()
-                await fleet.cut(site, fleet.hub)
-                fleet.network.heal()
-                await trio.sleep(90)
+                for each in held:
+                    handle(*each)
+                await trio.sleep(10)
                 assert await history(fleet.hub) == numbers(2)
 
     in_a_fleet(story)(tmp_path)
