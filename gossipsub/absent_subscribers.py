@@ -16,7 +16,7 @@ SHUTDOWN_S: Final = 15.0
 RETURN_S: Final = 60.0
 """The time that a node has after its return for its programs to subscribe again."""
 _LONGEST_S: Final = 30 * 86_400.0
-"""No message lives longer."""
+"""The rows that are made from the data of 0.5.0 last so long, as their messages may."""
 _CACHED_MAX: Final = 1_024
 _PEERS_MAX: Final = 4_096
 _NAMES_MAX: Final = 1_048_576
@@ -31,7 +31,7 @@ class _Absent(Struct):
 
 
 class AbsentSubscribers:
-    """The subscriptions that members had when they disconnected, for ``keep_s`` seconds or the life of a message."""
+    """The subscriptions that members had when they disconnected, for ``keep_s`` seconds."""
 
     __slots__ = ("_absent", "_by_topic", "_ended", "_keep_s", "_names")
 
@@ -107,8 +107,8 @@ class AbsentSubscribers:
         self.peer_up(peer, now)
         return peer in self._absent
 
-    def of(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
-        """Return the remembered subscribers of a topic, by name or pattern, for a message that lives so long."""
+    def of(self, topic: str, now: float) -> list[PeerId]:
+        """Return the remembered subscribers of a topic, by name or pattern."""
         if not self._absent:
             return []
         if (found := self._by_topic.get(topic)) is None:
@@ -119,13 +119,8 @@ class AbsentSubscribers:
                 for peer, absent in self._absent.items()
                 if topic in absent.names or any(matches(pattern, topic) for pattern in absent.patterns)
             ]
-        earliest = now - max(self._keep_s, ttl_s)
+        earliest = now - self._keep_s
         return [peer for peer, absent in found if absent.until > now and absent.since > earliest]
-
-    def long_gone(self, topic: str, now: float) -> dict[PeerId, float]:
-        """Return the subscribers that only a long-lived message waits for, each with the length of its absence."""
-        away = {peer: now - self._absent[peer].since for peer in self.of(topic, now, _LONGEST_S)}
-        return {peer: away_s for peer, away_s in away.items() if away_s >= self._keep_s}
 
     def everyone(self, now: float) -> list[tuple[PeerId, Collection[str], float]]:
         """Return each peer with its subscriptions and the time at which it left."""

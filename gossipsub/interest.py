@@ -22,9 +22,9 @@ class RealmInterest:
         known = self._core.topics.get(name)
         return () if known is None else dict.fromkeys(known.readers())
 
-    def absent_subscribers(self, topic: str, now: float, ttl_s: float = 0.0) -> list[PeerId]:
-        """Return the peers that subscribed to a topic until they disconnected, a short time or ``ttl_s`` ago."""
-        return self._core.absent.of(topic, now, ttl_s)
+    def absent_subscribers(self, topic: str, now: float) -> list[PeerId]:
+        """Return the peers that subscribed to a topic until they disconnected, a short time ago."""
+        return self._core.absent.of(topic, now)
 
     def neighbour_towards(self, peer: PeerId) -> PeerId | None:
         """Return the first hop of the shortest way to a subscriber, which may be that subscriber."""

@@ -9,8 +9,8 @@ from msgspec import Struct
 from dep2p.api.receipts import needed_of
 from dep2p.delivery.client_lanes import ClientLanes
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.sender import PeerSender
 from dep2p.gossipsub.topic_types import WaitFor
@@ -91,11 +91,11 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
 class ReaderLanes:
     """Decides how a message reaches each of its readers."""
 
-    def __init__(self, log: MessageLog, known: KnownReaders, inferred: InferredReaders, membership: Membership) -> None:
+    def __init__(self, log: MessageLog, known: KnownReaders, seen: SeenSubscribers, membership: Membership) -> None:
         self.clients: ClientLanes = ClientLanes(log, known.directory)
         self._log = log
         self._directory = known.directory
-        self._was_reached = inferred.was_reached
+        self._was_reached = seen.was_reached
         self._is_reachable = known.is_up
         self._lacks_way = membership.topology.unreached.lacks_way
         self._job_lanes: dict[PeerSender, None] = {}

@@ -89,9 +89,9 @@ class ClientLanes:
         return next((each for each in lanes if not self._is_jammed(each)), usual)
 
     def _may_pass(self, peer: PeerId, topic: str) -> bool:
-        """A member of release 0.5.0 has no such lanes, and a capture's second copy needs room."""
+        """A capture's second copy needs room."""
         listing = self._directory.get(peer)
-        if peer == self._context.gate.rights.own or not listing.table.version or not self._log.bounds.has_spare_room:
+        if peer == self._context.gate.rights.own or not self._log.bounds.has_spare_room:
             return False
         return any(row.kind in (ReaderKind.PROGRAM, ReaderKind.SESSIONS) for row in rows_of_topic(listing.rows, topic))
 

@@ -77,8 +77,6 @@ class GapReports:
         self._reports: dict[PeerId, GapReport] = {}
         self.readers_of: Callable[[PeerId, str], Sequence[object]] = lambda _peer, _key: []
         """The declared programs of a member that a count concerns."""
-        self.declares: Callable[[PeerId], bool] = lambda _peer: False
-        """False for a member of release 0.5.0, which knows gaps only by topic."""
         self.on_untold: Callable[[PeerId], None] = lambda _peer: None
         """Told of a member that may have counts for which no message will come."""
         self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
@@ -86,7 +84,7 @@ class GapReports:
 
     def key_of(self, message: Receipt | LostMessage) -> str:
         """Return what the other methods take as the topic of a lost copy, which may be for some readers only."""
-        if message.head or not self.declares(PeerId(message.peer)):
+        if message.head:
             return message.topic
         group = decode_topic_record(message.body).group
         return GapSubject(message.topic, None if group is None else group.hex()).key

@@ -31,7 +31,7 @@ class MemberRoutes:
         self._gate = log.context.gate
         self._topology = log.context.gate.topology
         self._known = readers.known
-        self._inferred = readers.inferred
+        self._seen = readers.seen
         self._direct_max = direct_max
         self._make_mesh = make_mesh
         self._mesh: MeshAuthor | None = None
@@ -170,6 +170,6 @@ class MemberRoutes:
         if self._handover is None:
             from dep2p.delivery.forwarding.handover import Handover
 
-            self._handover = Handover(self._log, self._inferred, self._needs_holder)
+            self._handover = Handover(self._log, self._seen, self._needs_holder)
         self._handover.want(lane)
         return self._handover

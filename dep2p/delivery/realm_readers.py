@@ -16,6 +16,7 @@ from dep2p.delivery.previous_release.misplaced import move_misplaced
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.delivery.readers.own_table import OwnTable
+from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.reboot_gaps import RebootGaps
 from dep2p.delivery.record_entry import sent_to_marks
 from dep2p.delivery.succession import CaptureSuccession
@@ -63,11 +64,10 @@ class RealmReaders:
         self.known: KnownReaders = known
         self._own_table: OwnTable | None = None
         self._links = ReaderLinks(context, host, known, pubsub.hubs)
-        self.inferred: InferredReaders = InferredReaders(
-            log, pubsub, membership, known, self._links, subscribers, captures
-        )
-        self.touch: RealmTouch = RealmTouch(host, membership, pubsub.hubs, self._links, self.inferred)
-        self.lanes: ReaderLanes = ReaderLanes(log, known, self.inferred, membership)
+        self.seen: SeenSubscribers = SeenSubscribers(context, pubsub, membership, known, self._links)
+        self._inferred = InferredReaders(known, self._links, self.seen, captures, pubsub.hubs)
+        self.touch: RealmTouch = RealmTouch(host, membership, pubsub.hubs, self._links)
+        self.lanes: ReaderLanes = ReaderLanes(log, known, self.seen, membership)
         self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
         self._unaddressed = UnaddressedMessages(log, known, self.touch, self.lanes, self._backfill)
         inheritance = Inheritance(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
@@ -77,7 +77,6 @@ class RealmReaders:
         # In the order of their messages: what waits for another capture is older.
         known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
         context.gaps.readers_of = lambda peer, key: known.directory.get(peer).programs_of(GapSubject.parse(key))
-        context.gaps.declares = lambda peer: known.directory.get(peer).table.version > 0
         self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
         known.subscribers.append(self.reboot_gaps.on_listing)
         self.finder: AudienceFinder = AudienceFinder(
@@ -108,7 +107,8 @@ class RealmReaders:
         self._unaddressed.restore()
         self._backfill.resume()
         move_misplaced(self._log, self._backfill)
-        self.inferred.restore()
+        self.seen.restore()
+        self._inferred.restore()
 
     async def run(
         self, undeclared: list[ReaderRow], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -119,8 +119,9 @@ class RealmReaders:
             async with trio.open_nursery() as nursery:
                 self._own_table = OwnTable(self.known, self._pubsub.joined, self._captures, undeclared)
                 nursery.start_soon(self._own_table.run)
-                for serve in (self.known.run, self._links.run, self.inferred.run):
-                    await nursery.start(serve)
+                await nursery.start(self.known.run)
+                await nursery.start(self._links.run)
+                await nursery.start(self.seen.run, self._inferred.review)
                 if not self._pubsub.hubs.is_leaf:
                     self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
                 nursery.start_soon(self._unaddressed.run)
@@ -138,14 +139,15 @@ class RealmReaders:
         await JobMoves(self._log, self.known, self.lanes).run()
 
     def _on_loaded(self) -> None:
-        self.inferred.on_loaded()
+        self.seen.note_change()
+        self._inferred.on_loaded()
         self.known.discount_downtime()
         self.known.review_all()
         self.touch.start()
 
     def freeze(self) -> None:
         """Have messages go on waiting for this node's readers, because it stops."""
-        self.inferred.save()
+        self.seen.save()
         if self._log.context.journal.is_durable and self._own_table is not None:
             self._own_table.freeze()
             self._pubsub.interest.keep_own()

@@ -135,12 +135,7 @@ class CaptureSuccession:
             return
         for target, selection in self._lanes.of_rows(member, rows):
             if source.lane == UNCAPTURED_LANE or (source.lane == CLIENT_LANE) == (target.lane == CLIENT_LANE):
-                rule = LateCaptures(
-                    selection,
-                    mark_of(source.peer),
-                    before_s,
-                    is_undeclared=not self._directory.get(member).table.version,
-                )
+                rule = LateCaptures(selection, mark_of(source.peer), before_s)
                 self._backfill.plan(source, target, rule, first=first)
 
     def _is_replaced(self, ended: ReaderRow) -> bool:

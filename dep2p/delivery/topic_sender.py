@@ -19,9 +19,9 @@ from dep2p.delivery.audience_finder import BrokerShares, ProgramPublish
 from dep2p.delivery.entry import AppendedPublishes, TopicDraft
 from dep2p.delivery.job_feed import JobFeed
 from dep2p.delivery.member_routes import MemberRoutes
-from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.program_filters import ProgramFilters
 from dep2p.delivery.programs import ProgramFeed
+from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.realm_readers import RealmReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.sender import PeerSender
@@ -98,7 +98,7 @@ class DeliveryTopics:
         jobs = JobFeed(context, pubsub, resend)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
         self.readers: RealmReaders = RealmReaders(log, delivery.host, pubsub, membership, subscribers, captures)
-        self.inferred: InferredReaders = self.readers.inferred
+        self.seen: SeenSubscribers = self.readers.seen
         self.touch: RealmTouch = self.readers.touch
         self._known = self.readers.known
         self._lanes = self.readers.lanes
@@ -119,7 +119,7 @@ class DeliveryTopics:
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.delivery.forwarding.leaf import LeafUploads
 
-            log.uploads = uploads = LeafUploads(log, self.inferred, membership)
+            log.uploads = uploads = LeafUploads(log, self.seen, membership)
             self._tasks.append(uploads.parcels.run)
         elif not pubsub.hubs.is_leaf:
             log.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, self._make_mesh_author)
@@ -350,7 +350,7 @@ class DeliveryTopics:
         return publish in self._recent
 
     def _review_recent(self) -> None:
-        versions = self._finder.version, self.inferred.version, self._rights.version, self._membership.offers.version
+        versions = self._finder.version, self.seen.version, self._rights.version, self._membership.offers.version
         state = versions, self._pubsub.joined.readers_version, trio.current_time() // _RECENT_S
         if state != self._recent_state:
             self._recent, self._recent_state = {}, state

@@ -11,7 +11,6 @@ from typing import Final
 import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.host.interface import Host
 from dep2p.pubsub.hubs import PubSubHubs
@@ -25,9 +24,7 @@ _LOOK_S: Final = 0.05
 class RealmTouch:
     """Its waits only make receipts and errors exact. A message that outlasts them goes to `UnaddressedMessages`."""
 
-    def __init__(
-        self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks, inferred: InferredReaders
-    ) -> None:
+    def __init__(self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks) -> None:
         self.version: int = 0
         """Grows when an answer may have changed."""
         self.on_change: Callable[[], None] = lambda: None
@@ -36,11 +33,10 @@ class RealmTouch:
         self._topology = membership.topology
         self._hubs = hubs
         self._links = links
-        self._inferred = inferred
         self._waiting = WaitQueue()
         self._started_s = math.inf
         self._is_answer_overdue = False
-        links.on_change = inferred.on_change = self.changed
+        links.on_change = self.changed
 
     def start(self) -> None:
         """Note that the node begins to look for its members."""
@@ -60,7 +56,7 @@ class RealmTouch:
         """Whether the directory is up to date for all topics that `knows` was asked about."""
         if not self._membership.is_loaded:
             return False
-        return self._links.is_complete or self._inferred.is_complete or not self._topology.expects_informant()
+        return self._links.is_complete or not self._topology.expects_informant()
 
     @property
     def is_blind(self) -> bool:
@@ -72,7 +68,6 @@ class RealmTouch:
     def knows(self, topic: str) -> bool:
         """Whether the readers of a topic are known now. If not, a leaf asks for them."""
         self._links.want(topic)
-        self._inferred.want(topic)
         return self.is_complete
 
     async def learn(self, topic: str, timeout_s: float, *, waits_again: bool = False) -> None:

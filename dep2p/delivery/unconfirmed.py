@@ -25,7 +25,6 @@ from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.parcels import decoded, forwarding_frame
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.protocols.delivery.unconfirmed import ASKED_MAX, PlacesAsked, PlacesHandled, SentPlace
-from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
@@ -131,13 +130,10 @@ class UnconfirmedLosses:
         if _NOTE + peer not in context.notes:
             return True
         async with self._turns.setdefault(peer, trio.Lock()):
-            if peer != self._gate.rights.own and not self._gate.features(connection):
-                return False  # it has ended during an earlier question, and its member would pass for one of 0.5.0
             noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
             doubted = Counter[str](context.gaps.doubted.get(peer, ()))
-            can_answer = peer == self._gate.rights.own or READERS_FEATURE in self._gate.features(connection)
             question = PlacesAsked(list(asked))
-            answer = await self._request(connection, question) if asked and can_answer else PlacesHandled([], True)
+            answer = await self._request(connection, question) if asked else PlacesHandled([], True)
             if answer is None:
                 return False
             listed, handled = {each.id for each in self._log.lost.all()}, set(answer.indexes)

@@ -217,11 +217,11 @@ class TopicReaders:
         """Join a topic or pattern for a block, without becoming an expected reader. Raises as `PubSub.join`."""
         return self._viewers.viewing(name)
 
-    async def expected(self, topic: str, ttl_s: float = 0.0) -> list[PeerId]:
+    async def expected(self, topic: str) -> list[PeerId]:
         """Return the members that should get a message: the subscribers, and those that were until they went down."""
         await self._pubsub.hubs.learn_all(topic)
         await self._look_up(topic)
-        absent = self._pubsub.interest.absent_subscribers(topic, trio.current_time(), ttl_s)
+        absent = self._pubsub.interest.absent_subscribers(topic, trio.current_time())
         peers = self._readers(topic, await self._expected_back(absent))
         viewers = await self._viewers.among(peers, topic)
         return [peer for peer in peers if peer not in viewers or peer in absent]

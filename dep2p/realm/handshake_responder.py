@@ -21,7 +21,6 @@ from dep2p.errors import (
     WireError,
 )
 from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
-from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
     REQUIRED_FEATURES,
@@ -44,7 +43,7 @@ from dep2p.protocols.wire.frame import encode_error
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
 from dep2p.types import PeerId, RealmId, Rng
 
-FEATURES: Final = ("zstd", READERS_FEATURE, *REQUIRED_FEATURES)
+FEATURES: Final = ("zstd", *REQUIRED_FEATURES)
 """Features of this implementation. The same for all realms, or they would tell them apart."""
 RESPONDING_MAX: Final = 256
 """The most inbound handshakes in progress. Each holds a stream and a few hundred bytes."""

@@ -116,10 +116,6 @@ class Topology:
             LEAF_MARK in verified[each.id].features for each in self._handshakes.connections(peer)
         )
 
-    def has_feature(self, peer: PeerId, feature: str) -> bool:
-        """Whether a member's live record offers a feature."""
-        return self._overlay.has_mark(peer, feature)
-
     def kind_of(self, peer: PeerId) -> str:
         """Return ``hub``, ``leaf`` or ``full`` for a member or this node. A hub that serves only other sites is not
         known as one."""

@@ -59,8 +59,6 @@ class Distant:
                     self._add(hub, name, peer, report.hops, now)
                     continue
                 self._remove(hub, name, peer, reading, now)
-                if core.is_leaf and report.hops and reading is ReaderState.ENDED:
-                    core.absent.peer_down(peer, (name,), now - 60.0 * report.hops)
                 if report.answers and reading is ReaderState.ABSENT and peer == hub.peer:  # it has just restarted
                     core.absent.expect_back(peer, (name,), now)
             if name in hub.reported and hub.writable:

@@ -48,7 +48,7 @@ class HubReports:
         if not core.is_hub or state.role is None:
             return ()
         if state.is_leaf:
-            return tuple([one for watch in state.watches.items() for one in self._answers(state.peer, *watch, now)])
+            return tuple([self._answer(state.peer, *watch, now) for watch in state.watches.items()])
         if state.is_hub:
             return self.distances.snapshot(state)
         found: list[ReaderReport] = []
@@ -90,8 +90,7 @@ class HubReports:
                 self._fill_sample(name)
             self._watched[name].leaves[watch.extent][state.peer] = None
             state.watches[name] = watch.extent
-            for report in self._answers(state.peer, name, watch.extent, now):
-                self._tell((state.peer,), report)
+            self._tell((state.peer,), self._answer(state.peer, name, watch.extent, now))
 
     def end_watches(self, state: PeerState) -> None:
         """End all watches of a leaf."""
@@ -111,11 +110,6 @@ class HubReports:
             del leaves[extent][state.peer]
             if not any(leaves.values()):
                 del self._watched[name], self._names[bisect_left(self._names, name)]
-
-    def _answers(self, leaf: PeerId, name: str, extent: Extent, now: float) -> Iterator[ReaderReport]:
-        for peer, away_s in self._core.absent.long_gone(name, now).items() if extent is Extent.ALL else ():
-            yield ReaderReport(name, ((peer, ReaderState.ENDED),), hops=int(away_s // 60) + 1)
-        yield self._answer(leaf, name, extent, now)
 
     def _answer(self, leaf: PeerId, name: str, extent: Extent, now: float) -> ReaderReport:
         if extent is Extent.SAMPLE:

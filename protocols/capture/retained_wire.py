@@ -105,7 +105,7 @@ class ValuesCompared(Struct, frozen=True, omit_defaults=True):
 
     ranges: list[RangeSummary] = []
     now_us: Number | None = None
-    """The keeper's time, if it has taken a scope. One of release 0.5.0 takes none."""
+    """The keeper's time, if it has taken a scope."""
 
 
 class WantValues(Struct, frozen=True, tag_field="op", tag="want"):

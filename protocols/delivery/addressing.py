@@ -107,7 +107,7 @@ def _counts(row: ReaderRow, *, is_up: bool) -> bool:
 
 
 def _leave_choice_to_workers(found: Addressees) -> None:
-    """An undeclared reader may be a worker of release 0.5.0. Those all get the message, and agree who takes it."""
+    """An undeclared reader may be a worker. So all workers get the message, and agree who takes it."""
     workers = {peer: None for each in found.workers.values() for peer in each}
     workers |= {peer: None for each in found.groups.values() for peer in each.standing_by}
     found.readers = list(dict.fromkeys(found.readers) | workers)

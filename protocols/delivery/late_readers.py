@@ -118,16 +118,13 @@ class LateCaptures(Struct, frozen=True, tag="captures"):
     other_mark: bytes
     before_s: float
     """Later messages come by `LateReaders`."""
-    is_undeclared: bool
-    """Whether the member runs release 0.5.0, which would give its programs a second copy too."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         if not (waiting.is_due_at_capture(self.other_mark) and self.selection.of(waiting.record.topic)):
             return None
         if waiting.accepted_s >= self.before_s:
             return None
-        has_own_copy = mark in waiting.captured_by and mark != self.other_mark
-        return None if has_own_copy and self.is_undeclared else _for_captures(waiting.record)
+        return _for_captures(waiting.record)
 
 
 class InheritingReaders(Struct, frozen=True, tag="inheriting"):

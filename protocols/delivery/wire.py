@@ -24,8 +24,6 @@ WINDOW_MAX: Final = 65_536
 REASON_BYTES_MAX: Final = 256
 RANGES_MAX: Final = 4_096
 """Ranges in one ACK."""
-READERS_FEATURE: Final = "readers"
-"""Offered by a node that exchanges tables of readers, passes parcels through the mesh, and answers about losses."""
 
 BATCH_ITEMS_MAX: Final = 1_024
 """Messages in one ACK_REQUESTS."""

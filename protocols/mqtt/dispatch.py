@@ -171,7 +171,9 @@ class MqttDispatch:
 
     def _may_hand_out(self, group: SharedGroup, sites: list[MqttSite], job: MqttMessage) -> bool:
         active = group.active(sites)
-        if self.is_stopping and not (group.connected() or self.has_old_site(group, self.table.route(job.topic).name)):
+        if self.is_stopping and not (
+            group.connected() or self.has_undeclared_site(group, self.table.route(job.topic).name)
+        ):
             return bool(active) and all(each.backlog.has_room(2 * message_bytes(job)) for each in active)
         return bool(active or group.connected()) and not group.is_busy(sites)
 
@@ -229,8 +231,8 @@ class MqttDispatch:
             self.taken.forget(job.job_id)
         return not is_refused
 
-    def has_old_site(self, group: SharedGroup, name: str) -> bool:
-        """Whether one of a group's sites may run release 0.5.0, so that the log cannot give it a topic's jobs."""
+    def has_undeclared_site(self, group: SharedGroup, name: str) -> bool:
+        """Whether one of a group's sites has no table here yet, so that the log cannot give it a topic's jobs."""
         return not all(self.realm.has_table(each.peer, name) for each in group.sites)
 
     def reassign(self, session: MqttSession, now: float) -> None:

@@ -169,7 +169,7 @@ class Federation:
 
     def _keep_copy(self, site: MqttSite, entry: BacklogEntry, now: float) -> None:
         group, name = self._table.groups.get(entry.share), self._table.route(entry.message.topic).name
-        if self._realm.has_table(site.peer, name) and not (group and self._dispatch.has_old_site(group, name)):
+        if self._realm.has_table(site.peer, name) and not (group and self._dispatch.has_undeclared_site(group, name)):
             self._realm.keep_copy(site.peer, entry.share, entry.message)
         elif self.election.copies.has_room(entry.size_bytes):
             self.election.copies.keep(JobCopy(site.peer, entry.share, entry.message, is_taken=True), now)

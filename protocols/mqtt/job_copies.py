@@ -1,6 +1,6 @@
 """Copies of the jobs that another site should do. Each is kept until that site says that it has done the job.
 
-A site has such a copy when a `JobElection` selects another one, or it passes a job on beside a site of release 0.5.0.
+A site has such a copy when a `JobElection` selects another one, or it passes a job on before it has that site's table.
 Sites may disagree on whose turn it is. One that is asked about a job that it never took waives it, and the asker takes
 the job once all have done so, as in the mutual exclusion of Ricart and Agrawala (1981).
 """

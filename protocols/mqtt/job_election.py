@@ -1,6 +1,6 @@
 """Chooses the site for a job whose author has not: all sites get the message, and its id selects one of them.
 
-That is how release 0.5.0 serves all messages of programs. It remains for topics with such a member, and for the
+It serves topics with a reader whose table has yet to come, and the
 messages without an owner in the log: plain publishes, publishes to critical peers, and the wills of a lost site.
 """
 

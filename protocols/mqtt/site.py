@@ -53,7 +53,7 @@ class ListedSite(Struct, frozen=True, array_like=True):
 
     is_up: bool
     has_lanes: bool
-    """Always true. A leaf of release 0.5.0 reads it."""
+    """Always true. It only keeps the place of the next field."""
     interest: SiteInterest | None
     """None unless it is a leaf."""
 

@@ -60,9 +60,10 @@ FEATURE_BYTES_MAX: Final = 32
 LEDGER_FEATURE: Final = "ledger"
 """The feature by which a side says that the secret alone admits no peer. Only a peer that has proved it hears that."""
 
-OLDEST_RELEASE: Final = "0.5.0"
+OLDEST_RELEASE: Final = "0.6.0"
 """The oldest release whose nodes this one talks to."""
 REQUIRED_FEATURES: Final = (
+    "readers",
     "notifies",
     "idle-acks",
     "lanes",

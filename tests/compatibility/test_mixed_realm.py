@@ -76,7 +76,7 @@ async def test_a_daemon_of_0_4_0_is_refused_until_it_is_upgraded_and_then_gets_w
         async def problems(client):
             return (await client.realms())[0].problems
 
-        old_daemon = start(tree_of("0.4.0"), old_folder)
+        old_daemon = start(tree_of("0.5.0"), old_folder)
         start(THIS_TREE, new_folder)
         async with Client.open(data_dir=new_folder) as new:
             async with Client.open(data_dir=old_folder) as old:
@@ -88,7 +88,7 @@ async def test_a_daemon_of_0_4_0_is_refused_until_it_is_upgraded_and_then_gets_w
                 await until(lambda: problems(new))
                 await until(lambda: problems(old))
             assert too_old_text(peer) in await check(THIS_TREE, new_folder)
-            assert too_old_text(peer) in await check(tree_of("0.4.0"), old_folder)
+            assert too_old_text(peer) in await check(tree_of("0.5.0"), old_folder)
             await new.send(peer, "note", b"waited", reliable=True)
 
             old_daemon.terminate()

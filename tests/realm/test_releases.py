@@ -13,10 +13,11 @@ from dep2p.protocols.realm.handshake import too_old_text, withdrawn_auth_protoco
 from dep2p.protocols.realm.keys import length_prefixed
 from dep2p.protocols.realm.ledger.entries import InviteClaim, InviteWithdrawal, decode_entry, key_bytes, sign_entry
 from dep2p.protocols.realm.member_record import seal_fitting
+from dep2p.realm.handshake_responder import FEATURES
 from tests.realm.ledger.test_governance import meshed, problems, talks
 from tests.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
-FEATURES_OF_0_4 = ("zstd", "notifies", "idle-acks", "extensions", "ledger-notices", "ledger-excerpts", "lapsed", "hubs")
+FEATURES_OF_0_5 = tuple(each for each in FEATURES if each != "readers")
 EXTENSIONS = ((11, {"zone": [1, b"x"]}), (200, "later"))
 
 
@@ -89,19 +90,19 @@ async def test_a_peer_with_the_withdrawn_handshake_is_named_as_too_old(autojump_
         with pytest.raises(NotMemberError, match="is not in the realm"):
             await ann.connect(stranger)
         (problem,) = ann.membership.problems()
-        assert problem.startswith(f"{old.peer_id} runs a release of dep2p before 0.5.0")
+        assert problem.startswith(f"{old.peer_id} runs a release of dep2p before 0.6.0")
 
 
 @pytest.mark.parametrize("old_dials", [True, False])
-async def test_a_member_before_0_5_0_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
+async def test_a_member_before_0_6_0_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
     autojump_clock, caplog, old_dials
 ):
     caplog.set_level("INFO", "dep2p.realm")
     async with realm_nodes() as nodes:
-        ann, old = await nodes.add(), await nodes.add(features=FEATURES_OF_0_4)
+        ann, old = await nodes.add(), await nodes.add(features=FEATURES_OF_0_5)
         refusal = too_old_text(old.host.peer_id)
         for _ in range(12 if old_dials else 1):  # more than the failures that a peer is allowed
-            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.5\.0"):
+            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.6\.0"):
                 await (old.connect(ann) if old_dials else ann.connect(old))
         await until(lambda: refusal in (problems(old) if old_dials else failures_logged(caplog)))
         assert ann.membership.problems() == (refusal,) and not talks(ann, old)
@@ -113,7 +114,7 @@ async def test_a_member_before_0_5_0_is_refused_and_named_on_both_nodes_until_it
 
 async def test_an_old_node_of_another_realm_is_not_reported(autojump_clock):
     async with realm_nodes() as nodes:
-        ann, stranger = await nodes.add(), await nodes.add(OTHER, features=FEATURES_OF_0_4)
+        ann, stranger = await nodes.add(), await nodes.add(OTHER, features=FEATURES_OF_0_5)
         with pytest.raises(NotMemberError):
             await stranger.connect(ann)
         await trio.sleep(30)

@@ -45,7 +45,7 @@ DECIDING = {
     "delivery.gaps": ("_TOPICS_MAX",),
     "delivery.programs": ("_REMEMBERED_MAX",),
     "delivery.program_filters": ("_ENDED_MAX",),
-    "delivery.previous_release.inferred_readers": ("_PAUSE_S",),
+    "delivery.readers.seen_subscribers": ("_PAUSE_S",),
     "delivery.record_entry": ("_SENT_TO_MAX",),
     "delivery.sender": ("RESTART_S", "_LAST_DIAL_S"),
     "gossipsub.absent_subscribers": ("_PEERS_MAX", "_NAMES_MAX"),

@@ -12,7 +12,7 @@ import trio
 
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.store import BrokerStore
-from dep2p.delivery.previous_release.inferred_readers import SITE_KIND
+from dep2p.delivery.readers.seen_subscribers import SITE_KIND
 from dep2p.errors import Dep2pError, HandlerError
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.messaging.incoming import Request
@@ -68,7 +68,7 @@ class SiteLinks:
         self._messaging = joined.messaging
         self._values = joined.services.retained
         self._broker = broker
-        self._readers = joined.services.reliable_topics.inferred
+        self._readers = joined.services.reliable_topics.seen
         self._directory = broker.federation.directory
         self._ask_at_s = trio.current_time() + _HUB_S
         self._has_asked = False

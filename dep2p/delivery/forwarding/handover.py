@@ -7,7 +7,7 @@ import trio
 
 from dep2p.delivery.forwarding.uploads import ParcelUploads
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.sender import PeerSender
 from dep2p.host.interface import Connection
 from dep2p.protocols.rights.right_set import RightKind
@@ -21,7 +21,7 @@ _RETURN_S: Final = 3.0
 class Handover:
     """The `HolderChoice` of its parcels. It keeps its holder, which may have cursors, while that is as good as any."""
 
-    def __init__(self, log: MessageLog, known: InferredReaders, is_wanted: Callable[[PeerSender], bool]) -> None:
+    def __init__(self, log: MessageLog, known: SeenSubscribers, is_wanted: Callable[[PeerSender], bool]) -> None:
         self._is_wanted = is_wanted
         self.parcels: ParcelUploads = ParcelUploads(log, known, self)
         self._context = log.context

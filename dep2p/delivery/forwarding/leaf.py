@@ -10,7 +10,7 @@ import trio
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane, run_of
 from dep2p.delivery.forwarding.uploads import STALL_S, ParcelUploads
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.host.interface import Connection
@@ -29,7 +29,7 @@ _LOOKUPS_MAX: Final = QUERIES_MAX // 4
 class LeafUploads:
     """A `LaneUploads`, and the `HolderChoice` of its parcels."""
 
-    def __init__(self, log: MessageLog, known: InferredReaders, membership: Membership) -> None:
+    def __init__(self, log: MessageLog, known: SeenSubscribers, membership: Membership) -> None:
         self.parcels: ParcelUploads = ParcelUploads(log, known, self)
         self._log = log
         self._context = log.context

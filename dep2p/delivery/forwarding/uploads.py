@@ -16,12 +16,12 @@ from dep2p.delivery.forwarding.packing import Pages, first_to_go, pack_parcels
 from dep2p.delivery.forwarding.upload_link import UploadLink
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane, run_of
 from dep2p.delivery.log import MessageLog
-from dep2p.delivery.previous_release.inferred_readers import InferredReaders
+from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import Connection
-from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key
+from dep2p.protocols.delivery.lanes import lane_key
 from dep2p.protocols.delivery.parcels import ADDRESSES_MAX, LaneReport, ParcelUpload
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.protocols.rights.right_set import RightKind
@@ -63,7 +63,7 @@ class HolderChoice(Protocol):
 class ParcelUploads:
     """One holder at a time serves all lanes that are given to `offer` or `route`."""
 
-    def __init__(self, log: MessageLog, known: InferredReaders, choice: HolderChoice) -> None:
+    def __init__(self, log: MessageLog, known: SeenSubscribers, choice: HolderChoice) -> None:
         context = self._context = log.context
         self._log = log
         self._known = known
@@ -163,8 +163,6 @@ class ParcelUploads:
     def _record_for(self, holder: PeerId, message: Receipt) -> TopicRecord | None:
         """Return a message's record if the holder may see it."""
         if message.head or not self._context.gate.rights.allows(holder, RightKind.SUBSCRIBE, message.topic):
-            return None
-        if message.lane >= PARCEL_LANES.stop and self._known.is_old(holder):
             return None
         record = decode_topic_record(message.body)
         return record if record.run and record.served is None else None

@@ -18,7 +18,6 @@ from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.protocols.delivery.mesh import MESH_ADDRESS_BYTES, MESH_ADDRESSES_MAX, MeshMessage
 from dep2p.protocols.delivery.parcels import PARCEL_BYTES, decoded, forwarding_frame
-from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.protocols.wire.payload import payload_bytes_max
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
@@ -62,11 +61,9 @@ class MeshLinks:
         self._frame_bytes_max = payload_bytes_max(context.limits) + 2 * PARCEL_BYTES + addresses_bytes
 
     def send(self, peers: list[PeerId], message: MeshMessage) -> int:
-        """Queue a message for those neighbours that speak this protocol and have room; return how many they are."""
+        """Queue a message for those neighbours that have room; return how many they are."""
         encoded, count = msgpack.encode(message), 0
         for connection in filter(None, map(self._gate.verified_connection, peers)):
-            if READERS_FEATURE not in self._gate.features(connection):
-                continue
             if (outlet := self._outlets.get(connection.id)) is None:
                 outlet = self._outlets[connection.id] = _Outlet()
                 self._context.start(partial(self._write, connection, outlet))

@@ -1,1 +1,1 @@
-"""Adapters for members of release 0.5.0, which declare no readers. They go with the next release."""
+"""Takes over what earlier releases have left in the log."""

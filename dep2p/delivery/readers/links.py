@@ -28,7 +28,6 @@ from dep2p.protocols.delivery.readers.wire import (
     encode_readers_frame,
     readers_protocol,
 )
-from dep2p.protocols.delivery.wire import READERS_FEATURE
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame
 from dep2p.pubsub.hubs import PubSubHubs
@@ -100,14 +99,6 @@ class ReaderLinks:
         """Whether this node's invite names a member of which neither end of a link has heard."""
         return self._equals[link].is_among_newcomers and any(each != link.peer for each in self._topology.introducers)
 
-    def is_linked(self, peer: PeerId) -> bool:
-        """Whether a member sends its table itself."""
-        return peer in self._by_peer
-
-    def has_tables(self, connection: Connection) -> bool:
-        """Whether the peer speaks this protocol."""
-        return READERS_FEATURE in self._gate.features(connection)
-
     def want(self, topic: str) -> None:
         """On a leaf, hold the readers of a topic from now on."""
         if self._hubs.is_leaf and not is_in_scope(self.scope, topic):
@@ -123,7 +114,7 @@ class ReaderLinks:
     def _connection_to_link(self, peer: PeerId) -> Connection | None:
         """Return the connection on which this node, and not the peer, is to open a link."""
         connection, topology = self._gate.verified_connection(peer), self._topology
-        if connection is None or not self.has_tables(connection) or is_tunnelled(connection):
+        if connection is None or is_tunnelled(connection):
             return None
         if topology.is_leaf and topology.hubs():
             is_wanted = peer == topology.hubs()[0]

@@ -82,7 +82,7 @@ _STEPS_MAX: Final = 131_072
 _CROSSED_S: Final = 15.0
 """How long a reader waits for logs to repair each other when each lacks another message."""
 _OTHER_LANE_S: Final = 1.0
-"""How long it waits for the next missing message of an author of 0.5.0, whose other lane may be bringing it."""
+"""How long it waits for a missing message that an author has stored under 0.5.0: its other lane may be bringing it."""
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
 _REPLACED: Final = (

@@ -73,7 +73,6 @@ class _Partner:
         """Set if either of the two is a leaf, and the other has taken its scope."""
         self.scope: tuple[str, ...] | None = None
         """If this node is a leaf: its scope in their last complete comparison."""
-        self.takes_scope = True
         self.has_skipped = False
         """Whether the last comparison has left values to the logs. The next one leaves none."""
         self.is_slow = False
@@ -133,7 +132,7 @@ class ValueExchange:
             partner.woken.set()
 
     def _lacks_scope(self, peer: PeerId, partner: _Partner) -> bool:
-        is_told = self._topology.is_leaf and peer in self._chosen and partner.takes_scope
+        is_told = self._topology.is_leaf and peer in self._chosen
         return is_told and partner.scope is not self._keepers.scope
 
     async def until_current(self, names: Collection[str]) -> None:
@@ -178,7 +177,7 @@ class ValueExchange:
                 self._chosen[peer] = (connection and connection.id, rights.of(peer), rights.of(keepers.own))
                 if self._chosen[peer] != before.get(peer) or peer not in self._partners:
                     partner = self._partner(peer)
-                    partner.compare_at_s, partner.takes_scope = -math.inf, True
+                    partner.compare_at_s = -math.inf
                     partner.woken.set()
             self._has_chosen = True
             self._progress.wake_all()
@@ -302,7 +301,7 @@ class ValueExchange:
         scope = None
         # A full member that reaches no other keeper may choose a leaf, and would then send it every value.
         is_keeper = peer in self._chosen or not self._topology.is_leaf_peer(peer)
-        if self._topology.is_leaf and is_keeper and partner.takes_scope:
+        if self._topology.is_leaf and is_keeper:
             scope = self._keepers.scope
             partner.share = LeafShare(self._keepers.own, scope)
         elif not _is_leaf(peer, partner):
@@ -312,11 +311,7 @@ class ValueExchange:
         fetched: list[bytes] = []
         while request.ranges:
             reply = await self._keepers.ask(peer, request, ValuesCompared)
-            if request.scope is not None:
-                if reply.now_us is None:  # a keeper of release 0.5.0
-                    partner.takes_scope = False
-                    await self._compare_with(peer, partner, is_mutual=is_mutual)
-                    return
+            if request.scope is not None and reply.now_us is not None:
                 self._keepers.note_hub_time(min(reply.now_us, stamp_max()))
             missing = [key for key in reconciliation.take(reply.ranges) if key not in self._table.keys]
             if self._is_filling():

@@ -34,7 +34,7 @@ class ReaderKind(IntEnum):
     JOINED = 6
     """A program holds the topic, and has yet to subscribe. It counts only while its member is up."""
     UNDECLARED = 7
-    """Pub/sub shows a subscriber of whose kind nothing is known, as that of a member of release 0.5.0."""
+    """Pub/sub shows a subscriber of whose kind nothing is known, as while its table is on its way."""
     NOBODY = 8
     """The node is still in the topic after its last subscription, so pub/sub shows it as a subscriber."""
     SHARE = 9

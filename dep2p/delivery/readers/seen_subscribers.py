@@ -1,0 +1,149 @@
+"""Follows the subscribers that pub/sub shows, and which of them the log has had a way to.
+
+Both are stored: after a restart, a gather still expects the absent ones, and gossip still leaves the others to the log.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+from msgspec import Struct, msgpack
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.readers.links import ReaderLinks
+from dep2p.host.interface import Connection
+from dep2p.protocols.timing.steady_clock import EARLIEST_S
+from dep2p.pubsub.service import PubSub
+from dep2p.realm.interface import MemberEvent
+from dep2p.realm.membership import Membership
+from dep2p.types import PeerId
+
+SITE_KIND: Final = "$dep2p/mqtt"
+"""The kind of announcement by which a member says that it has an MQTT listener."""
+_NOTE: Final = "reader "
+_PAUSE_S: Final = 0.5
+_NAMES_PER_S: Final = 2_000
+"""A large realm is reviewed less often."""
+
+
+class SeenSubscriber(Struct, array_like=True):
+    """One member."""
+
+    names: list[str]
+    was_reached: bool
+    left_at_s: int = 0
+    """The Unix time since which it is absent; 0 while it is present."""
+
+
+class SeenSubscribers:
+    """Call `restore`, and then `run`."""
+
+    def __init__(
+        self, context: DeliveryContext, pubsub: PubSub, membership: Membership, known: KnownReaders, links: ReaderLinks
+    ) -> None:
+        self.version: int = 0
+        """Grows when a member, its connection or its subscriptions change."""
+        self.stored: dict[PeerId, SeenSubscriber] = {}
+        self._context = context
+        self._interest = pubsub.interest
+        self._membership = membership
+        self._known = known
+        self._links = links
+        self._reached: set[PeerId] = {membership.rights.own}
+        self._noted: set[PeerId] = set()
+        self._changed = trio.Event()
+
+    def was_reached(self, peer: PeerId) -> bool:
+        """Whether the log has had a way to a member, which then needs no gossip."""
+        return peer in self._reached or self._membership.verified_connection(peer) is not None
+
+    def note_reached(self, peer: PeerId) -> None:
+        """Note that the log has a way to a member, although this node may never have been connected to it."""
+        self._noted.add(peer)
+        if peer not in self._reached:
+            self._reached.add(peer)
+            self.note_change()
+
+    @property
+    def sites(self) -> list[PeerId]:
+        """The members that have an MQTT listener."""
+        return self._membership.announced(SITE_KIND).get(">", [])
+
+    def _unix_s(self, now: float) -> float:
+        return self._context.clock.unix_us(now) / 1e6
+
+    def away_s(self, reader: SeenSubscriber) -> float:
+        """Return for how long a subscriber has been absent."""
+        return max(0.0, self._unix_s(trio.current_time()) - reader.left_at_s) if reader.left_at_s >= EARLIEST_S else 0.0
+
+    def restore(self) -> None:
+        """Load the subscribers of the last run."""
+        now = trio.current_time()
+        for key, value in self._context.notes.items():
+            if key.startswith(_NOTE):
+                peer = PeerId(key.removeprefix(_NOTE))
+                reader = self.stored[peer] = msgpack.decode(value, type=SeenSubscriber)
+                self._interest.restore(peer, reader.names, now - self.away_s(reader))
+                if self._membership.topology.is_reachable(peer):
+                    self._interest.peer_up(peer, now)
+                if reader.was_reached:
+                    self._reached.add(peer)
+
+    async def run(
+        self, on_saved: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled."""
+        ends = self._membership.subscribe(self._on_member), self._membership.subscribe_verified(self._on_verified)
+        self._interest.on_change = self.note_change
+        try:
+            self.note_change()
+            task_status.started()
+            while True:
+                self._changed = trio.Event()
+                self.save()
+                on_saved()
+                await trio.sleep(_PAUSE_S + sum(len(each.names) for each in self.stored.values()) / _NAMES_PER_S)
+                with trio.move_on_at(self._interest.next_end_s()):
+                    await self._changed.wait()
+        finally:
+            for end in ends:
+                end()
+
+    def note_change(self) -> None:
+        """Have everything reviewed soon."""
+        self.version += 1
+        self._changed.set()
+        self._known.review_soon()
+        self._links.review_role()
+
+    def _on_verified(self, connection: Connection) -> None:
+        self._reached.add(connection.peer)
+        self.note_change()
+
+    def _on_member(self, event: MemberEvent) -> None:
+        """A member that is no neighbour also gets only a while to subscribe again."""
+        if event.kind == "up":
+            self._interest.peer_up(event.peer, trio.current_time())
+        elif event.kind == "down":
+            self._interest.left_again(event.peer, trio.current_time())
+        self.note_change()
+
+    def save(self) -> None:
+        """Store what has changed."""
+        if not self._membership.is_loaded:
+            return
+        now, before = trio.current_time(), self.stored
+        self.stored = {}
+        for peer, (names, since_s) in self._interest.everyone(now).items():
+            stored = before.pop(peer, None)
+            reader = self.stored[peer] = SeenSubscriber(names, self.was_reached(peer))
+            if since_s is not None:
+                reader.left_at_s = (stored and stored.left_at_s) or round(self._unix_s(now) - now + since_s)
+            if reader != stored:
+                self._context.note(_NOTE + peer, msgpack.encode(reader))
+            if reader.was_reached:
+                self._reached.add(peer)
+        for peer in before:
+            self._context.note(_NOTE + peer, None)
+        self._reached &= {self._known.own, *self.stored, *self._known.directory.members, *self.sites, *self._noted}
