@@ -81,7 +81,7 @@ def record_batches(options: SourceOptions, part: LogSlice) -> Iterator[pa.Record
         until=part.until,
         signed_headers=options.include_origin,
     )
-    with closing(QueueConnection(options)) as connection:
+    with closing(QueueConnection(msgspec.structs.replace(options, peer=part.peer or options.peer))) as connection:
         for page in pages(connection, request):
             missing -= page.count
             if page.sealed:
@@ -92,7 +92,7 @@ def record_batches(options: SourceOptions, part: LogSlice) -> Iterator[pa.Record
                 if repeats:
                     rows = rows.filter(pa.array([at not in repeats for at in rows["offset"].to_pylist()], pa.bool_()))
                 yield rows
-        if missing and options.reads_what_remains:
+        if missing and (options.reads_what_remains or part.reads_what_remains):
             first = connection.ask(FindOffsets(queue=options.queue, partition=part.partition)).until
             if first.log == part.until.log and first.offset > part.after:
                 return

@@ -4,6 +4,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from msgspec import Struct
@@ -32,6 +33,7 @@ from dep2p.errors import (
 )
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.hosts import HostedQueue, HostedQueues
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.spark.options import ConnectorOptions
 
@@ -83,6 +85,14 @@ class QueueConnection:
                 if field in str(error):
                     raise ConfigError(f"{use} needs dep2p 0.6: upgrade the daemon and the queue's host") from None
             raise
+
+    def hosts(self) -> list[HostedQueue]:
+        """Return the members that have a queue of this name, as far as the daemon tells. The owner is first."""
+        found: list[HostedQueue] = []
+        for path in (f"{queue_path(self.options.queue)}/hosts", "/v1/queue-hosts"):
+            with suppress(Dep2pError):  # the list of all queues needs a right of its own
+                found += run_blocking(self._calls.ask(HostedQueues, "GET", path)).queues
+        return [each for each in found if each.name == self.options.queue]
 
     def post(self, route: str, body: Struct, reply: type[S], timeout_s: float = ANSWER_TIMEOUT_S) -> S:
         """Call a route below the queue's path."""

@@ -1,18 +1,21 @@
 """Lets a stream move to another copy of a capture, by the `Position` with which durable subscriptions do.
 
-The driver passes the author and seqno of each message through that position, which the checkpoint stores. In another
-copy it starts at the first message, and the tasks leave out those that the position has had.
+The driver passes the author and seqno of each message through that position, which the checkpoint stores. It does so
+from the start, because a copy may be created while the stream is stopped. In another copy it goes on at the first
+message that the position has not had, and the tasks leave out later ones that it has.
 """
 
+import math
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Final
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, QueueMessageNotFoundError
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.attributes import repaired_us
@@ -25,9 +28,17 @@ from dep2p.spark.planning import ALL, LogSlice, report_loss
 
 _OVERLAP_S: Final = 5.0
 """Copies store a message at slightly different times."""
+_FETCH_POLL_S: Final = 1.0
+_LEFT_MAX: Final = 16
+_RUN_MAX: Final = 32_768
 _UNJOINED: Final = (
     "this copy of the capture begins after the last message that the query has read from another, so messages between "
-    "them may be missing. Read a copy with a longer retention"
+    "them may be missing, as when a queue is created again. Read a copy with a longer retention"
+)
+_NOT_PORTABLE: Final = (
+    "the position has only the offsets of another log, as releases before 0.7.0 stored it: this is another copy of the "
+    "capture, or the queue was created again. Run the job once on the original copy, after which it can read any. If "
+    "that copy is gone, start with a new checkpoint"
 )
 _DOUBTED: Final = (
     "a message that the previous copy of the capture lacked may have been taken for a repeat. Read that copy once "
@@ -38,12 +49,15 @@ _DOUBTED: Final = (
 class CaptureProgress(Struct, frozen=True):
     """What a stream has read of the captured ``topics``, in any copy.
 
-    ``aligned_s``: it has all that the other copies had stored by this Unix time.
+    ``aligned_s``: it has all that the other copies had stored by this Unix time. ``hosts``: the members with a copy,
+    of which a leaf or a narrow token has no list. ``left``: the logs that it has left, with its offset in each.
     """
 
     topics: str
     position: bytes
     aligned_s: float = 0.0
+    hosts: list[str] = []
+    left: list[tuple[int, int]] = []
 
     def opened(self) -> Position:
         """Return the position. Its ``log`` counts the moves, so a copy to which the stream returns is new again."""
@@ -64,20 +78,75 @@ def _has_had(position: Position, step: Step, at_s: float) -> bool:
     return is_too_old or position.is_repeat(position.log, step.author, step.seqno, step.is_repaired)
 
 
+class _Passage:
+    """Takes the steps of one copy into a stream's progress."""
+
+    def __init__(self, progress: CaptureProgress, log: int) -> None:
+        self.position: Position = progress.opened()
+        self.repeats: Ranges = Ranges()
+        self.count: int = 0
+        """The messages that are no repeats."""
+        self.latest_s: float = 0.0
+        self._aligned_s = progress.aligned_s
+        self._read_until = dict(progress.left).get(log, 0)
+
+    def is_repeat(self, step: Step, at_s: float) -> bool:
+        if not step.author:  # it was put into this queue, so no other copy has it
+            return step.seq <= self._read_until
+        return self.position.log > 1 and _has_had(self.position, step, at_s)
+
+    def take(self, steps: Iterable[tuple[Step, float]]) -> None:
+        """Most messages continue the seqnos of the one before. Taking such a run at once is several times as fast."""
+        head, following = None, 0
+        for step, at_s in steps:
+            if at_s > self.latest_s:
+                self.latest_s = at_s
+            if head is not None:
+                if step.seqno == head.seqno + following + 1 and step.author == head.author and following < _RUN_MAX:
+                    following += 1
+                    continue
+                self._extend(head, following)
+            is_new = self._take_one(step, at_s)
+            head = step if is_new and step.author and self.position.may_extend(step) else None
+            following = 0
+        if head is not None:
+            self._extend(head, following)
+
+    def _extend(self, head: Step, count: int) -> None:
+        if count:
+            self.position.extend(head, count)
+            self.count += count
+
+    def _take_one(self, step: Step, at_s: float) -> bool:
+        position = self.position
+        if not self.is_repeat(step, at_s):
+            self.count += 1
+            position.take(step)
+            return True
+        self.repeats.add(step.seq)
+        if step.author and at_s >= position.since_s:
+            is_doubtful = at_s > self._aligned_s and position.may_have_forgotten(step)
+            position.take(replace(step, is_repeat=True, is_doubtful=is_doubtful))
+        return False
+
+
 class CaptureCopy:
     """The queue of a stream at this moment. Its methods raise as `report_loss`, and the errors of a call."""
 
     def __init__(self, connection: QueueConnection) -> None:
         self._connection, self._options = connection, connection.options
-        self._queue = connection.ask(DescribeQueue(queue=self._options.queue))
-        self.is_capture: bool = bool(self._queue.options.capture)
-        ages_s = [each.aligned_age_s for each in self._queue.copies]
+        queue = connection.ask(DescribeQueue(queue=self._options.queue))
+        self.topics: str = "" if queue.options.capture_last else queue.options.capture
+        """The pattern whose history it captures; empty for any other queue, which has no ``log`` either."""
+        self.log: int | None = self._range(0).until.log if self.topics else None
+        self.others: list[str] = [each.node for each in queue.copies]
+        ages_s = [each.aligned_age_s for each in queue.copies]
+        self.is_caught_up: bool = None not in ages_s
         self._aligned_s = min((0 if age is None else time.time() - age - _OVERLAP_S for age in ages_s), default=0)
 
     def progress_at(self, mark: ReadMark) -> CaptureProgress | None:
-        """Return the progress of a stream that has passed all before a mark; None if there is no copy to move to."""
-        options = self._queue.options
-        if not self._queue.copies or options.capture_last:
+        """Return the progress of a stream that has passed all before a mark; None if the queue can have no copies."""
+        if not self.topics:
             return None
         try:
             self._connection.ask(ReadColumns(queue=self._options.queue, after=mark.offset, until=mark, identify=True))
@@ -85,47 +154,91 @@ class CaptureCopy:
             if "identify" not in str(error):  # daemons before 0.5 refuse the field
                 raise
             return None
-        position, whole = Position(log=1), self._range(ALL)
+        progress, whole = CaptureProgress(self.topics, _packed(Position(log=1))), self._range(ALL)
+        passage, steps = _Passage(progress, mark.log), self._steps(1, 0, mark)
+        position = passage.position
         if whole.loss:  # another copy may still have what this one has removed
             position.since_s = next((at_s for _, at_s in self._steps(1, 0, whole.until)), time.time())
-        for step, _ in self._steps(1, 0, mark):
-            position.take(replace(step, previous=1) if whole.loss and step.author not in position.marks else step)
-        return CaptureProgress(options.capture, _packed(position))
+            steps = (
+                (step if step.author in position.marks else replace(step, previous=1), at_s) for step, at_s in steps
+            )
+        passage.take(steps)
+        return self._after(progress, passage, mark)
 
-    def entry(self, mark: ReadMark, progress: CaptureProgress) -> ReadMark | None:
-        """Return this queue's start if the mark is from another copy of the same capture."""
-        options = self._queue.options
-        if options.capture != progress.topics or options.capture_last or self._range(0).until.log == mark.log:
-            return None
-        whole, position = self._range(ALL), progress.moved().opened()
-        if whole.loss or not self._queue.copies:
-            first = next(self._steps(position.log, 0, whole.until), None)
-            if first is None or not _has_had(position, *first):
+    def is_another(self, mark: ReadMark, progress: CaptureProgress) -> bool:
+        """Whether a mark is from another copy of the same capture."""
+        return self.topics == progress.topics and self.log != mark.log
+
+    def require_own(self, mark: ReadMark) -> None:
+        """Refuse a mark of another log that comes without a progress: reading a copy anew would repeat its rows."""
+        if not self.topics or self.log == mark.log:
+            return
+        if self._options.fail_on_data_loss or self.others or any(step.is_repaired for step, _ in self._all_steps(0)):
+            raise QueueMessageNotFoundError(f"cannot resume in the queue {self._options.queue!r}: {_NOT_PORTABLE}")
+
+    def enter(self, mark: ReadMark, progress: CaptureProgress) -> tuple[ReadMark, CaptureProgress]:
+        """Return where a stream from another copy goes on in this one.
+
+        That is behind the repeats at its start, so that it is no loss when retention removes those.
+        """
+        progress = replace(progress.moved(), left=[*progress.left, (mark.log, mark.offset)][-_LEFT_MAX:])
+        self._require_joined(progress.opened())
+        start = self._connection.ask(FindOffsets(queue=self._options.queue)).until
+        passage = _Passage(progress, start.log)
+        passage.take(takewhile(lambda each: passage.is_repeat(*each), self._all_steps(passage.position.log)))
+        if passage.repeats:
+            found = self._range(0, passage.repeats.last)
+            if found.loss:
                 report_loss(self._options, 0, _UNJOINED)
-        return self._connection.ask(FindOffsets(queue=self._options.queue)).until
+            start = found.until
+        return start, replace(progress, position=_packed(passage.position))
+
+    def _require_joined(self, position: Position) -> None:
+        """A new copy is given time to fetch the history."""
+        copy, started_s = self, time.monotonic()
+        while not copy._joins(position):
+            if copy.is_caught_up or time.monotonic() - started_s >= self._options.retry_timeout_ms / 1_000:
+                report_loss(self._options, 0, _UNJOINED)
+                return
+            time.sleep(_FETCH_POLL_S)
+            copy = CaptureCopy(self._connection)
+
+    def _joins(self, position: Position) -> bool:
+        """Whether this copy reaches back to what the stream has read. A new one may store live messages first."""
+        is_whole, oldest_s = not self._range(0).loss, math.inf
+        if is_whole and not position.marks and self.others:
+            return True
+        for step, at_s in self._all_steps(position.log):
+            if step.author and (is_whole or at_s < oldest_s):
+                oldest_s = at_s
+                if _has_had(position, step, at_s) or (is_whole and step.is_repaired and not position.marks):
+                    return True
+        return False
 
     def passed(self, progress: CaptureProgress, after: int, until: ReadMark) -> tuple[CaptureProgress, Ranges, int]:
         """Return the progress after a range, the offsets in it that are repeats, and the number of the others."""
-        position, repeats, count = progress.opened(), Ranges(), 0
-        for step, at_s in self._steps(position.log, after, until):
-            if step.author and position.log > 1 and _has_had(position, step, at_s):
-                repeats.add(step.seq)
-                if at_s >= position.since_s:
-                    is_doubtful = at_s >= progress.aligned_s and position.may_have_forgotten(step)
-                    position.take(replace(step, is_repeat=True, is_doubtful=is_doubtful))
-            else:
-                count += 1
-                position.take(step)
+        passage = _Passage(progress, until.log)
+        position = passage.position
+        passage.take(self._steps(position.log, after, until))
         if position.doubted and not until.ahead:
             report_loss(self._options, 0, _DOUBTED)
             position.take(Step(position.log, until.offset, ends_doubt=True))
-        aligned_s = progress.aligned_s if until.ahead else max(progress.aligned_s, self._aligned_s)
-        return CaptureProgress(progress.topics, _packed(position), aligned_s), repeats, count
+        return self._after(progress, passage, until), passage.repeats, passage.count
+
+    def _after(self, progress: CaptureProgress, passage: _Passage, until: ReadMark) -> CaptureProgress:
+        aligned_s = progress.aligned_s
+        # A later copy gets all older messages from a lone one, with their times. Only repair stores any out of order.
+        if not self.others and not (until.ahead and passage.position.log > 1):
+            aligned_s = max(aligned_s, passage.latest_s)
+        elif not until.ahead:
+            aligned_s = max(aligned_s, self._aligned_s)
+        hosts = [*filter(None, [self._options.peer]), *self.others]
+        return replace(progress, position=_packed(passage.position), aligned_s=aligned_s, hosts=hosts)
 
     def replayed(self, start: CaptureProgress, end: CaptureProgress, count: int) -> list[LogSlice]:
         """Return the task that reads a batch of ``count`` messages, which was planned in another copy."""
-        before, after, whole, wanted = start.moved().opened(), end.moved().opened(), self._range(ALL), Ranges()
-        for step, at_s in self._steps(0, 0, whole.until):
+        before, after, wanted = start.moved().opened(), end.moved().opened(), Ranges()
+        for step, at_s in self._all_steps(0):
             if step.author and _has_had(after, step, at_s) and not _has_had(before, step, at_s):
                 wanted.add(step.seq)
         if wanted.items != count:
@@ -143,6 +256,9 @@ class CaptureCopy:
     def _range(self, count: int, after: int = 0, last: int | None = None) -> OffsetRange:
         request = FindOffsets(queue=self._options.queue, after=after, items_max=count, offset_max=last)
         return self._connection.ask(request)
+
+    def _all_steps(self, log: int) -> Iterator[tuple[Step, float]]:
+        return self._steps(log, 0, self._range(ALL).until)
 
     def _steps(self, log: int, after: int, until: ReadMark) -> Iterator[tuple[Step, float]]:
         """Yield each message with the time at which a copy first stored it. One that was not captured has no author."""

@@ -39,6 +39,9 @@ class LogSlice(Struct, frozen=True):
     count: int
     repeats: Sequence[tuple[int, int]] = ()
     """The ranges of offsets to leave out, because the query got their messages from another copy."""
+    peer: str | None = None
+    """The member whose copy the driver has chosen."""
+    reads_what_remains: bool = False
 
 
 class BatchTask(Struct, frozen=True):
@@ -68,6 +71,7 @@ class ReadPlanner:
         self.connection: QueueConnection = QueueConnection(options, is_first=is_first)
         self.latest: dict[int, int] = {}
         """The offset after the last one that each partition has reported."""
+        self.reads_what_remains: bool = options.reads_what_remains
 
     def close(self) -> None:
         """Close the connection."""
@@ -186,7 +190,7 @@ class ReadPlanner:
         return found
 
     def _checked(self, partition: int, found: OffsetRange) -> OffsetRange:
-        if found.loss and not (found.loss == "removed" and self._options.reads_what_remains):
+        if found.loss and not (found.loss == "removed" and self.reads_what_remains):
             report_loss(self._options, partition, _LOSSES[found.loss])
         return found
 

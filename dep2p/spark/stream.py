@@ -1,22 +1,29 @@
 """The offsets of a streaming read, as Spark's checkpoint stores them."""
 
 import time
-from collections.abc import Mapping
-from functools import cached_property
-from typing import Final, Literal
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
+from typing import Final, Literal, TypeVar
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.api.control.encoding import fields_of
-from dep2p.errors import ConfigError, QueueMessageNotFoundError
+from dep2p.api.control.errors import code_of
+from dep2p.client.reconnection.outages import NOT_NOW
+from dep2p.errors import ConfigError, Dep2pError, QueueMessageNotFoundError, QueueNotFoundError
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.operations.offsets import ReadMark
 from dep2p.spark.copies import CaptureCopy, CaptureProgress
+from dep2p.spark.copy_choice import choose_copy
 from dep2p.spark.options import EARLIEST, LATEST, StreamReadOptions
 from dep2p.spark.planning import LogSlice, ReadPlanner
 
+T = TypeVar("T")
+
+_PATIENCE_MS: Final = 10_000
+"""How long a stream waits for another member's copy before it looks for a third."""
 _IDLE_S: Final = 0.1
 """Without a trigger interval, Spark would poll an idle queue every 10 ms."""
 _REPORT_EVERY_S: Final = 30.0
@@ -32,7 +39,7 @@ class _StreamOffset(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     A batch that begins in another copy, or after repeats, has it too."""
     capture: CaptureProgress | None = None
-    """Only for a capture that has other copies, as are the following."""
+    """Only for a capture, as are the following."""
     origin_capture: CaptureProgress | None = None
     repeats: list[tuple[int, int]] = []
     count: int = 0
@@ -53,10 +60,17 @@ class QueueStream:
         self._reported_s = 0.0
         self.initial_offset: Mapping[str, object] = _initial_offset(options.starting_position)
         self._described: CaptureCopy | None = None
+        self._may_choose = options.peer is None and options.realm is not None
+        self._has_chosen = False
+        self._peer: str | None = None
+        """The member whose copy the stream has chosen; None if it reads what the options name."""
 
     @cached_property
     def _planner(self) -> ReadPlanner:
-        return ReadPlanner(self.options)
+        if self._peer is None:
+            return ReadPlanner(self.options, is_first=not self._has_chosen)
+        patience_ms = min(_PATIENCE_MS, self.options.retry_timeout_ms)
+        return ReadPlanner(replace(self.options, peer=self._peer, retry_timeout_ms=patience_ms), is_first=False)
 
     @cached_property
     def _origin(self) -> list[ReadMark]:
@@ -72,9 +86,50 @@ class QueueStream:
 
     def _copy(self) -> CaptureCopy:
         """Describing a distributed queue asks each shard, so only a capture is described again."""
-        if self._described is None or self._described.is_capture:
+        if self._described is None or self._described.topics:
             self._described = CaptureCopy(self._planner.connection)
         return self._described
+
+    def _choose(self, offset: _StreamOffset) -> bool:
+        """Turn to the best copy for an offset, and return whether that is another than before."""
+        log = offset.marks[0].log if offset.marks else None
+        peer = choose_copy(self.options, log, offset.capture, is_first=not self._has_chosen)
+        self._has_chosen = True
+        if peer == self._peer:
+            return False
+        self.close()
+        for cached in ("_planner", "_origin"):
+            vars(self).pop(cached, None)
+        self._peer, self._described = peer, None
+        return True
+
+    def _at_a_live_copy(self, offset: _StreamOffset, plan: Callable[[CaptureCopy], T]) -> T:
+        """Plan in the present copy, or in another if that has gone."""
+        if not self._may_choose:
+            return plan(self._copy())
+        if not self._has_chosen:
+            self._choose(offset)
+        started_s = time.monotonic()
+        while True:
+            try:
+                copy = self._copy()
+                if copy.topics and offset.marks and copy.log != offset.marks[0].log and self._choose(offset):
+                    copy = self._copy()
+                return plan(copy)
+            except (ConfigError, QueueMessageNotFoundError):
+                raise
+            except Dep2pError as error:
+                if self._peer is None and not isinstance(error, QueueNotFoundError):
+                    raise
+                has_time = time.monotonic() - started_s < self.options.retry_timeout_ms / 1_000
+                if not self._choose(offset) and not (has_time and code_of(error) in NOT_NOW):
+                    raise
+
+    def would_move(self) -> bool:
+        """Return whether the starting position goes on in another copy. Raises the errors of a call to the queue."""
+        start = _parsed(self.initial_offset)
+        copy = self._at_a_live_copy(start, lambda copy: copy)
+        return start.capture is not None and copy.is_another(start.marks[0], start.capture)
 
     def close(self) -> None:
         """Close the connection, if there is one."""
@@ -83,12 +138,12 @@ class QueueStream:
 
     def end_here(self) -> None:
         """Leave out the messages that are published from now on."""
-        self._end = self._planner.locate(LATEST)
+        self._end = self._at_a_live_copy(_parsed(self.initial_offset), lambda _copy: self._planner.locate(LATEST))
 
     def next_offset(self, start: Mapping[str, object], rows_max: int | None) -> Mapping[str, object]:
         """Return the end of the batch that begins at ``start``, or ``start`` itself if nothing is new."""
         try:
-            return self._end_of_batch(start, rows_max)
+            return self._at_a_live_copy(_parsed(start), partial(self._end_of_batch, start, rows_max))
         except QueueMessageNotFoundError:
             self._make_known()
             raise
@@ -100,11 +155,21 @@ class QueueStream:
             if all(job.name != self.options.group_id for job in jobs):
                 self._report(self._planner.locate(EARLIEST))
 
-    def _end_of_batch(self, start: Mapping[str, object], rows_max: int | None) -> Mapping[str, object]:
-        before, copy = _parsed(start), self._copy()
+    def _end_of_batch(
+        self, start: Mapping[str, object], rows_max: int | None, copy: CaptureCopy
+    ) -> Mapping[str, object]:
+        before = _parsed(start)
         first, progress = before.marks or self._origin, before.capture
-        if progress and (entry := copy.entry(first[0], progress)):
-            first, progress = [entry], progress.moved()
+        if progress is None:
+            copy.require_own(first[0])
+        elif copy.is_another(first[0], progress):
+            entry, progress = copy.enter(first[0], progress)
+            first = [entry]
+        if self._end and copy.topics and self._end[0].log != copy.log:
+            self._end = self._planner.locate(LATEST)
+        # A new query is not due the messages that retention removes while it starts.
+        starts_with_history = self._start == EARLIEST or isinstance(self._start, float)
+        self._planner.reads_what_remains = starts_with_history and not before.marks
         marks = self._planner.advance(first, rows_max, self._end)
         self._report(first)
         progress = (progress or copy.progress_at(first[0])) if marks[0].log == first[0].log else None
@@ -135,6 +200,13 @@ class QueueStream:
         """Tell the queue that the job has finished all messages before this offset, if the job has a name."""
         self._report(_parsed(offset).marks)
 
+    def report_start(self) -> None:
+        """Do `report_position` for the starting position, at the copy to which its offsets belong."""
+        start = _parsed(self.initial_offset)
+        copy = self._at_a_live_copy(replace(start, capture=None), lambda copy: copy)
+        if copy.log in (None, start.marks[0].log):
+            self._report(start.marks)
+
     def _report(self, marks: list[ReadMark]) -> None:
         is_due = marks != self._reported or time.monotonic() >= self._reported_s + _REPORT_EVERY_S
         if self.options.group_id and is_due:
@@ -146,17 +218,29 @@ class QueueStream:
         before, last = _parsed(start), _parsed(end)
         if start == end:
             return []
-        if last.capture and (progress := before.capture or last.origin_capture):
-            copy = self._copy()
-            if copy.entry(last.marks[0], last.capture):
-                return copy.replayed(progress, last.capture, last.count)
-        first = (last.origin if last.capture else []) or before.marks or last.origin or self._origin
+        if last.capture is None:
+            slices = self._planner.slices(before.marks or last.origin or self._origin, last.marks)
+        else:
+            slices = self._at_a_live_copy(last, partial(self._slices_of_capture, before, last))
+        reads_what_remains = self._planner.reads_what_remains
+        return [replace(each, peer=self._peer, reads_what_remains=reads_what_remains) for each in slices]
+
+    def _slices_of_capture(self, before: _StreamOffset, last: _StreamOffset, copy: CaptureCopy) -> list[LogSlice]:
+        progress = before.capture or last.origin_capture
+        if progress and last.capture and copy.is_another(last.marks[0], last.capture):
+            return copy.replayed(progress, last.capture, last.count)
+        first = last.origin or before.marks or self._origin
         return [replace(each, repeats=last.repeats) for each in self._planner.slices(first, last.marks)]
 
 
 def marks_in(position: str) -> list[ReadMark]:
     """Return the mark of each partition in an offset's JSON. Raises ConfigError."""
     return _parsed(_initial_offset(position)).marks
+
+
+def is_same_position(one: str, other: str) -> bool:
+    """Compare two offsets in JSON, whatever their spelling. Raises ConfigError."""
+    return _initial_offset(one) == _initial_offset(other)
 
 
 def _initial_offset(position: str | None) -> Mapping[str, object]:

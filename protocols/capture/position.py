@@ -90,8 +90,8 @@ class Step(Struct, frozen=True, gc=False):
     """Whether a gap has counted a message that retention has removed."""
 
 
-def _hash_of(step: Step) -> bytes:
-    return blake2b(step.author + step.seqno.to_bytes(8), digest_size=8).digest()
+def _hash_of(author: bytes, seqno: int) -> bytes:
+    return blake2b(author + seqno.to_bytes(8), digest_size=8).digest()
 
 
 class Position(Struct):
@@ -147,7 +147,9 @@ class Position(Struct):
             return False
         holes = self.holes.get(step.author)
         is_forgotten = self.marks[step.author][2] if holes is None else step.seqno <= holes.forgotten_until
-        return is_forgotten and (step.log in self.doubted or self.recent.rfind(_hash_of(step)[:_HASH_BYTES]) < 0)
+        return is_forgotten and (
+            step.log in self.doubted or self.recent.rfind(_hash_of(step.author, step.seqno)[:_HASH_BYTES]) < 0
+        )
 
     def hole_at(self, author: bytes, seqno: int) -> Hole | None:
         """Return the hole that includes a seqno."""
@@ -253,8 +255,24 @@ class Position(Struct):
                 self.fingerprints.pop(log, None)
                 self.marks = {author: (mark[0], 0, mark[2], mark[0]) for author, mark in self.marks.items()}
 
+    def may_extend(self, step: Step) -> bool:
+        """Return whether the seqnos right above a step that was just taken are new, and `extend` may pass them."""
+        seqno, log, is_read, inherited = self.marks[step.author]
+        return is_read and log == step.log and step.seqno == seqno >= inherited
+
+    def extend(self, step: Step, count: int) -> None:
+        """Pass the next ``count`` seqnos of a step's author at once. The cursor and the chains stay."""
+        seqno, log, is_read, inherited = self.marks[step.author]
+        self.marks[step.author] = (seqno + count, log, is_read, inherited)
+        digests = [_hash_of(step.author, each) for each in range(seqno + 1, seqno + count + 1)]
+        value = sum(map(int.from_bytes, digests))
+        self.fingerprint = (self.fingerprint + value) % 2**64
+        self.fingerprints[log] = (self.fingerprints[log] + value) % 2**64
+        self.recent += b"".join([each[:_HASH_BYTES] for each in digests])
+        del self.recent[:-_RECENT_BYTES]
+
     def _add_to_fingerprints(self, step: Step) -> None:
-        digest = _hash_of(step)
+        digest = _hash_of(step.author, step.seqno)
         log, value = step.log, int.from_bytes(digest)
         if not step.is_repeat:
             self.fingerprint = (self.fingerprint + value) % 2**64

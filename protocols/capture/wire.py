@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.capture.reconcile import Ranges, RangeSummary
+from dep2p.protocols.queues.job_positions import JobReport
 
 HISTORY_REQUEST: Final = "$dep2p/history"
 WAIT_MAX_S: Final = 10.0
@@ -222,6 +223,8 @@ class Compared(Struct, frozen=True, omit_defaults=True):
     now_us: Number
     listed: dict[bytes, Number] | None = None
     """The keys and numbers of all messages from ``listed_after`` to ``end``."""
+    jobs: Annotated[list[JobReport], Meta(max_length=LISTED_MAX)] = []
+    """The named Spark jobs that read any copy."""
 
 
 class FetchPositions(HistoryRequest, frozen=True, kw_only=True, tag="positions"):

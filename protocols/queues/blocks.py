@@ -233,6 +233,13 @@ class MessageBlock:
         return seqnos_and_headers[1::2]
 
     @cached_property
+    def seqnos(self) -> list[bytes]:
+        """The seqno in the envelope of each message; empty where the block has found no envelope."""
+        seqnos_and_headers = self._pieces(BlockPart.HEADERS)
+        _require(len(seqnos_and_headers) == 2 * len(self.seqs))
+        return seqnos_and_headers[::2]
+
+    @cached_property
     def _signed(self) -> tuple[list[bytes], list[bytes]]:
         headers, signatures = self._pieces(BlockPart.HEADERS), self._pieces(BlockPart.SIGNATURES)
         _require(len(headers) == len(signatures) == 2 * len(self.seqs))

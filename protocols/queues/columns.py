@@ -25,6 +25,7 @@ from dep2p.protocols.rights.seal_mark import is_sealed
 
 IDENTITY: Final = struct.Struct(">x15sQ")
 """See `ReadColumns.identify`. The first byte keeps it from looking sealed."""
+_NO_IDENTITY: Final = bytes(IDENTITY.size)
 _IN_ENVELOPE: Final = slice(23, 46)
 _ROW_BYTES: Final = 32
 _BOUND_BYTES: Final = 8
@@ -49,6 +50,18 @@ class ColumnRun(NamedTuple):
     signed_headers: Sequence[bytes] = ()
     """Those of each message, if the page wants them."""
 
+    def identified(self, seqnos: Sequence[bytes]) -> "ColumnRun":
+        """Return the run with identities in place of bodies. ``seqnos`` has those that the labels lack."""
+        of_label = {
+            each: _identity(MessageRow(0, 0, self.meta_of(each), b"")) for each in dict.fromkeys(self.label_indexes)
+        }
+        identities = [
+            known[: -len(seqno)] + seqno if seqno and known != _NO_IDENTITY else known
+            for known, seqno in zip(map(of_label.__getitem__, self.label_indexes), seqnos, strict=True)
+        ]
+        bodies = b"".join(identities)
+        return self._replace(bodies=bodies, body_bounds=range(0, len(bodies) + 1, IDENTITY.size))
+
 
 class ColumnPage:
     """Collects the messages of one reply."""
@@ -56,7 +69,7 @@ class ColumnPage:
     def __init__(self, after: int, *, identify: bool = False, signed_headers: bool = False) -> None:
         self.wants_signed_headers: bool = signed_headers
         self._signed_headers: list[bytes] = []
-        self._identify = identify
+        self.wants_identities: bool = identify
         self.after: int = after
         self.room_bytes: int = ANSWER_BYTES
         self._replayed = 0
@@ -73,7 +86,7 @@ class ColumnPage:
         """Add the stored messages up to the offset ``last``; return whether all of them fit."""
         taken: list[MessageRow] = []
         has_all = self._take(rows, last, taken)
-        bodies = list(map(_identity, taken)) if self._identify else [each.body for each in taken]
+        bodies = list(map(_identity, taken)) if self.wants_identities else [each.body for each in taken]
         self._offsets += [each.seq for each in taken]
         self._times += [each.meta[7::-1] for each in taken]  # a meta begins with it, big-endian
         self._bodies += bodies
@@ -85,7 +98,6 @@ class ColumnPage:
 
         It ends before a replayed dead letter, which is left to `add`.
         """
-        assert not self._identify
         start, bounds = low - run.seqs.start, run.body_bounds
         signed_headers = run.signed_headers[start : start + high - low + 1]
         header_bounds = list(accumulate(map(len, signed_headers), initial=0))
@@ -121,7 +133,7 @@ class ColumnPage:
 
     def _take(self, rows: Iterable[MessageRow], last: int, taken: list[MessageRow]) -> bool:
         shapes, indexes = self._shapes, self._indexes
-        room, identify = self.room_bytes, self._identify
+        room, identify = self.room_bytes, self.wants_identities
         signed_headers = None
         for row in rows:
             if self.wants_signed_headers:

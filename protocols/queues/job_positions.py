@@ -4,14 +4,16 @@ They only serve monitoring: a job resumes from its own checkpoint.
 """
 
 import struct
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import DecodeError, Struct, msgpack
+from msgspec import DecodeError, Meta, Struct, msgpack
 
 JOB_TIMEOUT_MS: Final = 300_000
+REPORTED_MAX: Final = 2**62
 _JOBS_MAX: Final = 16
 _OLD_ENTRY: Final = struct.Struct(">65pQ")
 """Release 0.5 stored a name and an offset. The first byte is at most 64, so it is never that of a MessagePack map."""
+_Amount = Annotated[int, Meta(ge=0, le=REPORTED_MAX)]
 
 
 class JobPosition(Struct, frozen=True, array_like=True):
@@ -23,11 +25,29 @@ class JobPosition(Struct, frozen=True, array_like=True):
     advanced_us: int | None = None
     """When the job last moved on or was up to date; None in a note of release 0.5."""
     timeout_ms: int = JOB_TIMEOUT_MS
+    version: int = 0
+    """Rises with each report. Among the copies of a capture, the highest counts."""
+    is_forgotten: bool = False
+    """Such an entry only keeps other copies from bringing the job back."""
+
+
+class JobReport(Struct, frozen=True, array_like=True):
+    """A `JobPosition` for another copy of a capture, which has other offsets and another clock."""
+
+    name: Annotated[str, Meta(max_length=64)]
+    version: _Amount
+    lag: _Amount
+    idle_us: _Amount
+    timeout_ms: _Amount
+    is_forgotten: bool
 
 
 def encode_jobs(jobs: dict[str, JobPosition]) -> bytes:
     """Return the note with the last jobs."""
-    return msgpack.encode(dict(list(jobs.items())[-_JOBS_MAX:]))
+    names = sorted(jobs, key=lambda name: jobs[name].version)
+    forgotten = [name for name in names if jobs[name].is_forgotten]
+    watched = [name for name in names if not jobs[name].is_forgotten]
+    return msgpack.encode({name: jobs[name] for name in forgotten[-_JOBS_MAX:] + watched[-_JOBS_MAX:]})
 
 
 def decode_jobs(note: bytes) -> dict[str, JobPosition]:

@@ -5,14 +5,22 @@ has such readers stores two notes. One has the highest offset of a removed messa
 log, and the highest offset that each run of the broker has reported; a restored store lacks the latest of these.
 """
 
+import re
 import struct
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final
 
 from dep2p.protocols.queues.admin import ReaderLag
-from dep2p.protocols.queues.job_positions import JOB_TIMEOUT_MS, JobPosition, decode_jobs, encode_jobs
-from dep2p.protocols.queues.operations.offsets import Loss, OffsetRange, ReadMark
+from dep2p.protocols.queues.job_positions import (
+    JOB_TIMEOUT_MS,
+    REPORTED_MAX,
+    JobPosition,
+    JobReport,
+    decode_jobs,
+    encode_jobs,
+)
+from dep2p.protocols.queues.operations.offsets import READER_NAME, Loss, OffsetRange, ReadMark
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.queue import Queue
 
@@ -48,6 +56,11 @@ def summed_lags(of_partitions: Iterable[ReaderLag]) -> tuple[ReaderLag, ...]:
         )
         for name, lags in sorted(by_name.items())
     )
+
+
+def _next_version(jobs: dict[str, JobPosition], wall_us: int) -> int:
+    """The clock orders the reports at copies that have not heard of each other's."""
+    return min(REPORTED_MAX, max([wall_us, *(job.version + 1 for job in jobs.values())]))
 
 
 class ReadMarks:
@@ -88,18 +101,66 @@ class ReadMarks:
     def note_reader(self, name: str, offset: int, timeout_ms: int, wall_us: int) -> None:
         """Store a job's position. The partition keeps those that were reported last. Raises PartitionMovedError."""
         jobs, end = self._jobs(), self._log.visible
-        before, ahead, advanced_us = jobs.pop(name, None), self._count(offset, end), wall_us
+        before, ahead, advanced_us = jobs.get(name), self._count(offset, end), wall_us
         if before is not None and before.offset == offset and ahead:  # a job that keeps failing reports at each start
             advanced_us = before.advanced_us or wall_us
-        self._store_jobs(jobs | {name: JobPosition(offset, end, ahead, advanced_us, timeout_ms or JOB_TIMEOUT_MS)})
+        job = JobPosition(offset, end, ahead, advanced_us, timeout_ms or JOB_TIMEOUT_MS, _next_version(jobs, wall_us))
+        self._store_jobs(jobs | {name: job})
 
-    def forget_reader(self, name: str) -> None:
+    def forget_reader(self, name: str, wall_us: int) -> None:
         """Remove a job's position. Raises PartitionMovedError."""
-        self._store_jobs({each: job for each, job in self._jobs().items() if each != name})
+        jobs = self._jobs()
+        version = _next_version(jobs, wall_us)
+        if jobs.pop(name, None) is not None and self._queue.options.capture:
+            jobs[name] = JobPosition(0, 0, 0, version=version, is_forgotten=True)
+        self._store_jobs(jobs)
+
+    def reports(self, wall_us: int) -> list[JobReport]:
+        """Describe the jobs to another copy."""
+        return [
+            JobReport(
+                name,
+                job.version,
+                lag=self._count(job.offset, self._log.visible),
+                idle_us=max(0, wall_us - (job.advanced_us or wall_us)),
+                timeout_ms=min(job.timeout_ms, REPORTED_MAX),
+                is_forgotten=job.is_forgotten,
+            )
+            for name, job in self._jobs().items()
+        ]
+
+    def merge(self, reports: Iterable[JobReport], wall_us: int) -> bool:
+        """Take the later reports of a copy whose messages this one has, and return whether there were any.
+
+        A job is placed as many messages before the end as it lags there. Raises PartitionMovedError.
+        """
+        jobs, end = self._jobs(), self._log.visible
+        before = encode_jobs(jobs)
+        for each in reports:
+            if re.fullmatch(READER_NAME, each.name) and (
+                each.name not in jobs or jobs[each.name].version < each.version
+            ):
+                offset = self._before_last(each.lag)
+                ahead, advanced_us = self._count(offset, end), max(1, wall_us - each.idle_us)
+                jobs[each.name] = JobPosition(
+                    offset, end, ahead, advanced_us, each.timeout_ms, each.version, each.is_forgotten
+                )
+        if encode_jobs(jobs) == before:
+            return False
+        self._store_jobs(jobs)
+        self._queue.track_removals(self._log)
+        return True
+
+    def _before_last(self, count: int) -> int:
+        for low, high in reversed(self._log.stored(self._log.trimmed + 1, self._log.visible)):
+            if count <= high - low + 1:
+                return high - count
+            count -= high - low + 1
+        return self._log.trimmed
 
     def lags(self, wall_us: int) -> list[ReaderLag]:
         """Return the lag of each job in this partition."""
-        return [self._lag(name, job, wall_us) for name, job in self._jobs().items()]
+        return [self._lag(name, job, wall_us) for name, job in self._jobs().items() if not job.is_forgotten]
 
     def _lag(self, name: str, job: JobPosition, wall_us: int) -> ReaderLag:
         lag, stalled_s = self._count(job.offset, self._log.visible), 0.0

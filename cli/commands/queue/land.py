@@ -83,6 +83,8 @@ def land(
 
         request = AnalysisRequest(places=(), master=master, memory=memory, conf=conf or (), verbose=verbose)
         table = ReadingsTable(place)
+        if at.peer is not None or not job.finds_queue(source, table):
+            source |= _broker_of(run, at, queue)
         # The session's type is unknown where `make check` runs without pyspark.
         with spark_job(request, f"dep2p queue land {queue}", run.say) as spark, _landing_errors(place):  # pyright: ignore[reportUnknownVariableType]
             run.say(printable(f"landing {queue} in {table.place} as the job {source['groupId']}"))
@@ -139,11 +141,11 @@ def _broker_of(run: Invocation, at: QueueTarget, queue: str) -> dict[str, str]:
 
 
 def _connection_options(run: Invocation, at: QueueTarget, queue: str) -> dict[str, object]:
-    """Return the connector's options for a queue that exists. Executors have neither our environment nor contexts."""
+    """Return the connector's options for the daemon. Executors have neither our environment nor contexts."""
     target = run.target()
     if target.member is not None:
         raise CliError("Spark cannot use the context of a member", "D1001", tries=("name that member with --peer",))
-    options: dict[str, str | None] = {"queue": queue, **_broker_of(run, at, queue)}
+    options: dict[str, str | None] = {"queue": queue, "realm": at.realm}
     if target.socket is not None:
         options["socket"] = os.path.abspath(target.socket)
     else:

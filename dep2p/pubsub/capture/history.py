@@ -36,8 +36,10 @@ from dep2p.protocols.capture.wire import (
 )
 from dep2p.protocols.queues.aging.retention import DISK, ShortHistory
 from dep2p.protocols.queues.attributes import repaired_us
+from dep2p.protocols.queues.job_positions import JobReport
 from dep2p.protocols.queues.message import QueuedMessage, is_damaged
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.read_marks import ReadMarks
 from dep2p.protocols.queues.recent import RecentMessages
 from dep2p.pubsub.capture.damage import LogDamage
 from dep2p.pubsub.capture.durable_names import DurableNames
@@ -202,7 +204,14 @@ class History:
         most = min(_LISTED_KEYS_MAX, self._page_bytes // _LISTED_KEY_BYTES)
         if after is not None and self._log.count(after + 1, end) <= most:
             listed = await copy.keys_at(range(after + 1, end + 1))
-        return Compared(parts, *summaries, self._id, copy.run, end, self._engine.wall_us(), listed)
+        now_us = self._engine.wall_us()
+        jobs = ReadMarks(self._queue, self._log).reports(now_us)
+        return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, jobs)
+
+    async def merge_jobs(self, reports: list[JobReport]) -> None:
+        """Watch the jobs of another copy too, so that one which stops is noticed after that copy has gone."""
+        if reports and ReadMarks(self._queue, self._log).merge(reports, self._engine.wall_us()):
+            await self._engine.flush()
 
     async def merge_positions(self, notes: Iterable[tuple[bytes, bytes]]) -> None:
         """Commit the later ones of another copy's positions. Raises ProtocolError."""

@@ -233,6 +233,7 @@ class Repair:
                     await self._fetch(source, other, state, seqs, clock)
             if not is_all:
                 return
+        await self._history.merge_jobs(state.jobs)
         other.taken[False] = state.messages
         other.covered, other.covered_us = (state.run, state.end), asked_us
         self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))

@@ -25,7 +25,7 @@ async def find_offsets(engine: QueueEngine, queue: Queue, request: FindOffsets) 
     marks = ReadMarks(queue, log)
     found = marks.range_after(position, request.items_max, request.offset_max, 1 + entropy.randbits(52))
     if request.forget_reader:
-        marks.forget_reader(request.reader)
+        marks.forget_reader(request.reader, engine.wall_us())
     elif request.reader:
         marks.note_reader(request.reader, found.after, request.reader_timeout_ms, engine.wall_us())
     if request.reader or found.until != position:
@@ -38,7 +38,7 @@ async def read_columns(engine: QueueEngine, queue: Queue, request: ReadColumns) 
     log, until = queue.logs[queue.partition_at(request.partition)], request.until.offset
     after = request.after if ReadMarks(queue, log).knows(request.until) else until
     page = ColumnPage(after, identify=request.identify, signed_headers=request.signed_headers)
-    if queue.has_blocks and not request.identify and await _add_blocks(engine, log, page, until):
+    if queue.has_blocks and await _add_blocks(engine, log, page, until):
         return page.packed()
     used_bytes = 0
     for _ in range(_SCANS_MAX):
@@ -60,7 +60,7 @@ async def _add_blocks(engine: QueueEngine, log: PartitionLog, page: ColumnPage, 
     """Fill a page from the blocks with which its range begins, and return whether there were any."""
     assert engine.blocks is not None
     began = page.after
-    last_part = BlockPart.HEADERS if page.wants_signed_headers else BlockPart.BODIES
+    last_part = BlockPart.HEADERS if page.wants_signed_headers or page.wants_identities else BlockPart.BODIES
     while rest := log.stored(page.after + 1, min(until, log.visible)):
         block = await engine.call(engine.blocks.block_after, log.id, rest[0][0] - 1, last_part)
         if block is None or rest[0][0] not in block.seqs:
@@ -68,6 +68,8 @@ async def _add_blocks(engine: QueueEngine, log: PartitionLog, page: ColumnPage, 
         run, room_bytes = _run_of(block), page.room_bytes
         if page.wants_signed_headers:
             run = run._replace(signed_headers=block.signed_headers)
+        if page.wants_identities:
+            run = run.identified(block.seqnos)
         has_all = all(page.add_run(run, *each) for each in log.stored(rest[0][0], min(until, block.seqs[-1])))
         if not has_all or 2 * page.room_bytes < room_bytes:  # a block that fits only in part is read twice
             break

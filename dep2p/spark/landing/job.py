@@ -4,10 +4,11 @@ Each batch is one commit, which has the batch's files and the position after it.
 with a new checkpoint, so the table is the only state, and each message enters it once.
 """
 
+import logging
 import tempfile
 import time
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,16 +18,15 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession
 
 from dep2p.base.files.bounded_files import read_text
-from dep2p.errors import ConfigError
-from dep2p.protocols.queues.operations.offsets import ReadMark
+from dep2p.errors import ConfigError, Dep2pError
 from dep2p.spark import register
 from dep2p.spark.landing.files import WRITTEN_SCHEMA, WrittenFile, write_files
 from dep2p.spark.landing.rows import table_rows
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.options import StreamReadOptions, parse_options
-from dep2p.spark.planning import ReadPlanner
-from dep2p.spark.stream import marks_in
+from dep2p.spark.stream import QueueStream, is_same_position, marks_in
 
+_logger = logging.getLogger("dep2p.spark")
 _OFFSETS_BYTES_MAX: Final = 256 << 20
 """An offset grows with the number of a capture's authors."""
 
@@ -54,48 +54,95 @@ def land(
     if tuple(map(int, spark.version.split(".")[:2])) < (4, 2):
         raise ConfigError(f"this job needs Spark 4.2, and this is Spark {spark.version}: upgrade it")
     register(spark)
+    while True:
+        with tempfile.TemporaryDirectory(prefix="dep2p-land-") as checkpoint:
+            try:
+                return _run_query(_rows(spark, source, table, schema), source, table, checkpoint, every_s, on_batch)
+            except (ConfigError, OSError):
+                raise
+            except Exception:
+                # Tasks cannot turn to another copy, but nothing of their batch is in the table.
+                if not _has_lost_its_copy(source, checkpoint):
+                    raise
+                _logger.warning("the copy of the capture has gone during a batch, so the job goes on in another")
+
+
+def _rows(spark: SparkSession, source: Mapping[str, object], table: ReadingsTable, schema: str) -> DataFrame:
     reader = spark.readStream.format("dep2p").options(**source, includeOrigin=True, includeHeaders=True)
     if table.position is not None:
         reader = reader.option("startingPosition", table.position)
     rows = table_rows(reader.load(), schema)
     table.prepare(rows.schema.json())
+    return rows
+
+
+def _run_query(
+    rows: DataFrame,
+    source: Mapping[str, object],
+    table: ReadingsTable,
+    checkpoint: str,
+    every_s: float | None,
+    on_batch: Callable[[LandedBatch], None],
+) -> None:
     errors: list[Exception] = []
 
     def save(batch: DataFrame, batch_id: int) -> None:
         started_s = time.monotonic()
-        # Spark logs the end of a batch before it runs it. The last line is the offset of the only source.
-        position = read_text(Path(checkpoint, "offsets", str(batch_id)), _OFFSETS_BYTES_MAX).splitlines()[-1]
+        position = _end_of_batch(checkpoint, batch_id)
         marks = marks_in(position)
         try:
             files = write_batch(batch, table)
-            if files or table.position is None or marks != marks_in(table.position):
+            if files or table.position is None or not is_same_position(position, table.position):
                 version = table.append(files, position)
                 count, malformed = sum(each.rows for each in files), sum(each.malformed for each in files)
                 behind = sum(mark.ahead for mark in marks)
                 on_batch(LandedBatch(version, count, malformed, behind, time.monotonic() - started_s))
-                _report_position(source, marks)
+                _report_position(source, position)
                 table.tidy({each.date for each in files})
         except Exception as error:
             errors.append(error)  # Spark would give it back as the text of a traceback
             raise
 
     trigger = {"availableNow": True} if every_s is None else {"processingTime": f"{every_s:.3f} seconds"}
-    with tempfile.TemporaryDirectory(prefix="dep2p-land-") as checkpoint:
-        query = rows.writeStream.foreachBatch(save).trigger(**trigger).start(checkpointLocation=f"file:{checkpoint}")
-        try:
-            query.awaitTermination()
-        except StreamingQueryException as error:
-            raise errors[0] if errors else error from None
-        finally:
-            query.stop()
+    query = rows.writeStream.foreachBatch(save).trigger(**trigger).start(checkpointLocation=f"file:{checkpoint}")
+    try:
+        query.awaitTermination()
+    except StreamingQueryException as error:
+        raise errors[0] if errors else error from None
+    finally:
+        query.stop()
 
 
-def _report_position(source: Mapping[str, object], marks: list[ReadMark]) -> None:
+def _end_of_batch(checkpoint: str, batch_id: int) -> str:
+    """Spark logs the end of a batch before it runs it. The last line is the offset of the only source."""
+    return read_text(Path(checkpoint, "offsets", str(batch_id)), _OFFSETS_BYTES_MAX).splitlines()[-1]
+
+
+def _stream_at(source: Mapping[str, object], position: str | None) -> "closing[QueueStream]":
+    options = {**source, "startingPosition": position, "retryTimeoutMs": 0}
+    return closing(QueueStream(parse_options(StreamReadOptions, options)))
+
+
+def finds_queue(source: Mapping[str, object], table: ReadingsTable) -> bool:
+    """Return whether the options lead to the daemon's own queue, or to a live copy of a capture."""
+    with suppress(Dep2pError), _stream_at(source, table.position) as stream:
+        stream.would_move()
+        return True
+    return False
+
+
+def _has_lost_its_copy(source: Mapping[str, object], checkpoint: str) -> bool:
+    if batch_ids := [int(each.name) for each in Path(checkpoint).glob("offsets/*") if each.name.isdigit()]:
+        with suppress(Dep2pError), _stream_at(source, _end_of_batch(checkpoint, max(batch_ids))) as stream:
+            return stream.would_move()
+    return False
+
+
+def _report_position(source: Mapping[str, object], position: str) -> None:
     """Tell the queue of a commit. The source would do so only at the next trigger, which may never come."""
-    options = parse_options(StreamReadOptions, source)
-    if options.group_id:
-        with closing(ReadPlanner(options, is_first=False)) as planner:
-            planner.report_position(options.group_id, options.group_timeout_ms, marks)
+    with suppress(Dep2pError), _stream_at(source, position) as stream:  # that trigger also deals with an absent queue
+        if stream.options.group_id:
+            stream.report_start()
 
 
 def write_batch(batch: DataFrame, table: ReadingsTable) -> list[WrittenFile]:

@@ -1,0 +1,219 @@
+"""A job follows a capture from copy to copy."""
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from random import Random
+
+import duckdb
+import pytest
+from deltalake import DeltaTable
+
+from bench.upgrade.releases import plain_environment
+from dep2p.errors import QueueMessageNotFoundError
+from dep2p.protocols.capture.position import Position, Step
+from dep2p.spark import copies
+from dep2p.spark.landing import job
+from dep2p.spark.landing.table import ReadingsTable
+from dep2p.spark.stream import INITIAL_OFFSET
+from tests.compatibility.data_directories.daemons import until
+from tests.spark.queue_hub import Hub, hub, rows_of
+from tests.spark.test_connector import numbers, step
+from tests.spark.test_landing import needs_limits
+
+__all__ = ["hub"]
+
+pytestmark = pytest.mark.real
+
+
+def beside(hub, stack):
+    member = Hub(stack, hub.realm)
+    member.client.connect(hub.client.status().listen[0])
+    return member
+
+
+@pytest.fixture(scope="module")
+def other(hub):
+    with ExitStack() as stack:
+        yield beside(hub, stack)
+
+
+def capture(hub, name, kept=0):
+    hub.queues.create(name, {"capture": name})
+    hub.until_kept(name, kept)
+
+
+def publish(hub, name, values):
+    before = hub.queues.info(name).kept
+    for number in values:
+        hub.client.publish_buffered(name, b"%d" % number)
+    hub.client.flush()
+    hub.until_kept(name, before + len(values))
+
+
+def first_run(hub, name, **more):
+    return step(hub.stream(name, startingOffsets="earliest", **more), INITIAL_OFFSET)
+
+
+def test_runs_of_seqnos_give_the_position_that_single_steps_give():
+    rng, single = Random(1), Position(log=1)
+    runs = [(author, range(at, at + rng.randint(1, 5))) for at in range(1, 500, 5) for author in (b"a", b"b")]
+    runs.sort(key=lambda run: run[1].start + rng.randrange(12))
+    steps = [Step(1, 1, author, seqno) for author, seqnos in runs for seqno in seqnos]
+    passage = copies._Passage(copies.CaptureProgress("a", copies._packed(single)), 1)
+    passage.take((each, 0.0) for each in steps)
+    for each in steps:
+        single.take(each)
+    assert (passage.position, passage.count) == (single, len(steps))
+
+
+def test_a_position_holds_at_a_later_copy_although_retention_runs_and_holes_are_forgotten(hub, other):
+    capture(hub, "later")
+    capture(hub, "between")
+    for number in range(1_200):  # more than a position lists as recent, with a hole after each
+        for topic in ("later", "between"):
+            hub.client.publish_buffered(topic, b"%d" % number)
+    hub.client.flush()
+    hub.until_kept("later", 1_200)
+    start, _ = first_run(hub, "later")
+    publish(hub, "later", [-1])
+    capture(other, "later", 1_201)
+    hub.queues.delete("later")
+    other.queues.set_retention("later", retention_items=1_190)
+    other.until_kept("later", 1_190)
+    stream = hub.stream("later")
+    stream.end_here()
+    end, got = step(stream, start)
+    assert got == [-1] and step(stream, end) == (end, [])
+    other.queues.set_retention("later", retention_items=5)
+    other.until_kept("later", 5)
+    assert numbers(rows_of(stream.options, stream.slices(start, end))) == [-1]
+
+
+def test_a_later_copy_does_not_hide_that_unread_messages_had_expired(hub, other):
+    capture(hub, "expired")
+    publish(hub, "expired", [1])
+    start, _ = first_run(hub, "expired")
+    publish(hub, "expired", [2, 3])
+    hub.queues.set_retention("expired", retention_items=1)
+    hub.until_kept("expired", 1)
+    capture(other, "expired", 1)
+    with pytest.raises(QueueMessageNotFoundError, match="data loss"):
+        step(other.stream("expired"), start)
+    assert step(other.stream("expired", failOnDataLoss=False), start)[1] == [3]
+
+
+def test_a_position_of_0_6_becomes_portable_at_its_old_copy_or_is_refused(hub, other):
+    capture(hub, "old")
+    publish(hub, "old", [1, 2])
+    old = {"version": 1, "marks": first_run(hub, "old")[0]["marks"]}
+    capture(other, "old", 2)
+    portable, got = step(other.stream("old"), old)
+    assert not got
+    hub.queues.delete("old")
+    publish(other, "old", [3])
+    assert step(other.stream("old"), portable)[1] == [3]
+    for is_strict in (True, False):
+        with pytest.raises(QueueMessageNotFoundError, match="once on the original copy") as refusal:
+            step(other.stream("old", failOnDataLoss=is_strict), old)
+        assert "loss" not in str(refusal.value).lower()
+
+
+def test_a_message_that_was_put_into_one_copy_does_not_repeat_when_the_job_returns(hub, other):
+    capture(hub, "back")
+    hub.put("back", [1])
+    publish(hub, "back", [2])
+    capture(other, "back", 1)
+    start, got = first_run(hub, "back")
+    for each in (other, hub):
+        start, more = step(each.stream("back"), start)
+        got += more
+    assert got == [1, 2]
+
+
+def test_a_new_query_starts_with_what_retention_leaves(hub):
+    capture(hub, "shrinking")
+    publish(hub, "shrinking", [1, 2, 3])
+    stream = hub.stream("shrinking", startingOffsets="earliest")
+    end = stream.next_offset(INITIAL_OFFSET, None)
+    planned = stream.slices(INITIAL_OFFSET, end)
+    hub.queues.set_retention("shrinking", retention_items=1)
+    hub.until_kept("shrinking", 1)
+    for slices in (planned, stream.slices(INITIAL_OFFSET, end)):
+        assert numbers(rows_of(stream.options, slices)) == [3]
+
+
+def landed(lake):
+    files = ReadingsTable(str(lake)).position and DeltaTable(lake).file_uris()
+    return sorted(row[0] for row in duckdb.read_parquet(files).select("reading").fetchall()) if files else []
+
+
+@needs_limits
+@pytest.mark.long
+def test_a_landing_job_goes_on_when_its_copy_ends_within_a_batch(hub, other, spark, tmp_path, monkeypatch):
+    def write_too_late(batch, table):
+        monkeypatch.undo()
+        hub.queues.delete("cut")
+        return job.write_batch(batch, table)
+
+    capture(hub, "cut")
+    publish(hub, "cut", [1, 2])
+    capture(other, "cut", 2)
+    monkeypatch.setattr(job, "write_batch", write_too_late)
+    source = hub.way | {"queue": "cut", "startingOffsets": "earliest"}
+    job.land(spark, source, ReadingsTable(str(tmp_path)), "int", None, print)
+    assert landed(tmp_path) == [1, 2]
+
+
+@needs_limits
+@pytest.mark.long
+@pytest.mark.timeout(1_500)
+def test_readings_land_once_while_every_machine_is_replaced(tmp_path):
+    """One job runs all the time, and one by --once. The first hub is retired, and the second one dies."""
+
+    def start_job(desk, lake, *flags):
+        command = [sys.executable, "-m", "dep2p", "--data-dir", desk.folder, "queue", "land", "readings"]
+        command += [tmp_path / lake, "--realm", "team", "--schema", "int", "--master", "local[1]", *flags]
+        environ = {name: value for name, value in plain_environment().items() if not name.startswith("PYSPARK_")}
+        process = stack.enter_context(subprocess.Popen(command, env=environ))
+        stack.callback(process.terminate)
+        return process
+
+    def read_sensors(site, hub):
+        for number in range(len(sent), len(sent) + 50):
+            site.client.publish_reliably("readings", b"%d" % number, critical_peers=[hub.client.peer_id()])
+            sent.append(number)
+        hub.until_kept("readings", len(sent))
+        until(lambda: steady.poll() is not None or len(landed(tmp_path / "steady")) >= len(sent), "they land", 500)
+        assert landed(tmp_path / "steady") == sent
+
+    with ExitStack() as stack:
+        first, sent = Hub(stack), []
+        capture(first, "readings")
+        site, desk = beside(first, stack), beside(first, stack)
+        steady = start_job(desk, "steady", "--every", "2s")
+        read_sensors(site, first)
+        assert start_job(desk, "nightly", "--once").wait() == 0
+
+        capture(second := beside(first, stack), "readings", len(sent))
+        until(lambda: len(second.queues.info("readings").readers) == 2, "the new copy knows the jobs")
+        first.queues.delete("readings")
+        first.daemon.close()
+        read_sensors(site, second)
+
+        capture(third := beside(second, stack), "readings", len(sent))
+        for each in (site, second):
+            each.daemon.close()
+        read_sensors(site := beside(third, stack), third)
+
+        steady.terminate()
+        steady.wait()
+        desk.daemon.close()
+        steady = start_job(desk := beside(third, stack), "steady", "--every", "2s")
+        read_sensors(site, third)
+        assert start_job(desk, "nightly", "--once").wait() == 0
+        assert landed(tmp_path / "nightly") == sent
+        assert [(each.name, each.lag) for each in third.queues.info("readings").readers] == [
+            ("nightly", 0),
+            ("steady", 0),
+        ]
