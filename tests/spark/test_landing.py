@@ -236,10 +236,10 @@ def test_a_job_that_a_new_queue_of_the_same_name_stops_is_watched_there(hub):
     assert [(job.name, job.lag) for job in hub.queues.info("renewed").readers] == [("pond", 2)]
 
 
-def parsed(spark, schema, *bodies):
+def parsed(spark, schema, *bodies, **options):
     values = ", ".join(f"(X'{each.hex()}')" for each in bodies)
     messages = spark.sql(f"SELECT col1 AS value, now() AS publishedAt FROM VALUES {values}")
-    return table_rows(messages, schema).select("reading", "error").collect()
+    return table_rows(messages, schema, **options).select("reading", "error").collect()
 
 
 @needs_limits
@@ -255,6 +255,62 @@ def test_a_schema_that_json_cannot_have_is_refused_without_a_stack(spark, schema
     with pytest.raises(ConfigError, match="cannot parse bodies"):
         parsed(spark, schema, b"{}")
     assert not [each for each in caplog.records if each.levelname == "ERROR"]
+
+
+@needs_limits
+def test_a_lenient_job_keeps_each_value_that_fits_and_names_the_others(spark):
+    schema = "c double, n int, at timestamp, on boolean, gps struct<x:int,y:int>, all array<int>, by map<string,int>"
+    at = datetime.fromtimestamp(1_767_000_000.5)
+    times = (
+        1_767_000_000.5,
+        1_767_000_000_500,
+        "1767000000500000",
+        17_670_000_005 * 10**8,
+        "2025-12-29T10:20:00.5+01:00",
+    )
+    cases = [
+        *(("n", each, 87, None) for each in (87, 87.0, " 87", "8.7e1")),
+        *(("n", each, None, "n") for each in (87.5, 2**40, "1e-999999999", "1e999", "", [1], True)),
+        *(("at", each, at, None) for each in times),
+        *(("at", each, None, "at") for each in ("12:00", 20260131120000, 1e300, "2026-13-01")),
+        *(("on", each, True, None) for each in (True, 1, "ON")),
+        ("on", 2, None, "on"),
+        ("n", None, None, None),
+        ("gps", {"x": "1", "y": "?"}, (1, None), "gps.y"),
+        ("gps", 5, None, "gps"),
+        ("all", [1.0, "a", "b"], [1, None, None], "all[]"),
+        ("by", {"a": "1", "b": "?"}, {"a": 1, "b": None}, "by[]"),
+    ]
+    bodies = [json.dumps({name: given, "c": 20.5}).encode() for name, given, _, _ in cases]
+    broken = (b"", b"null", b"5", b'{"c": 2', b'[{"c": 2}]', b'{"c": "\xff"}')
+    *rows, two = parsed(spark, schema, *bodies, *broken, b'{"c": "72F", "n": "?"}', is_lenient=True)
+    for (name, given, value, named), row in zip(cases, rows, strict=False):
+        assert (row.reading.c, row.reading[name], row.error and row.error.split()[2]) == (20.5, value, named), given
+    assert {(row.reading, row.error[:15]) for row in rows[len(cases) :]} == {(None, "the body is not")}
+    assert two.error == "the field c is not of the type double; the field n is not of the type int"
+    assert [row.reading for row in parsed(spark, "int", b'"87"', b"87.0\r\n", b"", is_lenient=True)] == [87, 87, None]
+
+
+def test_a_table_gains_fields_and_its_files_still_merge(tmp_path):
+    def land(reading, may_add_fields=True):
+        rows, table = batch_of(0).append_column("reading", pa.array([reading])), ReadingsTable(str(tmp_path))
+        table.prepare(Schema.from_arrow(rows.schema).to_json(), may_add_fields=may_add_fields)
+        table.append([WrittenFile(**each.to_pylist()[0]) for each in write_files(table.place, [rows])], "position")
+        return table
+
+    def readings():
+        return sorted(polars.read_delta(str(tmp_path))["reading"], key=lambda each: each["c"])
+
+    land({"c": 1, "gps": [{"x": 1}]}, False)
+    wider = {"battery": 87, "c": 2, "gps": [{"y": 3, "x": 4}]}
+    for refused in ((wider, False), ({"c": 1}, True), (wider | {"c": "warm"}, True)):
+        with pytest.raises(ConfigError, match="the column reading"):
+            land(*refused)
+    land(wider)
+    table = land(wider)
+    assert readings() == (wanted := [{"battery": None, "c": 1, "gps": [{"x": 1, "y": None}]}, wider, wider])
+    table.tidy(())
+    assert (readings(), len(DeltaTable(tmp_path).file_uris())) == (wanted, 1)
 
 
 def test_the_jobs_that_release_0_5_has_stored_are_read():

@@ -37,6 +37,10 @@ def land(
     schema: Annotated[
         str, typer.Option("--schema", help="The fields of JSON bodies, or the type of bare ones.", metavar="DDL")
     ] = "string",
+    lenient: Annotated[
+        bool,
+        typer.Option("--lenient", help="Keep the fields that fit, convert spellings, and let --schema gain fields."),
+    ] = False,
     once: Annotated[bool, typer.Option("--once", help="End when the stored messages are in the table.")] = False,
     every: Annotated[
         float, time_option("--every", help="The time between commits; with --once, between your runs.", max=30 * 86_400)
@@ -88,7 +92,7 @@ def land(
         # The session's type is unknown where `make check` runs without pyspark.
         with spark_job(request, f"dep2p queue land {queue}", run.say) as spark, _landing_errors(place):  # pyright: ignore[reportUnknownVariableType]
             run.say(printable(f"landing {queue} in {table.place} as the job {source['groupId']}"))
-            job.land(spark, source, table, schema, None if once else every, partial(_show, run))  # pyright: ignore[reportUnknownArgumentType]
+            job.land(spark, source, table, schema, None if once else every, partial(_show, run), is_lenient=lenient)  # pyright: ignore[reportUnknownArgumentType]
     run.say("the table is up to date")
 
 
@@ -189,7 +193,7 @@ def register_land(queue: typer.Typer) -> None:
         queue,
         "land",
         examples=[
-            ("dep2p queue land readings lake --realm team --schema 'celsius double'", ""),
+            ("dep2p queue land readings lake --realm team --schema 'celsius double' --lenient", ""),
             ("dep2p queue land readings s3://farm/lake --realm team --once --every 1d", "from a nightly timer"),
         ],
         notes="The table has the job's position, so the job can resume on any machine (docs/howto/spark.md). Needs "

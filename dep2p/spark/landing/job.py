@@ -49,15 +49,19 @@ def land(
     schema: str,
     every_s: float | None,
     on_batch: Callable[[LandedBatch], None],
+    *,
+    is_lenient: bool = False,
 ) -> None:
     """Run the query. ``source`` has the options of the read. With ``every_s`` None, return at the queue's end."""
     if tuple(map(int, spark.version.split(".")[:2])) < (4, 2):
         raise ConfigError(f"this job needs Spark 4.2, and this is Spark {spark.version}: upgrade it")
     register(spark)
     while True:
+        rows = table_rows(_messages(spark, source, table.position), schema, is_lenient=is_lenient)
+        table.prepare(rows.schema.json(), may_add_fields=is_lenient)
         with tempfile.TemporaryDirectory(prefix="dep2p-land-") as checkpoint:
             try:
-                return _run_query(_rows(spark, source, table, schema), source, table, checkpoint, every_s, on_batch)
+                return _run_query(rows, source, table, checkpoint, every_s, on_batch)
             except (ConfigError, OSError):
                 raise
             except Exception:
@@ -67,13 +71,11 @@ def land(
                 _logger.warning("the copy of the capture has gone during a batch, so the job goes on in another")
 
 
-def _rows(spark: SparkSession, source: Mapping[str, object], table: ReadingsTable, schema: str) -> DataFrame:
+def _messages(spark: SparkSession, source: Mapping[str, object], position: str | None) -> DataFrame:
     reader = spark.readStream.format("dep2p").options(**source, includeOrigin=True, includeHeaders=True)
-    if table.position is not None:
-        reader = reader.option("startingPosition", table.position)
-    rows = table_rows(reader.load(), schema)
-    table.prepare(rows.schema.json())
-    return rows
+    if position is not None:
+        reader = reader.option("startingPosition", position)
+    return reader.load()
 
 
 def _run_query(

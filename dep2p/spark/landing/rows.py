@@ -8,14 +8,13 @@ from pyspark.sql import functions as sql
 from pyspark.sql.types import ArrayType, BinaryType, DataType, MapType, StructType, TimestampType
 
 from dep2p.errors import ConfigError
+from dep2p.spark.landing.lenient import CORRUPT, with_lenient_readings
 
-_CORRUPT: Final = "_corrupt_record"
-"""The field in which ``from_json`` returns a text that does not fit."""
 _YEAR_MAX: Final = 9_999
 """Spark reads a number as Unix seconds, so milliseconds give a year that other engines cannot read."""
 
 
-def table_rows(messages: DataFrame, schema: str) -> DataFrame:
+def table_rows(messages: DataFrame, schema: str, *, is_lenient: bool = False) -> DataFrame:
     """Add the columns ``date``, ``reading`` and ``error``. Raises ConfigError for a schema that Spark cannot use."""
     from pyspark.logger import PySparkLogger  # Spark 3.5 lacks it, and must get as far as the check of its version
 
@@ -24,7 +23,10 @@ def table_rows(messages: DataFrame, schema: str) -> DataFrame:
     logger = PySparkLogger.getLogger("DataFrameQueryContextLogger")
     was_disabled, logger.disabled = logger.disabled, True
     try:
-        return _with_readings(messages, kind)
+        rows = _with_readings(messages, kind)  # it decides the column's type, so that a table can change its way
+        if is_lenient and not isinstance(kind, BinaryType):
+            rows = with_lenient_readings(messages, rows.schema["reading"].dataType)
+        return rows.withColumn("date", sql.to_date("publishedAt")).drop("timestampType")
     except AnalysisException as error:
         raise ConfigError(
             f"Spark cannot parse bodies by the schema {schema!r:.200} ({error.getCondition()}): name each field once, "
@@ -37,9 +39,9 @@ def table_rows(messages: DataFrame, schema: str) -> DataFrame:
 def _with_readings(messages: DataFrame, kind: DataType) -> DataFrame:
     text, parsed = sql.col("value").cast("string"), sql.col("parsed")
     if isinstance(kind, StructType):
-        messages = messages.withColumn("parsed", sql.from_json(text, StructType([*kind]).add(_CORRUPT, "string")))
-        reading = parsed.dropFields(_CORRUPT)
-        misfit = sql.when(parsed.isNull() | parsed[_CORRUPT].isNotNull(), _why_no_fit(text, parsed, kind))
+        messages = messages.withColumn("parsed", sql.from_json(text, StructType([*kind]).add(CORRUPT, "string")))
+        reading = parsed.dropFields(CORRUPT)
+        misfit = sql.when(parsed.isNull() | parsed[CORRUPT].isNotNull(), _why_no_fit(text, parsed, kind))
         for name in (field.name for field in kind if isinstance(field.dataType, TimestampType)):
             is_out_of_range = ~sql.year(parsed[name]).between(1, _YEAR_MAX)
             misfit = misfit.when(is_out_of_range, f"the field {name} is no time in ISO 8601 or Unix seconds")
@@ -53,8 +55,7 @@ def _with_readings(messages: DataFrame, kind: DataType) -> DataFrame:
     return (
         messages.withColumn("error", error)
         .withColumn("reading", sql.when(sql.col("error").isNull(), reading))
-        .withColumn("date", sql.to_date("publishedAt"))
-        .drop("parsed", "timestampType")
+        .drop("parsed")
     )
 
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError, DeltaError
+from deltalake.schema import ArrayType, MapType, StructType
 from deltalake.transaction import AddAction, RemoveAction
 
 from dep2p.errors import ConfigError
@@ -79,7 +80,7 @@ class ReadingsTable:
                 "copy that file from the original or a backup, or start a new table"
             ) from None
 
-    def prepare(self, spark_schema: str) -> None:
+    def prepare(self, spark_schema: str, *, may_add_fields: bool = False) -> None:
         """Create the table, or check that it has the columns of a schema in Spark's JSON."""
         try:
             schema = Schema.from_json(spark_schema)
@@ -91,11 +92,16 @@ class ReadingsTable:
             )
         present = {each.name: each.type for each in self._table.schema().fields}
         for field in schema.fields:
-            if field.name not in present or present[field.name].to_json() != field.type.to_json():
+            if field.name in present and present[field.name].to_json() == field.type.to_json():
+                continue
+            if not (may_add_fields and _is_part_of(present.get(field.name), field.type)):
                 raise ConfigError(
                     f"the column {field.name} of the table {self.place} is {present.get(field.name, 'missing')}: give "
-                    "the schema with which the table was created, or start a new table"
+                    "the table's schema, or start a new table. With --lenient, the schema may have further fields"
                 )
+            if not _is_part_of(field.type, present[field.name]):
+                with self._explained():
+                    self._table.alter.add_columns(field)  # Delta merges it into the column of its name
 
     def append(self, files: Sequence[WrittenFile], position: str) -> int:
         """Commit files with the position after them, and return the table's version."""
@@ -198,6 +204,18 @@ def _logging_failure(task: str) -> Generator[None]:
         yield
     except (DeltaError, OSError) as error:
         _logger.warning("could not %s, and will try again later: %s", task, one_line(str(error)))
+
+
+def _is_part_of(part: object, whole: object) -> bool:
+    """Whether a type differs from another only by lacking some fields, and by their order."""
+    if isinstance(part, StructType) and isinstance(whole, StructType):
+        types = {each.name: each.type for each in whole.fields}
+        return all(_is_part_of(each.type, types.get(each.name)) for each in part.fields)
+    if isinstance(part, ArrayType) and isinstance(whole, ArrayType):
+        return _is_part_of(part.element_type, whole.element_type)
+    if isinstance(part, MapType) and isinstance(whole, MapType):
+        return _is_part_of(part.value_type, whole.value_type)
+    return type(part) is type(whole) and part == whole
 
 
 def _position_file(transaction: int) -> str:

@@ -201,8 +201,10 @@ async def test_columns_of_blocks_equal_those_of_single_messages(autojump_clock, 
         reads.clear()
         from_blocks = await columns(hub)
         assert len(reads) <= 10
+        identities = await columns(hub, identify=True)
         with_headers = await columns(hub, signed_headers=True)
         monkeypatch.setattr(BlockHistory, "block_after", lambda *_: None)
+        assert identities == await columns(hub, identify=True)
         assert with_headers == await columns(hub, signed_headers=True)
         assert [body for _, body, _, _, headers in with_headers if not headers] == [b"not captured"]
         assert (from_blocks, 43) == (await columns(hub), len(from_blocks))
