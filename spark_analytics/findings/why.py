@@ -271,7 +271,10 @@ class _Scene:
 
     def __init__(self, found: Analysis, topic: str, t: int, publisher: str | None) -> None:
         tables = found.tables
-        self.had = {row.node: row for row in tables["tree"].itertuples()}
+        self._route = {row.node: row for row in tables["tree"].itertuples()}
+        """It also has the nodes that only relayed the message."""
+        firsts = tables["story"][tables["story"]["k"].isin([KIND_CODES["publish"], KIND_CODES["deliver"]])]
+        self.had = {node: self._route[node] for node in firsts["node"] if node in self._route}
         rejects = tables["story"][tables["story"]["k"] == KIND_CODES["reject"]]
         self.rejected = dict(zip(rejects["node"], rejects["reason"], strict=True))
         self._traced = set(tables["runs"]["node"])
@@ -349,7 +352,7 @@ class _Scene:
         return next((reason, text) for holds, reason, text in reasons if holds)
 
     def tree(self) -> list[MessageHop]:
-        had = self.had
+        had = self._route
         delays = {node: row.latency_us - had[row.parent].latency_us for node, row in had.items() if row.parent in had}
         limit = 3 * statistics.median_low(delays.values() or [0]) + _LATE_US
         children: dict[str, list[str]] = {}
@@ -369,7 +372,7 @@ class _Scene:
                 is_late = delay > min(limit, DELAYED_US)
                 late = f"{delay / 1000:,.0f} ms for this hop: {self._delay(node, row.parent)}" if is_late else ""
                 programs: tuple[str, ...] = ()
-                if node in knows_readers and (row.parent or node in local):
+                if node in self.had and node in knows_readers and (row.parent or node in local):
                     programs = _programs(apps, self.readers, node, self._t + row.latency_us)
                     programs = programs or ("the trace shows no subscription at that time",)
                 repeats = max(0, int(times.get(node, 0)) - 1)

@@ -37,7 +37,16 @@ HOLD_US_MAX = 31 * DAY_US
 """The same for a publish that a log holds. MQTT messages wait for 30 days."""
 KEY_US_MAX = DAY_US
 """The same for an order key, of which an app may make one for each message."""
-_PUBSUB = ("copy_rows", "iwant_rows", "idontwant_rows", "text_rows", "ihave_rows", "discard_rows", "hold_rows")
+_PUBSUB = (
+    "copy_rows",
+    "iwant_rows",
+    "idontwant_rows",
+    "text_rows",
+    "ihave_rows",
+    "discard_rows",
+    "hold_rows",
+    "relay_rows",
+)
 _ORDERED = {"arrived_rows": WAIT_US_MAX, "keyed_rows": KEY_US_MAX}
 _QUEUE_ENDS = ("published", "finished", "dead", "dropped", "expired")
 

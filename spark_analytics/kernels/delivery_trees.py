@@ -58,11 +58,23 @@ class Publishes(NamedTuple):
     published: np.ndarray
 
 
-def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table, scope: PassScope) -> Tables:
+class _Routes(NamedTuple):
+    """Columns with a row for the first arrival of each message at each node, sorted by ``keys`` (message, node)."""
+
+    keys: np.ndarray
+    sender: np.ndarray
+    hops: np.ndarray
+    delay: np.ndarray
+    has_delay: np.ndarray
+
+
+def walk(
+    copies: pa.Table, relays: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table, scope: PassScope
+) -> Tables:
     """Return the partial results of the publishes and deliveries of whole messages; ``texts`` has their ids as text.
 
-    ``discards``: see `Discards`. ``holds``: see `map_holds`. Times are in µs; -1 stands for what is not known
-    or never happened.
+    ``discards``: see `Discards`. ``relays``, ``holds``: see `map_holds`. Times are in µs; -1 stands for what is not
+    known or never happened.
     """
     events = Events(*(numbers(copies, name) for name in ("msg_id", "node_id", "peer_id", "topic_id", "t", "k")))
     intervals = scope.subscribed
@@ -71,7 +83,9 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
     count = len(ids)
     # Nodes of the intervals too: one that no event names is still due its messages.
     readers = intervals[1], numbers(discards, "node_id"), numbers(holds, "peer_id")
-    nodes, places = _encoded(np.concatenate([node, peer, *readers]))
+    relays = relays.filter(_is_in(numbers(relays, "msg_id"), ids))
+    relaying = numbers(relays, "node_id"), numbers(relays, "peer_id")
+    nodes, places = _encoded(np.concatenate([node, peer, *readers, *relaying]))
     width = len(nodes)
     n, p = places[: len(node)], places[len(node) : 2 * len(node)]
     order = np.argsort(t, kind="stable")
@@ -83,18 +97,17 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
     rows = rows[n[rows] != publisher[m[rows]]]
     keys, first, times = np.unique(m[rows] * width + n[rows], return_index=True, return_counts=True)
     rows = rows[first]
-    dm, dn, dp, dt = m[rows], n[rows], p[rows], t[rows]
-    latency = dt - t0[dm]
-    hops, parent = _hops(keys, dm, dp, publisher, width)
-    from_publisher = dp == publisher[dm]
-    has_delay = from_publisher | (parent >= 0)
-    delay = dt - np.where(from_publisher, t0[dm], dt[parent])
+    dm, dn = m[rows], n[rows]
+    latency = t[rows] - t0[dm]
+    routes = _routes(_with_relays((keys, p[rows], t[rows]), relays, ids, nodes, publishes), publishes, width)
+    route = np.searchsorted(routes.keys, keys)
+    dp, hops, has_delay = routes.sender[route], routes.hops[route], routes.has_delay[route]
 
     # A selection applies after the walk: hops and delays lead through nodes that it leaves out.
-    keep = scope.selects(node[rows], peer[rows], t0[dm])
+    keep = scope.selects(nodes[dn], nodes[dp], t0[dm])
     if not keep.all():
-        keys, first, times, dm, dn, dp, latency, hops, has_delay, delay = (
-            column[keep] for column in (keys, first, times, dm, dn, dp, latency, hops, has_delay, delay)
+        keys, first, times, dm, dn, dp, latency, hops, has_delay = (
+            column[keep] for column in (keys, first, times, dm, dn, dp, latency, hops, has_delay)
         )
     by_time = np.argsort(dm * len(t) + first)  # ``first`` is the place in the order of time
     counted = publishes._replace(published=published * scope.within(t0))
@@ -143,7 +156,9 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
             "waiting": np.bincount(waiting // width, minlength=count),
         }
     ).filter(scope.within(t0))
-    links = pa.table({"from_id": nodes[dp], "to_id": nodes[dn], "delay": delay}).filter(has_delay)
+    senders, receivers = nodes[routes.sender], nodes[routes.keys % width]
+    links = pa.table({"from_id": senders, "to_id": receivers, "delay": routes.delay})
+    links = links.filter(routes.has_delay & scope.selects(receivers, senders, t0[routes.keys // width]))
     each = pa.table({"topic_id": topics[dm], "publisher_id": publishers[dm], "bucket": bucket[dm], "hops": hops})
     timed = with_columns(each, latency_us=bucket_of(latency)).filter(known)
     due = due[~_is_in(due, served)]
@@ -159,8 +174,32 @@ def walk(copies: pa.Table, texts: pa.Table, discards: pa.Table, holds: pa.Table,
         "hops": grouped(each, "topic_id hops", deliveries=COUNT),
         "latency": grouped(timed, "topic_id publisher_id latency_us", deliveries=COUNT),
         "latency_steps": grouped(timed, "bucket latency_us", deliveries=COUNT),
-        "drawn": _drawn(copies, spread, scope.message and scope.message.key),
+        "drawn": _drawn(copies, relays, spread, scope.message and scope.message.key),
     }
+
+
+def _with_relays(
+    arrivals: tuple[np.ndarray, ...], relays: pa.Table, ids: np.ndarray, nodes: np.ndarray, publishes: Publishes
+) -> tuple[np.ndarray, ...]:
+    """Return the first arrivals as (keys, sender, time). A relay counts unless a delivery has come before it."""
+    if not len(relays):
+        return arrivals
+    m = np.searchsorted(ids, numbers(relays, "msg_id"))
+    n, p = (np.searchsorted(nodes, numbers(relays, name)) for name in ("node_id", "peer_id"))
+    relayed = (column[n != publishes.publisher[m]] for column in (m * len(nodes) + n, p, numbers(relays, "t")))
+    keys, sender, t = map(np.concatenate, zip(relayed, arrivals, strict=True))
+    order = np.argsort(t, kind="stable")
+    first = order[np.unique(keys[order], return_index=True)[1]]
+    return keys[first], sender[first], t[first]
+
+
+def _routes(arrivals: tuple[np.ndarray, ...], publishes: Publishes, width: int) -> _Routes:
+    keys, sender, t = arrivals
+    m = keys // width
+    hops, parent = _hops(keys, m, sender, publishes.publisher, width)
+    from_publisher = sender == publishes.publisher[m]
+    delay = t - np.where(from_publisher, publishes.t0[m], t[parent])
+    return _Routes(keys, sender, hops, delay, has_delay=from_publisher | (parent >= 0))
 
 
 def _outage_costs(fates: dict[str, np.ndarray], nodes: np.ndarray, publishes: Publishes, scope: PassScope) -> pa.Table:
@@ -234,12 +273,13 @@ def _of_messages(spread: pa.Table) -> Tables:
     }
 
 
-def _drawn(copies: pa.Table, spread: pa.Table, wanted: int | None) -> pa.Table:
+def _drawn(copies: pa.Table, relays: pa.Table, spread: pa.Table, wanted: int | None) -> pa.Table:
     """The events of the wanted message, or of the published one whose last delivery came latest: it sorts first."""
     is_known = (numbers(spread, "published") == 1) & (numbers(spread, "delivered") > 0)
     one = spread.filter(is_known if wanted is None else numbers(spread, "msg_id") == wanted)
     one = lowest(pa.table({"rank": pc.negate(one["last_us"]), "msg_id": one["msg_id"], "msg": one["msg"]}), 1)
-    rows = copies.filter(np.isin(numbers(copies, "msg_id"), numbers(one, "msg_id")))
+    rows = pa.concat_tables([copies.select(relays.column_names), relays])
+    rows = rows.filter(np.isin(numbers(rows, "msg_id"), numbers(one, "msg_id")))
     events = {name: rows[name] for name in ("t", "k", "node_id", "peer_id")}
     return lowest(with_columns(one.take(np.zeros(len(rows), dtype=np.int64)), **events), TREE_ROWS_MAX)
 

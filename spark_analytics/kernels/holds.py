@@ -2,20 +2,34 @@
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
+from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.kernels.partials import Tables, among, grouped, mixed, numbers, shuffled, sums, where
 from dep2p.spark_analytics.kernels.scope import is_kind, of_kinds
+from dep2p.traces.schema import FORWARDED_BY
 
 
 def map_holds(events: pa.Table) -> Tables:
     """Shuffle the events of the kind ``hold`` by message. ``held``: 1 begins a hold, -1 ends it, 0 does neither."""
-    rows = where(events, is_kind(events, "hold") & ~among(events, "state", ["relayed"]))
+    is_hold, is_relay = is_kind(events, "hold"), among(events, "state", ["relayed"])
+    rows = where(events, is_hold & ~is_relay)
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
     columns["held"] = np.select([among(rows, "state", each) for each in (["held"], ["captured", "shared"])], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
     columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
-    return {"hold_rows": shuffled(pa.table(columns), "msg_id")}
+    return {
+        "hold_rows": shuffled(pa.table(columns), "msg_id"),
+        "relay_rows": _relays(where(events, is_hold & is_relay)),
+    }
+
+
+def _relays(rows: pa.Table) -> pa.Table:
+    """The hops of reliable publishes in the mesh, from the neighbour ``peer_id``. A delivery names the author."""
+    rows = rows.filter(pc.starts_with(rows["reason"], FORWARDED_BY))
+    neighbours = keys_of(pc.utf8_slice_codeunits(rows["reason"], len(FORWARDED_BY)).combine_chunks())
+    return shuffled(rows.select(["msg_id", "node_id", "t", "k"]).append_column("peer_id", neighbours), "msg_id")
 
 
 def unfinished_holds(holds: pa.Table, copies: pa.Table) -> pa.Table:

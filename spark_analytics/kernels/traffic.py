@@ -138,7 +138,7 @@ def reduce_messages(rows: Tables, scope: PassScope) -> Tables:
     # A node that got the message from another peer may withdraw its request.
     broken &= ~np.isin(_copy_keys(asked), _copy_keys(declined))
     firsts = of_kinds(copies, "publish", "deliver")
-    return walk(firsts, rows["text_rows"], rows["discard_rows"], rows["hold_rows"], scope) | {
+    return walk(firsts, rows["relay_rows"], rows["text_rows"], rows["discard_rows"], rows["hold_rows"], scope) | {
         "recovered": grouped(of_kinds(answers, "deliver"), "topic_id", recovered=COUNT),
         "promises": grouped(asked, "node_id peer_id", asked=COUNT, broken=("sum", broken)),
         "idontwant": grouped(

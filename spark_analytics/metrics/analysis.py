@@ -544,7 +544,10 @@ def _rows_of_tree(drawn: pd.DataFrame) -> list[_TreeRow]:
 
 
 def tree_of(rows: Sequence[_TreeRow], names: dict[int, str]) -> pd.DataFrame:
-    """Return the first-delivery tree of (k, node, peer, t, msg) rows in the order of time."""
+    """Return the first-delivery tree of (k, node, peer, t, msg) rows in the order of time.
+
+    A row that is neither a publish nor a delivery is a hop in the mesh. It tells the parent of a later delivery.
+    """
     text = next((row[4] for row in rows if row[4]), "")
     root = next((row[1] for row in rows if row[0] == delivery_trees.PUBLISH), None)
     start = next((row[3] for row in rows if row[1] == root), rows[0][3] if rows else 0)
@@ -553,12 +556,13 @@ def tree_of(rows: Sequence[_TreeRow], names: dict[int, str]) -> pd.DataFrame:
         [] if root is None else [(text, names.get(root, str(root)), None, 0, 0)]
     )
     seen: dict[int, None] = {} if root is None else {root: None}
-    for k, node, peer, t, _ in rows:
-        if k != delivery_trees.DELIVER or node in seen:
+    delivered_t = {node: t for k, node, _, t, _ in reversed(rows) if k == delivery_trees.DELIVER}
+    for k, node, peer, t, _ in sorted(rows, key=lambda row: (row[3], row[0] == delivery_trees.DELIVER)):
+        if k == delivery_trees.PUBLISH or node in seen:
             continue
         seen[node] = None
         above = -1 if peer is None else hops.get(peer, -1)
         hops[node] = above + 1 if above >= 0 else -1
         parent = None if peer is None else names.get(peer, str(peer))
-        found.append((text, names.get(node, str(node)), parent, hops[node], t - start))
+        found.append((text, names.get(node, str(node)), parent, hops[node], delivered_t.get(node, t) - start))
     return pd.DataFrame(found, columns=["msg", "node", "parent", "hops", "latency_us"])

@@ -286,6 +286,7 @@ def test_a_captured_reading_is_followed_through_the_mesh(tmp_path):
     senders = {each.node: each.text.split()[-1] for each in story.holds if each.state == "relayed"}
     assert senders.keys() == {Peers(plan)[each] for each in range(1, 9)}
     assert len(set(senders.values())) > 1, "the author has fewer neighbours than readers"
+    assert len({each.parent for each in story.tree[1:]}) == len(set(senders.values()))
 
 
 @pytest.mark.real
