@@ -99,7 +99,11 @@ class LocalReaders:
         for state in self._matching(message.topic):
             state.activity.note(message, None)
             if state.subscriptions:
-                chosen = state.chosen(message.id, self._joined.groups) if state.groups else state.subscriptions
+                chosen = (
+                    state.chosen(message.id, message.topic, self._joined.groups)
+                    if state.groups
+                    else state.subscriptions
+                )
                 readers += [one for one in chosen if one.hears(origin)]
         if readers:
             now = trio.current_time()
@@ -176,7 +180,9 @@ class LocalReaders:
         """Give a message to the subscriptions, and return whether any of them is chosen for it."""
         chosen: list[Subscription] = []
         for state in states:
-            chosen += state.chosen(message.id, self._joined.groups) if state.groups else state.subscriptions
+            chosen += (
+                state.chosen(message.id, message.topic, self._joined.groups) if state.groups else state.subscriptions
+            )
         if OwnHeader.LOGGED_FOR in message.headers.own and self._joined.outcomes is not None:
             self._joined.outcomes.put_gossiped(chosen, signed, message)
         else:

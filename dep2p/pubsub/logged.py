@@ -143,7 +143,7 @@ class LoggedTopics:
         found: list[Subscription] = []
         for state in self._matching(message.topic):
             if state.groups and groups.is_open:
-                found += state.chosen(message.id, self._pubsub.joined.groups, groups.sent_to)
+                found += state.chosen(message.id, message.topic, self._pubsub.joined.groups, groups.sent_to)
             else:
                 found += [one for one in state.subscriptions if one.group is None]
         return [one for one in found if one.is_program and one.hears(origin)]

@@ -171,7 +171,7 @@ class SharedTopic:
                 del self.groups[subscription.group]
 
     def chosen(
-        self, message_id: bytes, groups: GroupReaders | None, sent_to: bytes | None = None
+        self, message_id: bytes, topic: str, groups: GroupReaders | None, sent_to: bytes | None = None
     ) -> list[Subscription]:
         """Return the subscriptions that get a message: those without a group, and of each group whose choice is this
         node the one that has the fewest waiting."""
@@ -181,6 +181,8 @@ class SharedTopic:
                 one = min(members, key=len)
                 members[one] = members.pop(one)
                 found.append(one)
+                if one.trace is not None:
+                    one.trace.took_job(message_id, topic)
         return found
 
     def open_subscription(self, subscription: Subscription) -> None:

@@ -35,6 +35,12 @@ class ReaderTrace:
         log, t = self._log, self._log.t_us()
         log.put_state(ReaderEvent(V, log.node, 0, t, self._topic, self._consumer, state, group, realm=self._realm))
 
+    def took_job(self, message_id: bytes, topic: str) -> None:
+        """Record that a message which all workers' nodes get has fallen to this one."""
+        log = self._log
+        if log.is_sampled(message_id):
+            log.put(HoldEvent(V, log.node, 0, log.t_us(), message_id, topic, "shared", log.node, realm=self._realm))
+
     def discarded(self, message_id: bytes, topic: str, reason: str) -> None:
         """Record a message that the subscription dropped."""
         log = self._log

@@ -318,7 +318,7 @@ class HoldEvent(NetworkEvent, tag="hold"):
     ``held``: the log keeps it for the reader ``peer``, or without one for readers that are not known yet. That ends
     with ``acknowledged``, ``failed``, ``expired``, ``left_to_repair`` or ``passed_on`` (to another member).
     ``captured``: a ``queue`` has stored it. ``relayed``: the mesh has brought it, from the member in ``reason``.
-    ``shared``: it has gone to an MQTT shared subscription that has workers at ``peer``.
+    ``shared``: it has gone to a subscription group or an MQTT shared subscription that has workers at ``peer``.
     """
 
     msg: bytes

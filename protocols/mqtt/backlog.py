@@ -71,6 +71,9 @@ class BrokerSpace:
         self.counts = counts
         self.prefix: SitePrefix = SitePrefix()
         self.on_dropped: Callable[[str, bytes, bytes, str], None] = lambda _client_id, _id, _topic, _reason: None
+        self.on_job_taken: Callable[[MqttMessage, bytes], None] = lambda _job, _id: None
+        """Called with a job that falls to this site, and the id of its pub/sub message."""
+        self.on_job_dropped: Callable[[BacklogEntry, str], None] = lambda _entry, _reason: None
         self.on_left_behind: Callable[[str, int], None] = lambda _client_id, _count: None
         """Called when a session ends with messages that are lost."""
         self.traced_id = b""

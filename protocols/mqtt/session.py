@@ -218,6 +218,9 @@ class MqttSession:
             self._report_dropped(seq, "expired")
 
     def _report_dropped(self, seq: int, reason: str) -> None:
+        if (entry := self.backlog.entries.get(seq)) is not None and entry.share:
+            self._space.on_job_dropped(entry, reason)
+            return
         known = self._traced.get(seq) if self._traced else None
         message_id, topic = known or (b"", self.backlog.entries[seq].message.topic)
         self._space.on_dropped(self.client_id, message_id, topic, reason)

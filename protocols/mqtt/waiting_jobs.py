@@ -1,6 +1,7 @@
 """The messages of shared subscriptions for which no worker has room yet."""
 
 from collections.abc import Container, Iterable
+from functools import partial
 from typing import Final
 
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace, MqttBacklog
@@ -39,7 +40,10 @@ class WaitingJobs:
     def drop_expired(self, now: float) -> None:
         """Free the room of expired jobs."""
         for backlog in self.backlogs.values():
-            backlog.drop_expired(now)
+            backlog.drop_expired(now, report=partial(self._report, backlog, "expired"))
+
+    def _report(self, backlog: MqttBacklog, reason: str, seq: int) -> None:
+        self._space.on_job_dropped(backlog.entries[seq], reason)
 
     def expect_workers(self, shares: Iterable[str], now: float) -> None:
         """Keep jobs for a while without a worker, because a daemon's stop or crash has ended their sessions."""
@@ -57,6 +61,8 @@ class WaitingJobs:
         """Delete the jobs of subscriptions that have ended, as MQTT demands."""
         for text in [each for each in self.backlogs if each not in subscribed and not self.is_expected(each, now)]:
             self._space.lose("messages_dropped_session_expired", len(self.backlogs[text].entries))
+            for entry in self.backlogs[text].entries.values():
+                self._space.on_job_dropped(entry, "session ended")
             self._kept_until_s.pop(text, None)
             self.backlogs.pop(text).discard()
             self._space.journal.put(JOBS_KEY + text, None)

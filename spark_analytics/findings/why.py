@@ -39,7 +39,7 @@ _HOLD_STEPS: Final = {
     "acknowledged": "knows that {peer} has it",
     "failed": "gave it up for {peer}",
     "expired": "let it expire for {peer}",
-    "shared": "gave it to a shared subscription that has workers at {peer}",
+    "shared": "gave it to a group or a shared subscription that has workers at {peer}",
     "passed_on": "no longer holds it for {peer}",
     "left_to_repair": "left it to {peer} to fetch it from another copy",
 }
@@ -126,6 +126,7 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     scene = _Scene(found, first.topic, first.t, publisher)
     spans = spans[(spans["topic"] == first.topic) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
     assigned = set(scene.holds["peer"]) - scene.given_up.keys()
+    assigned -= scene.discarded.keys() - set(spans.loc[spans["group"] == NO_GROUP, "node"])
     served_groups = set(spans.loc[spans["node"].isin(assigned), "group"]) - {NO_GROUP}
     spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(list(scene.had)))]
     due = {*spans["node"], *scene.given_up} - {publisher} if publisher else set()
@@ -385,7 +386,8 @@ class _Scene:
             return f"{self._found.label(node if node in self._silent else parent)} was silent"
         if outage := self.outage(node):
             return outage.text
-        if holders := list(self.holds.loc[self.holds["peer"] == node, "node"].unique()):
+        kept = self.holds[self.holds["state"] != "shared"]
+        if holders := list(kept.loc[kept["peer"] == node, "node"].unique()):
             return f"it waited in the outbox of {' and '.join(map(self._found.label, holders))}"
         if parent in self._mesh.get(node, ()) or not self._mesh:
             return "a slow link, a full queue or a slow validator"

@@ -223,6 +223,8 @@ def _served(pairs: ReaderPairs, holds: pa.Table, discards: pa.Table, ids: np.nda
 
     failed = keys_in(discards, "node_id")
     assigned = np.setdiff1d(keys_in(holds, "peer_id"), keys_in(discards.filter(discards["is_given_up"]), "node_id"))
+    # Beside another reader, a drop may be that reader's.
+    assigned = np.setdiff1d(assigned, np.setdiff1d(failed, pairs.key[pairs.group == NO_GROUP]))
     return np.setdiff1d(served_elsewhere(pairs, assigned, len(nodes)), failed)
 
 

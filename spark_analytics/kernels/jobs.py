@@ -1,4 +1,4 @@
-"""Reliable publishes for a group. One worker gets each job, so the group's other nodes do not miss it."""
+"""Messages for a group. One worker gets each job, so the group's other nodes do not miss it."""
 
 from typing import NamedTuple
 
@@ -19,7 +19,7 @@ class ReaderPairs(NamedTuple):
 def served_elsewhere(pairs: ReaderPairs, assigned: np.ndarray, width: int) -> np.ndarray:
     """Return the sorted keys (message, node) at which every reader is of a group that has the job.
 
-    ``assigned``: the keys for which a log has held the message, and has not given it up.
+    ``assigned``: the keys for which a log has held the message or a worker has taken it, unless it was lost there.
     """
     is_worker = pairs.group != NO_GROUP
     jobs = mixed(pairs.key // width, pairs.group)

@@ -129,7 +129,8 @@ def deliveries(table: TraceTable) -> DataFrame:
 def _is_served_elsewhere(message: WindowSpec) -> Column:
     """The rule of `served_elsewhere`, over one row for each message and node."""
     has_failed = F.col("was_given_up") | F.col("was_discarded")
-    assigned = F.when(F.col("was_held") & ~F.col("was_given_up"), F.array_remove("groups", NO_GROUP))
+    has_lost_job = F.col("was_given_up") | (F.col("was_discarded") & ~F.array_contains("groups", NO_GROUP))
+    assigned = F.when(F.col("was_held") & ~has_lost_job, F.array_remove("groups", NO_GROUP))
     unserved = F.array_except("ready_groups", F.flatten(F.collect_list(assigned).over(message)))
     return ~has_failed & (F.size(unserved) == 0)
 

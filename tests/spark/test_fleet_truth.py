@@ -213,6 +213,26 @@ def test_a_job_is_not_missing_at_a_site_whose_worker_is_just_returning(tmp_path)
     assert reported_counts(report)["s", "lost"] == 0
 
 
+def test_the_jobs_that_end_with_the_last_worker_of_a_shared_subscription_are_lost(tmp_path):
+    senders = (Actor("s", "publish", 1, "topic0", is_concurrent=True),)
+    readers = Actor("last", "shared", 0, "topic0"), Actor("away", "shared", 2, "topic0")
+    steps = Step(1, "stop", 2, lasts_s=20), Step(3.05, "send", 1, "s", count=5), Step(3.06, "crash", 0, "last", 1)
+    report = _checked(Plan(0, "lan", 3, latency_s=0.02, senders=senders, readers=readers, steps=steps), tmp_path)
+    assert reported_counts(report)["s", "lost"] == 10
+    assert len(why(report.tables["spread"].query("reached == 0")["msg"].iloc[0], tmp_path).lost) == 2
+
+
+@pytest.mark.parametrize("fault", ["stop", pytest.param("power-cut", marks=pytest.mark.long)])
+def test_a_plain_job_is_missing_only_if_it_was_left_to_the_absent_worker(tmp_path, fault):
+    readers = tuple(Actor(f"r{machine}", "group", machine, "topic0") for machine in (1, 2))
+    steps = Step(1, fault, 2, lasts_s=20), Step(5, "send", 0, "s", count=20)
+    plan = Plan(0, "lan", 3, senders=(Actor("s", "mqtt0", 0, "topic0"),), readers=readers, steps=steps)
+    history, report = traced(plan, tmp_path)
+    tried, handled = ({each.message for each in history.events if each.what == what} for what in ("tried", "got"))
+    assert reported_counts(report)["s", "lost"] == len(tried - handled)
+    assert (tried == handled) == (fault == "stop")
+
+
 @pytest.mark.long
 def test_a_job_that_expires_for_its_only_worker_is_lost(tmp_path):
     senders, readers = (Actor("s", "publish", 0, "topic0", ttl_s=10),), (Actor("r", "group", 1, "topic0"),)

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from cachetools import FIFOCache
 
 from dep2p.base.topic_patterns import includes, matches
-from dep2p.protocols.mqtt.backlog import BrokerSpace
+from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
@@ -21,6 +21,7 @@ from dep2p.traces.schema import MQTT_CLIENT, HoldEvent
 from dep2p.traces.schema import SCHEMA_VERSION as V
 
 _ID_CHARS_MAX: Final = 80
+_JOBS_MAX: Final = 65_536
 _MOVED_MAX: Final = 64
 
 
@@ -40,6 +41,10 @@ class TracedClients:
         self._table = table
         self._space = space
         table.on_reader, space.on_dropped = self.changed, self.dropped
+        space.on_job_taken = self._job_taken
+        space.on_job_dropped = self._job_dropped
+        self._job_messages: FIFOCache[int, bytes] = FIFOCache(_JOBS_MAX)
+        """The id in pub/sub of the last jobs."""
         trace.share_of = self._share_of
         self._readers: dict[tuple[str, Reader], None] = {}
         self.moved: FIFOCache[str, _MovedClient] = FIFOCache(_MOVED_MAX)
@@ -55,8 +60,7 @@ class TracedClients:
             self._trace.close_reader((name, reader))
         elif isinstance(reader, SharedGroup):
             self._readers[name, reader] = None
-            label = f"{MQTT_CLIENT}s of {reader.text[:_ID_CHARS_MAX]}"
-            self._trace.open_reader((name, reader), IndirectReader(name, label, "mqtt"))
+            self._trace.open_reader((name, reader), IndirectReader(name, _share_label(reader.text), "mqtt"))
         elif isinstance(reader, tuple) and not reader[0].record.is_site_only:
             self._readers[name, reader] = None
             self.moved.pop(reader[0].client_id, None)
@@ -103,23 +107,42 @@ class TracedClients:
 
     def dropped(self, client_id: str, message_id: bytes, topic: bytes, reason: str) -> None:
         """Record a message that a client will not get."""
+        self._discarded(_label(client_id), message_id, topic, reason)
+
+    def _job_taken(self, job: MqttMessage, message_id: bytes) -> None:
+        if message_id and (log := self._trace.log) is not None:
+            self._job_messages[job.job_id] = message_id
+            name = self._table.route(job.topic).name
+            ReaderTrace(log, self._trace.realm, name, MQTT_CLIENT).took_job(message_id, name)
+
+    def _job_dropped(self, entry: BacklogEntry, reason: str) -> None:
+        message_id = self._job_messages.get(entry.message.job_id, b"")
+        self._discarded(_share_label(entry.share), message_id, entry.message.topic, reason)
+
+    def _discarded(self, label: str, message_id: bytes, topic: bytes, reason: str) -> None:
         if (log := self._trace.log) is not None:
             try:
                 name = self._table.route(topic).name
             except MqttError:  # a retained value may have a longer name than MQTT clients can use
                 return
-            ReaderTrace(log, self._trace.realm, name, _label(client_id)).discarded(message_id, name, reason)
+            ReaderTrace(log, self._trace.realm, name, label).discarded(message_id, name, reason)
 
 
-def trace_jobs(trace: RouterTrace, dispatch: MqttDispatch, message: MqttMessage, message_id: bytes) -> None:
+def trace_jobs(
+    trace: RouterTrace, dispatch: MqttDispatch, message: MqttMessage, message_id: bytes, *, has_taken: bool = False
+) -> None:
     """Record the sites that share a message. Between sites its job has no id, so no event will follow."""
     if (log := trace.log) is None or not log.is_sampled(message_id):
         return
     route = dispatch.table.route(message.topic)
     for group in route.groups:
         peers = [site.peer for site in dispatch.sites_of(group, message) if message.qos or site.is_up or group.sessions]
-        for peer in peers + [dispatch.realm.own] * bool(group.sessions):
+        for peer in peers + [dispatch.realm.own] * bool(group.sessions and not has_taken):
             log.put(HoldEvent(V, log.node, 0, log.t_us(), message_id, route.name, "shared", peer, realm=trace.realm))
+
+
+def _share_label(text: str) -> str:
+    return f"{MQTT_CLIENT}s of {text[:_ID_CHARS_MAX]}"
 
 
 def _label(client_id: str) -> str:
