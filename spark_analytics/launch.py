@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, TypeVar
 
+from dep2p.base.loading.distributions import extra_advice
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.follow import FollowOptions, can_wait_at, follow, followed_by_spark
@@ -199,8 +200,8 @@ def _in_words(error: BaseException, request: AnalysisRequest) -> JobError | None
         tries = ("check --conf, --memory and --master: Spark's message is above",) if request.conf else ()
         return JobError(str(error), "D7002", *tries)
     if isinstance(error, ImportError):
-        extra = "pyspark[connect]" if request.remote else "dep2p[spark]"
-        return JobError(f"a library is missing: {error}", "D7002", f"pip install '{extra}'")
+        advice = "pip install 'pyspark[connect]'" if request.remote else extra_advice("spark")
+        return JobError(f"a library is missing: {error}", "D7002", advice)
     if isinstance(error, UnreachableError):
         advice = "check --remote, and that the server is running: $SPARK_HOME/sbin/start-connect-server.sh"
         return JobError(str(error), "D7004", advice)

@@ -5,6 +5,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from dep2p.base.files.formats import STORE_SCHEMES
+from dep2p.base.loading.distributions import extra_advice
 from dep2p.base.text.secret_text import SecretText
 from dep2p.errors import StoreError
 from dep2p.storage.queue_store import QueueStore
@@ -91,4 +92,4 @@ def _check_address(scheme: str, url: str) -> None:
 
 
 def _no_driver(name: str, extra: str) -> StoreError:
-    return StoreError(f"queues in {name} need its driver: pip install 'dep2p[{extra}]'")
+    return StoreError(f"queues in {name} need its driver: {extra_advice(extra)}")

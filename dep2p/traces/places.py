@@ -88,7 +88,7 @@ def open_place(place: str | Path) -> Place:
             "AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL"
         )
     if importlib.util.find_spec("pyarrow") is None:
-        raise PlaceError("an object store needs pyarrow: pip install 'dep2p[analysis]'")
+        raise PlaceError("an object store needs pyarrow: pip install pyarrow botocore")
     return S3Place("/".join((bucket, *prefix)))
 
 
@@ -226,7 +226,7 @@ class S3Place:
         try:
             from botocore.exceptions import BotoCoreError, ClientError
         except ImportError:
-            raise PlaceError("writing to an object store needs botocore: pip install 'dep2p[analysis]'") from None
+            raise PlaceError("writing to an object store needs botocore: pip install botocore") from None
         bucket, _, key = f"{self.root}/{name}".partition("/")
         try:
             getattr(self._writer(), operation)(Bucket=bucket, Key=key, **fields)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from dep2p.base.loading.distributions import extra_advice
 from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, with_target
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -116,7 +117,7 @@ def _landing_errors(place: str) -> Generator[None]:
         raise
     except ImportError as error:
         text = f"this command needs {error.name or 'a library'}, which is not installed"
-        raise CliError(text, "D7002", tries=("pip install 'dep2p[spark]'",)) from None
+        raise CliError(text, "D7002", tries=(extra_advice("spark"),)) from None
     except OSError as error:
         tries = ("check its disk and permissions, or the bucket and the AWS_… variables; then start the job again",)
         raise CliError(f"cannot use the table {place}", "D7004", cause=str(error), tries=tries) from None
@@ -197,6 +198,6 @@ def register_land(queue: typer.Typer) -> None:
             ("dep2p queue land readings s3://farm/lake --realm team --once --every 1d", "from a nightly timer"),
         ],
         notes="The table has the job's position, so the job can resume on any machine (docs/howto/spark.md). Needs "
-        "Spark 4.2: pip install 'dep2p[spark]'.",
+        "Spark 4.2, which the extra spark has (docs/howto/install.md).",
     )(land)
     command(queue, "forget-job", examples=[("dep2p queue forget-job readings lake --realm team", "")])(forget_job)

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Generator
 
+from dep2p.base.loading.distributions import extra_advice
 from dep2p.cli.framework.errors import CliError
 
 
@@ -16,6 +17,6 @@ def job_errors() -> Generator[None]:
     except JobError as error:
         raise CliError(str(error), error.code, cause=error.cause, tries=error.tries) from None
     except ImportError as error:
-        tries = ("pip install 'dep2p[analysis]'", "for large traces and clusters: pip install 'dep2p[spark]'")
+        tries = (extra_advice("analysis"), "for large traces and clusters, install the extra spark in its place")
         text = f"the analysis needs {error.name or 'a library'}, which is not installed"
         raise CliError(text, "D7002", tries=tries) from None

@@ -161,7 +161,7 @@ def register_collect(sub: typer.Typer) -> None:
         so each event is stored once. Files appear complete, and never change without --merge. Where a pipeline
         follows PLACE, only files that it has read are merged or removed.
 
-        S3 needs dep2p[analysis], and takes its settings from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
+        S3 needs the extra analysis. Its settings come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and
         AWS_ENDPOINT_URL. With --json it prints a member's totals whenever they change.
         """,
     )(collect)

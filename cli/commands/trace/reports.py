@@ -356,7 +356,8 @@ def register(app: typer.Typer) -> None:
             ("dep2p trace pipeline s3://bucket/traces --upload s3://bucket/report --keep-days 30", "object store"),
         ],
         notes="""
-        Needs pip install 'dep2p[spark]'. It runs until Ctrl-C. With the same --out it resumes where it stopped, even
+        Needs the extra spark (docs/howto/install.md).
+        It runs until Ctrl-C. With the same --out it resumes where it stopped, even
         after a kill, and each event counts once. The table is in OUT/silver: query it with `dep2p trace sql`.
         This is `dep2p trace analyze --follow --engine spark` with defaults that suit a collector.
         """,
@@ -375,7 +376,7 @@ def register(app: typer.Typer) -> None:
             ),
         ],
         notes="""
-        Needs an extra: pip install 'dep2p[analysis]', or for Spark 'dep2p[spark]', which includes a Java runtime. Both
+        Needs the extra analysis, or the extra spark, which includes a Java runtime (docs/howto/install.md). Both
         engines give the same figures. Damaged files, gaps, clock skew and duplicates are listed as findings in the
         report; the rest is analysed. With --json one object is printed: the summary and the findings.
         """,

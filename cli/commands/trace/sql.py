@@ -63,6 +63,6 @@ def register_sql(app: typer.Typer) -> None:
         ],
         notes="""
         The views are events, deliveries, mesh_links, requests and queue_messages (docs/reference/traces.md). Times are
-        in UTC. With --json, each row is one object. Needs Spark: pip install 'dep2p[spark]'.
+        in UTC. With --json, each row is one object. Needs the extra spark (docs/howto/install.md).
         """,
     )(sql)

@@ -13,7 +13,7 @@ _EXTRAS: Final = {
     "psycopg": "postgres",
 }
 """The extra of dep2p-client that brings each module."""
-_INSTALL_NODE: Final = "dep2p-client has no node: install the package dep2p in its place."
+_INSTALL_NODE: Final = "dep2p-client has no node: install the package dep2p in its place (docs/howto/install.md)."
 
 
 class NotInstalledError(ModuleNotFoundError):
@@ -27,12 +27,19 @@ class NotInstalledError(ModuleNotFoundError):
         return type(self), (self.name, self.remedy), vars(self)
 
 
+def extra_advice(extra: str) -> str:
+    """Say how to install an extra. A package of this name on an index is unrelated, so pip must be given a path."""
+    return f"run pip install '.[{extra}]' in dep2p's sources, or see docs/howto/install.md"
+
+
 def explained(error: ModuleNotFoundError) -> ModuleNotFoundError:
     """Return a `NotInstalledError` in dep2p-client, and ``error`` where the node is installed."""
     if HAS_NODE or not error.name:
         return error
     extra = _EXTRAS.get(error.name.partition(".")[0])
-    return NotInstalledError(error.name, f"Install dep2p-client[{extra}]." if extra else _INSTALL_NODE)
+    if extra is None:
+        return NotInstalledError(error.name, _INSTALL_NODE)
+    return NotInstalledError(error.name, f"Install dep2p-client[{extra}] from its file, as docs/howto/install.md says.")
 
 
 class _LastFinder:

@@ -49,7 +49,8 @@ DASHBOARD_ROWS: Final = (
         "D6025",
         "the command needs another package",
         "The package dep2p-client does not include a node, and includes the command line only with the `cli` extra.",
-        "Install dep2p-client[cli] for commands that talk to a daemon, or the package dep2p for all commands.",
+        "Install dep2p-client[cli] for commands that talk to a daemon, or the package dep2p for all commands. "
+        "Both come from the files of a release or from the sources: see docs/howto/install.md.",
         500,
         EXIT_NOT_FOUND,
     ),
