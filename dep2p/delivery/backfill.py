@@ -14,9 +14,9 @@ import trio
 from msgspec import Struct, msgpack, structs
 
 from dep2p.delivery.client_lanes import ClientLanes
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.receipts import Receipt, copy_of_receipt
-from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.sender import PeerSender
 from dep2p.delivery.tail import PAGE_ITEMS, stored_receipts
 from dep2p.errors import StoreError

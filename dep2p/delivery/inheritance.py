@@ -17,7 +17,7 @@ from dep2p.delivery.backfill import Backfill
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.service import TTL_MAX_S
+from dep2p.delivery.types import TTL_MAX_S
 from dep2p.protocols.delivery.lanes import CLIENT_LANES, is_of_subscribers
 from dep2p.protocols.delivery.late_readers import InheritingReaders
 from dep2p.protocols.delivery.readers.directory import MemberReaders

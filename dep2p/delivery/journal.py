@@ -30,6 +30,7 @@ from dep2p.storage.losses import OnLoss, log_loss
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
+STORE_RETRY_S: Final = 1.0
 _LAZY_S: Final = 0.25
 """How long a change that a crash may undo waits to share another commit."""
 

@@ -23,9 +23,9 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.entry import LogEntry, SingleEntry
 from dep2p.delivery.forwarding.recalls import ParcelRecalls
 from dep2p.delivery.gaps import makes_gap
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
-from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.sender import HeldParcels, LaneUploads, PeerSender, window_items
 from dep2p.delivery.stand_ins import StandIns
 from dep2p.delivery.tail import PAGE_ITEMS, REACH, stored_receipts
@@ -130,7 +130,7 @@ class MessageLog:
         """By `lane_key`."""
         self.older_publishes: dict[PeerId, trio.Event] = {}
         """Set when the publishes that 0.4.0 stored for a member have ended."""
-        self.lost: LostList = LostList(context)
+        self.lost: LostList = LostList(context.journal, context.realm_id, limits, context.drops)
         self.unconfirmed: UnconfirmedLosses = UnconfirmedLosses(self)
         self.watchers: dict[Statuses, None] = {}
         self.policy: DeliveryPolicy = DeliveryPolicy(

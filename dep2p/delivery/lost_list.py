@@ -9,10 +9,13 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import Final
 
-from dep2p.delivery.context import DeliveryContext
+from dep2p.base.limits import Limits
+from dep2p.delivery.gaps import DropReports
+from dep2p.delivery.journal import Journal
 from dep2p.protocols.delivery.lost import LostMessage, LostMessages
 from dep2p.protocols.delivery.sender import TOO_OLD
 from dep2p.storage.delivery_store import shelf_of
+from dep2p.types import RealmId
 
 EXPIRED_WHILE_OFF: Final = f"{TOO_OLD}, which by this machine's clock ended while the node was off"
 _DISK_SHARE: Final = 1 / 16
@@ -22,11 +25,12 @@ _DISK_SHARE: Final = 1 / 16
 class LostList:
     """Every change goes to the store with the next commit."""
 
-    def __init__(self, context: DeliveryContext) -> None:
-        self._context = context
-        self._journal = context.journal
-        self._latest = LostMessages(context.limits.delivery_lost_items_max, context.limits.delivery_lost_bytes_max)
-        self._shelf = shelf_of(context.realm_id)
+    def __init__(self, journal: Journal, realm_id: RealmId, limits: Limits, drops: DropReports) -> None:
+        self._realm_id = realm_id
+        self._drops = drops
+        self._journal = journal
+        self._latest = LostMessages(limits.delivery_lost_items_max, limits.delivery_lost_bytes_max)
+        self._shelf = shelf_of(realm_id)
         self._shelved: Counter[str] = Counter()
         """By receiver."""
 
@@ -47,13 +51,13 @@ class LostList:
         self._push_out(self._latest.add(message, self._journal.store.capacity_bytes * _DISK_SHARE))
 
     def _push_out(self, messages: list[LostMessage]) -> None:
-        self._journal.forget_lost(self._context.realm_id, messages)
+        self._journal.forget_lost(self._realm_id, messages)
         for each in messages:
             if each.reason == EXPIRED_WHILE_OFF:
                 self._journal.keep_lost(self._shelf, each)
                 self._shelved[each.peer] += 1
             else:
-                self._context.drops.lose("messages_lost_forgotten")
+                self._drops.lose("messages_lost_forgotten")
 
     def _chosen(self, message_id: str | None, peer: str | None) -> list[LostMessage]:
         return [each for each in self.all() if message_id in (None, each.id) and peer in (None, each.peer)]
@@ -75,7 +79,7 @@ class LostList:
         """Keep messages no more that `all` or `pages` has returned."""
         for each in messages:
             if self._latest.take(each.id) is not None:
-                self._journal.forget_lost(self._context.realm_id, [each])
+                self._journal.forget_lost(self._realm_id, [each])
             elif each.reason == EXPIRED_WHILE_OFF:
                 self._journal.forget_lost(self._shelf, [each])
                 self._shelved -= Counter([each.peer])

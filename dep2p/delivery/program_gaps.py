@@ -11,8 +11,8 @@ import trio
 from msgspec import msgpack
 
 from dep2p.delivery.forwarding.dated_notes import DatedNotes
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.program_filters import ProgramFilters
-from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.seats import ProgramSeats
 from dep2p.protocols.delivery.readers.rows import group_key_of
 from dep2p.protocols.delivery.records import NO_GROUP, GapSubject

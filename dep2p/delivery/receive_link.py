@@ -19,6 +19,7 @@ from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.topic_patterns import matches
 from dep2p.delivery.arrival import Arrival, ArrivalReader, TopicVerdict, message_of_record
 from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.signatures import SignedRecords
 from dep2p.errors import Dep2pError, HandlerError, ProtocolError, SealedContentError, StreamClosedError
 from dep2p.host.interface import ByteStream
@@ -61,7 +62,6 @@ _SIGN_OF_LIFE_S: Final = 2.0
 """The keepalive interval while a handler runs, which tells the sender that its messages have arrived. It is less than
 half the sender's ack timeout.
 """
-STORE_RETRY_S: Final = 1.0
 _RESULTS_S: Final = 0.25
 """How long the results of slow handlers are delayed for batching."""
 _STEP_BYTES_SHIFT: Final = 13

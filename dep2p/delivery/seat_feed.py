@@ -12,7 +12,7 @@ import trio
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, public_message
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.receive_link import STORE_RETRY_S
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.seat_store import SeatedMessage, SeatStore
 from dep2p.errors import StoreError
 from dep2p.gossipsub.topic_types import TopicMessage

@@ -13,7 +13,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.seat_feed import MessageVerdicts, SeatFeed
 from dep2p.delivery.seat_store import SeatedMessage, SeatStore
-from dep2p.delivery.service import TTL_MAX_S
+from dep2p.delivery.types import TTL_MAX_S
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.seats.parts import FilterLog, Seat, SeatEntry, SeatOwner, SeatState

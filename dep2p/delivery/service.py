@@ -23,7 +23,7 @@ from dep2p.delivery.log import DROPPED, MessageLog, logger
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiver import DeliveryInbound
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.types import DeliveryStats, OutboxItem
+from dep2p.delivery.types import TTL_MAX_S, DeliveryStats, OutboxItem
 from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host
@@ -48,8 +48,6 @@ _LISTED_MIN: Final = 1_000
 _HEADS_MAX: Final = 256
 _CHECKPOINT_MASK: Final = 7
 """One checkpoint costs a fifth of a message."""
-TTL_MAX_S: Final = 30 * 86_400.0
-"""The longest time to live that a program may ask for: 30 days. That of MQTT messages is a setting."""
 _YIELD_ITEMS: Final = 64
 """A task that only ever sends yields to others after this many messages."""
 

@@ -25,8 +25,7 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.record_entry import MovedEntry
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.service import TTL_MAX_S
-from dep2p.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR
+from dep2p.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR, TTL_MAX_S
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, CLIENT_LANES, PASSING_LANES, TOPIC_LANES, UNCAPTURED_LANE
 from dep2p.protocols.delivery.late_readers import LateCaptures
 from dep2p.protocols.delivery.readers.directory import MemberReaders

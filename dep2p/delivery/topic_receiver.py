@@ -15,13 +15,13 @@ from msgspec import msgpack, structs
 from dep2p.base.topic_patterns import matches
 from dep2p.delivery.arrival import Arrival
 from dep2p.delivery.job_feed import JobFeed
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.log import MessageLog
 from dep2p.delivery.programs import ProgramFeed
-from dep2p.delivery.receive_link import STORE_RETRY_S
 from dep2p.delivery.record_entry import RecordEntry
 from dep2p.delivery.seat_store import SeatedMessage
 from dep2p.delivery.sender import PeerSender
-from dep2p.delivery.service import TTL_MAX_S
+from dep2p.delivery.types import TTL_MAX_S
 from dep2p.errors import (
     Dep2pError,
     MessageTooLargeError,

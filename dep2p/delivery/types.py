@@ -6,6 +6,8 @@ from typing import Final
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
+TTL_MAX_S: Final = 30 * 86_400.0
+"""The longest time to live that a program may ask for: 30 days. That of MQTT messages is a setting."""
 AWAITS_CAPTURE: Final = "its capture has ended: it is kept until a member captures its topic"
 AWAITS_SUCCESSOR: Final = "its member was replaced: it is kept until the successor subscribes to its topic"
 """Both are values of `OutboxItem.last_error`."""

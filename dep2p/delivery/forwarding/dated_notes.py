@@ -5,7 +5,7 @@ from typing import Final
 import trio
 
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.service import TTL_MAX_S
+from dep2p.delivery.types import TTL_MAX_S
 from dep2p.protocols.timing.steady_clock import EARLIEST_S
 
 _DAY_S: Final = 86_400

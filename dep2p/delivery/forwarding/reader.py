@@ -12,7 +12,7 @@ from dep2p.delivery.arrival import Arrival, ArrivalReader, LaneSource
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.forwarding.dated_notes import DatedNotes
 from dep2p.delivery.forwarding.opening import CheckedParcel, check_parcel
-from dep2p.delivery.receive_link import STORE_RETRY_S
+from dep2p.delivery.journal import STORE_RETRY_S
 from dep2p.delivery.trace_events import trace_forwarded
 from dep2p.errors import ProtocolError
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, lane_key, split_key

@@ -38,7 +38,7 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
 from dep2p.delivery.entry import TopicDraft
 from dep2p.delivery.receipts import Receipt, TopicPublish, report_ends
-from dep2p.delivery.service import TTL_MAX_S
+from dep2p.delivery.types import TTL_MAX_S
 from dep2p.errors import DeliveryUnknownError
 from dep2p.gossipsub.topic_types import Acknowledgement, Lagged
 from dep2p.protocols.rights.right_set import RightKind
