@@ -13,7 +13,7 @@ from dep2p.api.control.replies import (
     TopicSummary,
 )
 from dep2p.base.limits import Limits
-from dep2p.delivery.journal import Journal
+from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.headers import MessageHeaders

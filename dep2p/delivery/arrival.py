@@ -7,8 +7,8 @@ from typing import Final, Literal, Protocol
 import trio
 from msgspec import Struct
 
+from dep2p.delivery.base.signatures import SignedRecords
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.signatures import SignedRecords
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.realm_readers import RealmReaders
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import RESTART_S, PeerSender
+from dep2p.delivery.sending.sender import RESTART_S, PeerSender
 from dep2p.protocols.delivery.lanes import is_of_subscribers
 from dep2p.types import PeerId
 

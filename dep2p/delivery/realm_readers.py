@@ -5,23 +5,23 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dep2p.delivery.audience import ReaderLanes
-from dep2p.delivery.audience_finder import AudienceFinder
-from dep2p.delivery.backfill import Backfill
-from dep2p.delivery.eviction import evict_when_short
-from dep2p.delivery.inheritance import Inheritance
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.log.record_entry import sent_to_marks
+from dep2p.delivery.losses.reboot_gaps import RebootGaps
 from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.previous_release.misplaced import move_misplaced
+from dep2p.delivery.readers.audience import ReaderLanes
+from dep2p.delivery.readers.backfill import Backfill
+from dep2p.delivery.readers.eviction import evict_when_short
+from dep2p.delivery.readers.inheritance import Inheritance
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.delivery.readers.own_table import OwnTable
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
-from dep2p.delivery.reboot_gaps import RebootGaps
-from dep2p.delivery.record_entry import sent_to_marks
-from dep2p.delivery.succession import CaptureSuccession
-from dep2p.delivery.touch import RealmTouch
-from dep2p.delivery.unaddressed import UnaddressedMessages
+from dep2p.delivery.readers.succession import CaptureSuccession
+from dep2p.delivery.readers.touch import RealmTouch
+from dep2p.delivery.readers.unaddressed import UnaddressedMessages
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
@@ -34,7 +34,7 @@ from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
-    from dep2p.delivery.held_jobs import HeldJobs
+    from dep2p.delivery.jobs.held_jobs import HeldJobs
 
 _FIRST_CONTACT_S: Final = 4.0
 _POLL_S: Final = 0.05
@@ -93,7 +93,7 @@ class RealmReaders:
     @cached_property
     def held_jobs(self) -> "HeldJobs":
         """The part for the jobs of MQTT sites."""
-        from dep2p.delivery.held_jobs import HeldJobs
+        from dep2p.delivery.jobs.held_jobs import HeldJobs
 
         return HeldJobs(self._log, self.known, self.lanes)
 
@@ -134,7 +134,7 @@ class RealmReaders:
 
     async def _move_jobs(self) -> None:
         await self.lanes.busy_job_lanes()
-        from dep2p.delivery.job_moves import JobMoves
+        from dep2p.delivery.jobs.moves import JobMoves
 
         await JobMoves(self._log, self.known, self.lanes).run()
 

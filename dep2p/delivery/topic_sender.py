@@ -14,21 +14,21 @@ from dep2p.api.receipts import needed_of
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.topic_patterns import has_wildcard, matches
-from dep2p.delivery.audience import Audience
-from dep2p.delivery.audience_finder import BrokerShares, ProgramPublish
-from dep2p.delivery.entry import AppendedPublishes, TopicDraft
-from dep2p.delivery.job_feed import JobFeed
+from dep2p.delivery.accepting.audience_finder import BrokerShares, ProgramPublish
+from dep2p.delivery.accepting.topic_entry import PublisherParts, TopicEntry
+from dep2p.delivery.jobs.feed import JobFeed
+from dep2p.delivery.log.entry import AppendedPublishes, TopicDraft
 from dep2p.delivery.member_routes import MemberRoutes
-from dep2p.delivery.program_filters import ProgramFilters
-from dep2p.delivery.programs import ProgramFeed
+from dep2p.delivery.programs.feed import ProgramFeed
+from dep2p.delivery.programs.filters import ProgramFilters
+from dep2p.delivery.readers.audience import Audience
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
+from dep2p.delivery.readers.touch import RealmTouch
 from dep2p.delivery.realm_readers import RealmReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
-from dep2p.delivery.topic_entry import PublisherParts, TopicEntry
-from dep2p.delivery.topic_receiver import TopicReceiver
-from dep2p.delivery.touch import RealmTouch
 from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, NotCapturedError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from dep2p.delivery.forwarding.hub import ParcelKeeper
     from dep2p.delivery.mesh.author import MeshAuthor
     from dep2p.delivery.mesh.relay import MeshRelay
-    from dep2p.delivery.spare_copies import SpareCopies
+    from dep2p.delivery.readers.spare_copies import SpareCopies
 
 _OWN_HEADERS_BYTES: Final = 32
 """Bytes that the single form adds to an app's headers, without the topic's name."""
@@ -147,7 +147,7 @@ class DeliveryTopics:
 
     @cached_property
     def _spare(self) -> "SpareCopies":
-        from dep2p.delivery.spare_copies import SpareCopies
+        from dep2p.delivery.readers.spare_copies import SpareCopies
 
         return SpareCopies(self._log, self._captures.can_fetch, self._known)
 
@@ -257,7 +257,7 @@ class DeliveryTopics:
         self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
     ) -> list[AppendedPublishes]:
         """See `DeliveryOfTopics`."""
-        from dep2p.delivery.topic_batches import append_batch
+        from dep2p.delivery.accepting.topic_batches import append_batch
 
         ttl_s, appended = _checked_options(by), list[AppendedPublishes]()
         if self._calls or by.critical_peers is not None or not self.touch.is_complete:

@@ -25,7 +25,7 @@ from dep2p.base.seams import entropy
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.base.text.secret_text import SecretText
 from dep2p.base.topic_patterns import has_wildcard
-from dep2p.delivery.journal import Journal
+from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import (

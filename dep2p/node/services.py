@@ -10,7 +10,7 @@ from msgspec import Struct
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy
-from dep2p.delivery.journal import Journal
+from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.host.interface import Host
 from dep2p.identity import Identity

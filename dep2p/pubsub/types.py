@@ -82,7 +82,7 @@ class GroupReaders(Protocol):
 
 
 class ProgramOutcomes(Protocol):
-    """Learns what this node's subscriptions do with their messages (`dep2p.delivery.programs`)."""
+    """Learns what this node's subscriptions do with their messages (`dep2p.delivery.programs.feed`)."""
 
     def subscriptions_changed(self, name: str, subscription: "Subscription", *, has_new: bool) -> None: ...
     def handled(self, message_ids: Sequence[bytes]) -> None: ...

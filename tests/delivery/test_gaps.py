@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dep2p import Lagged
-from dep2p.delivery.gaps import GapReports
+from dep2p.delivery.losses.gaps import GapReports
 from dep2p.errors import StoreError
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read

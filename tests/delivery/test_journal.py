@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from dep2p.delivery.journal import Journal
+from dep2p.delivery.base.journal import Journal
 from dep2p.errors import StoreError, StoreFullError
 from dep2p.storage.delivery_store import DeliveryBatch, InboxRow, OutboxRow, SendWindowRow, SqliteDeliveryStore
 

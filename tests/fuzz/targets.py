@@ -18,7 +18,7 @@ from dep2p.base.public_keys import parse_public_key
 from dep2p.config.loader import load_config
 from dep2p.daemon.http.connection import RefusedRequestError, scope_of
 from dep2p.delivery.arrival import message_of_record
-from dep2p.delivery.signatures import SignedRecords
+from dep2p.delivery.base.signatures import SignedRecords
 from dep2p.errors import (
     ConfigError,
     ProtocolError,
@@ -447,7 +447,9 @@ TARGETS: dict[str, Target] = {
     ),
     "log-parcels": Target(_parcels, _parcel_seeds(), ["protocols/delivery/parcels.py"]),
     "log-readers": Target(_readers, _reader_seeds(), ["protocols/delivery/readers/wire.py"]),
-    "log-records": Target(_records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/delivery/signatures.py"]),
+    "log-records": Target(
+        _records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/delivery/base/signatures.py"]
+    ),
     "member-records": Target(_member_record, _member_seeds(), ["protocols/realm/member_record.py"]),
     "realm-rpcs": Target(
         _rpc(_CODECS["realm"]),

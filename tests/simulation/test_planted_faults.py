@@ -95,7 +95,7 @@ PLANTED = {
     ),
     "unpublished will": ("protocols.mqtt.broker.MqttBroker._publish_will", nothing, "unplug", ("outdated status",)),
     "unlisted loss": ("protocols.delivery.lost.LostMessages.add", lambda *_arguments: [], "overflow", ("silent loss",)),
-    "doubled gap": ("delivery.gaps.GapReports.add", twice, "many-losses program", ("false gap",)),
+    "doubled gap": ("delivery.losses.gaps.GapReports.add", twice, "many-losses program", ("false gap",)),
     "no redial": (
         "host.connections.reconnect.Reconnector.on_event",
         nothing,

@@ -11,8 +11,8 @@ import trio
 from bench.network.lab import why_not
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.site_values import SiteValues
-from dep2p.delivery.backfill import Backfill
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.readers.backfill import Backfill
 from dep2p.errors import StreamClosedError
 from dep2p.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
-from dep2p.delivery.audience import ReaderLanes
-from dep2p.delivery.topic_receiver import TopicReceiver
+from dep2p.delivery.readers.audience import ReaderLanes
+from dep2p.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.gossipsub.events import Verdict
 from dep2p.pubsub.validation import Validator
 from dep2p.testing.virtual_time import machine

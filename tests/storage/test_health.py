@@ -12,7 +12,7 @@ import trio.testing
 
 from dep2p import Identity, Limits, Node
 from dep2p.daemon.nsq.stats import health_of
-from dep2p.delivery.journal import Journal
+from dep2p.delivery.base.journal import Journal
 from dep2p.errors import StoreError, StoreFullError, StoreUnknownError
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.queues.broker.engine import QueueEngine

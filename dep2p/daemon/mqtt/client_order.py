@@ -11,8 +11,8 @@ from typing import Final
 import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.entry import LogEntry
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.log.entry import LogEntry
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.types import PeerId

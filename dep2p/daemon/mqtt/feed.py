@@ -6,7 +6,7 @@ from typing import Final
 
 from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.cover import covering, is_covered, listed
-from dep2p.delivery.program_filters import ProgramFilters
+from dep2p.delivery.programs.filters import ProgramFilters
 from dep2p.errors import Dep2pError
 from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.readers.rows import filters_overlap

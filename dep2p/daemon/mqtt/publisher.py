@@ -28,11 +28,11 @@ from dep2p.daemon.mqtt.logged_ids import LoggedIds
 from dep2p.daemon.mqtt.plain_publishes import PlainPublishes
 from dep2p.daemon.mqtt.shared_jobs import share_keys
 from dep2p.daemon.mqtt.trace_events import trace_jobs
-from dep2p.delivery.audience import Audience
-from dep2p.delivery.audience_finder import BrokerShares
-from dep2p.delivery.entry import TopicDraft
-from dep2p.delivery.topic_batches import append_batch
-from dep2p.delivery.topic_entry import TopicEntry
+from dep2p.delivery.accepting.audience_finder import BrokerShares
+from dep2p.delivery.accepting.topic_batches import append_batch
+from dep2p.delivery.accepting.topic_entry import TopicEntry
+from dep2p.delivery.log.entry import TopicDraft
+from dep2p.delivery.readers.audience import Audience
 from dep2p.errors import (
     DeliveryQueueFullError,
     Dep2pError,

@@ -6,9 +6,9 @@ from typing import Final
 import trio
 
 from dep2p.delivery.forwarding.uploads import ParcelUploads
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.host.interface import Connection
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId

@@ -10,11 +10,11 @@ import trio
 from msgspec import msgpack
 
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.delivery.forwarding.dated_notes import DatedNotes
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.dated_notes import DatedNotes
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.log.record_entry import RecordEntry
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.record_entry import RecordEntry
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, PARCEL_LANES, lane_key

@@ -9,10 +9,10 @@ import trio
 
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane, run_of
 from dep2p.delivery.forwarding.uploads import STALL_S, ParcelUploads
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.host.interface import Connection
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.lookups import QUERIES_MAX

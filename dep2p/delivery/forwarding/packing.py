@@ -6,11 +6,11 @@ from typing import Final
 import trio
 from msgspec import msgpack, structs
 
+from dep2p.delivery.base.signatures import sign_records
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.receipts import Receipt, seconds_left
-from dep2p.delivery.sender import READ_BYTES
-from dep2p.delivery.signatures import sign_records
+from dep2p.delivery.sending.sender import READ_BYTES
 from dep2p.protocols.delivery.parcels import Parcel, ParcelAddress, shared_runs, signed_with
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.protocols.delivery.states import DeliveryState

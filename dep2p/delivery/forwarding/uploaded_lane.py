@@ -6,9 +6,9 @@ from itertools import takewhile
 import trio
 
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.errors import ProtocolError
 from dep2p.identity import verify
 from dep2p.protocols.delivery.lanes import LANE_SPAN

@@ -15,10 +15,10 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.forwarding.packing import Pages, first_to_go, pack_parcels
 from dep2p.delivery.forwarding.upload_link import UploadLink
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane, run_of
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import lane_key

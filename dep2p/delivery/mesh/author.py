@@ -16,10 +16,10 @@ from msgspec import Struct
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.forwarding.packing import make_parcel, note_sent, sign_parcel
 from dep2p.delivery.forwarding.uploaded_lane import UploadedLane
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.mesh.relay import MeshRelay
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.errors import ProtocolError, StreamClosedError
 from dep2p.protocols.delivery.lanes import lane_key
 from dep2p.protocols.delivery.mesh import MESH_ADDRESSES_MAX, MeshAddress

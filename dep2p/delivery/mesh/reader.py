@@ -14,8 +14,8 @@ from msgspec import Struct, structs
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.arrival import Arrival, TopicVerdict
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.forwarding.opening import CheckedParcel
-from dep2p.delivery.forwarding.reader import ForwardedMessages, OpenedParcel
+from dep2p.delivery.receiving.parcel_check import CheckedParcel
+from dep2p.delivery.receiving.parcels import ForwardedMessages, OpenedParcel
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, is_of_subscribers, lane_key
 from dep2p.protocols.delivery.mesh import ParcelLine, PassedParcel, ReturnedCursor
 from dep2p.protocols.delivery.parcels import LaneReport, ParcelAddress

@@ -7,10 +7,10 @@ from cachetools import FIFOCache
 from msgspec import structs
 
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.forwarding.opening import check_parcel
-from dep2p.delivery.forwarding.reader import ForwardedMessages
 from dep2p.delivery.mesh.links import MeshLinks
 from dep2p.delivery.mesh.reader import MeshReader
+from dep2p.delivery.receiving.parcel_check import check_parcel
+from dep2p.delivery.receiving.parcels import ForwardedMessages
 from dep2p.delivery.trace_events import trace_relayed
 from dep2p.protocols.delivery.mesh import HOPS_MAX, MeshMessage, MeshParcel, PassedParcel, ReturnedCursor
 from dep2p.protocols.delivery.parcels import LaneReport

@@ -9,10 +9,10 @@ from typing import Final
 
 import trio
 
-from dep2p.delivery.backfill import Backfill
-from dep2p.delivery.log import MessageLog
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.readers.backfill import Backfill
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sender import PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, MAIN_LANE, TOPIC_LANES
 from dep2p.protocols.delivery.late_readers import MisplacedPublishes
 from dep2p.protocols.delivery.records import decode_topic_record

@@ -1,1 +1,1 @@
-"""The shell of `dep2p.protocols.delivery.readers`: stores, signs and exchanges the tables of readers."""
+"""Who reads which topics, and what becomes of waiting messages when readers come and go."""

@@ -23,7 +23,7 @@ from dep2p.daemon.node_interface import (
     NodeInterface,
     StreamInterface,
 )
-from dep2p.delivery.journal import Journal
+from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import (
     Dep2pError,

@@ -89,7 +89,7 @@ async def test_a_leaf_moves_the_jobs_of_a_lost_leaf(autojump_clock, qos):
 
 
 async def test_the_jobs_of_a_site_that_never_returns_are_reported_if_they_must_not_move(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.delivery.job_moves.SITE_GONE_S", 60)
+    monkeypatch.setattr("dep2p.delivery.jobs.moves.SITE_GONE_S", 60)
     network = MemoryNetwork()
     async with open_sites(2, network=network) as (here, lost):
         await lost.subscriber(SHARE)

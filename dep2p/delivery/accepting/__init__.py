@@ -1,0 +1,1 @@
+"""A new publish: who gets it, and how it enters the log."""

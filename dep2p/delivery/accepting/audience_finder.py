@@ -1,0 +1,266 @@
+"""Answers "who wants this message" from the directory of readers, without asking anybody.
+
+Invariant: unless the publisher names its readers, an audience that is found out of touch is provisional, so a copy
+waits for readers that are learnt later. Nothing here awaits, so the readers, that mark and the version are all of one
+moment.
+"""
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from msgspec import Struct, structs
+
+from dep2p.base.topic_patterns import matches
+from dep2p.delivery.readers.audience import Audience
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.readers.succession import CaptureSuccession
+from dep2p.delivery.readers.touch import RealmTouch
+from dep2p.gossipsub.topic_types import WaitFor
+from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address, with_kinds
+from dep2p.protocols.delivery.readers.rows import (
+    ORDERED_KINDS,
+    WORKER_KINDS,
+    ReaderKind,
+    ReaderRow,
+    RowState,
+    check_filter,
+    rows_of_topic,
+)
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.topic_readers import TopicReaders
+from dep2p.types import PeerId
+
+_NOT_INHERITED: Final = frozenset({ReaderKind.CAPTURE, ReaderKind.LAST_VALUES, *WORKER_KINDS})
+
+
+class BrokerShares(Struct, frozen=True):
+    """A broker stores a client's jobs for the shared subscriptions that it knows. The log serves the others."""
+
+    served: tuple[bytes, ...]
+    """The keys of those that the broker has given the message to."""
+    may_have_missed: Callable[[PeerId, str], bool]
+    """Whether a site's subscription may be news to the broker, rather than one that it knows to have ended."""
+
+
+class ProgramPublish(Struct, frozen=True):
+    """What the audience of a program's message depends on."""
+
+    topic: str
+    ttl_s: float
+    wait_for: WaitFor
+    is_read_here: bool
+    named: tuple[PeerId, ...] | None = None
+    viewers: frozenset[PeerId] = frozenset()
+    """The members that have just confirmed that they only view the topic."""
+
+
+class AudienceFinder:
+    """The directory decides. While this node is in touch, it adds the subscribers whose tables are on their way."""
+
+    def __init__(
+        self,
+        known: KnownReaders,
+        touch: RealmTouch,
+        succession: CaptureSuccession,
+        pubsub: PubSub,
+        subscribers: TopicReaders,
+        captures: Captures,
+        absent_subscriber_s: float,
+    ) -> None:
+        self._known = known
+        self._own = known.own
+        self._touch = touch
+        self._succession = succession
+        self._inheritance = succession.inheritance
+        self._pubsub = pubsub
+        self._subscribers = subscribers
+        self._captures = captures
+        self._absent_subscriber_s = absent_subscriber_s
+
+    @property
+    def version(self) -> int:
+        """Grows when an audience may have changed."""
+        return self._known.directory.version + self._touch.version
+
+    def of_program(self, publish: ProgramPublish) -> Audience:
+        """Return the audience of a reliable publish."""
+        topic, is_in_touch = publish.topic, self._touch.knows(publish.topic)
+        early = [
+            peer for peer in (*self._subscribers.present(topic), *self.viewing(topic)) if peer not in publish.viewers
+        ]
+        members = self._members(topic, early if is_in_touch else None, publish.is_read_here)
+        replaced = self._replaced(topic, publish.ttl_s) if publish.named is None else []
+        found = self._address(self._without_heirs(members, replaced), publish.ttl_s)
+        return self._with_vacancies(self._of_found(publish, found, is_in_touch), topic, replaced)
+
+    def _of_found(self, publish: ProgramPublish, found: Addressees, is_in_touch: bool) -> Audience:
+        topic = publish.topic
+        if publish.named is not None:
+            return Audience(
+                readers=list(dict.fromkeys([*publish.named, *found.capturing])),
+                capturing=found.capturing,
+                patterns=found.patterns,
+                present=self._pubsub.peers(topic),
+                named=publish.named,
+                counted=publish.named,
+                wait_for=publish.wait_for,
+                version=self.version,
+            )
+        return Audience(
+            readers=found.readers,
+            capturing=found.capturing,
+            patterns=found.patterns,
+            present=self._present(topic, found.readers, [*found.viewers, *sorted(publish.viewers)]),
+            groups=found.workers,
+            plain=frozenset(found.plain),
+            lapsed=found.lapsed if is_in_touch else found.unserved,
+            seemingly_lapsed=() if is_in_touch else [each for each in found.lapsed if each not in found.unserved],
+            closing=found.closing,
+            counted=found.capturing if isinstance(publish.wait_for, int) else found.readers,
+            wait_for=publish.wait_for,
+            has_undeclared=found.has_undeclared,
+            is_provisional=not is_in_touch,
+            is_learning=not is_in_touch and self._touch.is_answer_expected(),
+            version=self.version,
+        )
+
+    def of_client(
+        self,
+        topic: str,
+        ttl_s: float,
+        sites: Sequence[PeerId],
+        is_left_out: Callable[[PeerId], bool],
+        is_read_here: bool,
+        shares: BrokerShares | None,
+    ) -> Audience:
+        """Return the audience of an MQTT client's message. ``sites``: those whose clients are known to want it."""
+        is_in_touch = self._touch.knows(topic)
+        viewers = self.viewing(topic)
+        early = [peer for peer in self._subscribers.present(topic) if peer not in viewers] if is_in_touch else None
+        members = [self._without_served_shares(each, shares) for each in self._members(topic, early, is_read_here)]
+        replaced = self._replaced(topic, ttl_s)
+        found = self._address(self._without_heirs(members, replaced), ttl_s)
+        sites = [peer for peer in sites if not self._may_inherit(peer, replaced)]
+        wanting = dict.fromkeys([*sites, *found.readers] if is_in_touch else found.readers)
+        readers = [peer for peer in wanting if peer in found.capturing or peer == self._own or not is_left_out(peer)]
+        audience = Audience(
+            readers=readers,
+            capturing=found.capturing,
+            patterns=found.patterns,
+            present=self._present(topic, readers, found.viewers),
+            groups=found.workers,
+            served_groups=None if shares is None else shares.served,
+            plain=frozenset(found.plain).difference(sites),
+            closing=[peer for peer in found.closing if peer not in readers],
+            is_from_client=True,
+            has_undeclared=found.has_undeclared,
+            is_provisional=not is_in_touch,
+            is_learning=not is_in_touch and self._touch.is_answer_expected(),
+            version=self.version,
+        )
+        return self._with_vacancies(audience, topic, replaced)
+
+    def _replaced(self, topic: str, ttl_s: float) -> list[PeerId]:
+        return self._inheritance.awaiting(topic, max(self._absent_subscriber_s, ttl_s))
+
+    def _may_inherit(self, peer: PeerId, replaced: list[PeerId]) -> bool:
+        """Whether a member may be the successor of one of these. A leaf learns that only with its table."""
+        if not replaced or peer == self._own:
+            return False
+        if self._pubsub.hubs.is_leaf and peer not in self._known.directory.members:
+            return True
+        return any(each in replaced for each in self._known.lineage(peer).predecessors)
+
+    def _without_heirs(self, members: list[TopicMember], replaced: list[PeerId]) -> list[TopicMember]:
+        """Leave out the subscribers that will get a backfill, which a copy of their own would overtake."""
+        heirs = [each for each in members if self._may_inherit(each.peer, replaced)]
+        return [each for each in members if each not in heirs] + with_kinds(heirs, _NOT_INHERITED)
+
+    def _with_vacancies(self, audience: Audience, topic: str, replaced: list[PeerId]) -> Audience:
+        """Add the members that have gone, and whose readers nobody has taken over."""
+        captures = self._succession.vacancies(topic)
+        vacant = [peer for peer in dict.fromkeys([*captures, *replaced]) if peer not in audience.readers]
+        if not vacant:
+            return audience
+        patterns = [*audience.patterns, *(row.filter for rows in captures.values() for row in rows)]
+        return structs.replace(
+            audience,
+            readers=[*audience.readers, *vacant],
+            capturing=[*audience.capturing, *(peer for peer in vacant if peer in captures)],
+            patterns=list(dict.fromkeys(patterns)),
+            plain=audience.plain.union(vacant),
+            vacant=vacant,
+            inheriting=[peer for peer in audience.capturing if self._may_inherit(peer, replaced)],
+        )
+
+    def _without_served_shares(self, member: TopicMember, shares: BrokerShares | None) -> TopicMember:
+        def is_missed(row: ReaderRow) -> bool:
+            if shares is None or member.peer == self._own or row.group_key in shares.served:
+                return False
+            return shares.may_have_missed(member.peer, row.group)
+
+        rows = [row for row in member.rows if row.kind is not ReaderKind.SHARE or is_missed(row)]
+        return structs.replace(member, rows=rows)
+
+    def reading_now(self, name: str) -> frozenset[PeerId]:
+        """Return the other members that are up, and on which a program or a client reads a topic or pattern."""
+        check_filter(name)
+        self._touch.knows(name)
+        members = (each for each in self._known.members_of(name) if each.is_up)
+        return frozenset(
+            each.peer for each in members if any(_is_reading(row) and not row.is_capture for row in each.rows)
+        )
+
+    def is_subscribed(self, peer: PeerId, topic: str) -> bool:
+        """Whether another member declares a reader of the topic that has not ended."""
+        rows = rows_of_topic(self._known.directory.get(peer).rows, topic)
+        return peer != self._own and any(map(_is_reading, rows))
+
+    def viewing(self, topic: str) -> list[PeerId]:
+        """Return the members that declare only a viewer of a topic. A program may have subscribed there just now."""
+        if not self._known.directory.viewing:
+            return []
+        return address(self._known.members_of(topic), 0).viewers
+
+    def _present(self, topic: str, readers: Sequence[PeerId], viewers: Sequence[PeerId]) -> list[PeerId]:
+        """Gossip may reach a member through hubs although it seems down from here."""
+        reached = set(self._pubsub.hubs.subscribers(topic))
+        others = (peer for peer in dict.fromkeys([*readers, *viewers]) if peer != self._own)
+        return [peer for peer in others if peer in reached or self._known.is_up(peer)]
+
+    def _address(self, members: list[TopicMember], ttl_s: float) -> Addressees:
+        return address(members, max(self._absent_subscriber_s, ttl_s))
+
+    def _members(self, topic: str, early: Collection[PeerId] | None, is_read_here: bool) -> list[TopicMember]:
+        """``early``: the subscribers that pub/sub shows; None while out of touch."""
+        members = {each.peer: each for each in self._known.members_of(topic)}
+        if early is not None and not self._succession.is_pending(topic):
+            for peer in early:
+                if peer not in members or not any(map(_explains_subscription, members[peer].rows)):
+                    members[peer] = TopicMember(peer, [ReaderRow(">", ReaderKind.UNDECLARED)], is_up=True, away_s=0)
+        own = TopicMember(self._own, self._own_rows(topic, is_read_here), is_up=True, away_s=0)
+        return [*members.values(), own]
+
+    def _own_rows(self, topic: str, is_read_here: bool) -> list[ReaderRow]:
+        """This node sees its own readers sooner than its table does."""
+        rows = [ReaderRow(">")] if is_read_here else []
+        for each in self._captures.own_captures():
+            if matches(each.pattern, topic):
+                rows.append(ReaderRow(each.pattern, ReaderKind.CAPTURE))
+        for state in self._pubsub.joined.matching(topic):
+            rows += [ReaderRow(each.topic, ReaderKind.WORKER, group=each.group) for each in state.groups]
+        rows += rows_of_topic(self._known.own_shares.rows, topic)
+        declared = self._known.directory.get(self._own).rows
+        return rows + rows_of_topic((each for each in declared if each.state is RowState.RETURNING), topic)
+
+
+def _is_reading(row: ReaderRow) -> bool:
+    has_session = row.kind is ReaderKind.SHARE and row.state is RowState.RETURNING
+    is_subscribed = row.state is RowState.OPEN or has_session
+    return is_subscribed and (row.kind in ORDERED_KINDS or row.is_worker)
+
+
+def _explains_subscription(row: ReaderRow) -> bool:
+    """A worker that has closed is not taken for a new subscriber: its jobs would go to every member of its group."""
+    return _is_reading(row) or row.is_worker or row.kind is ReaderKind.NOBODY

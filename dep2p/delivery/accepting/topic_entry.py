@@ -1,0 +1,252 @@
+"""New published messages on their way into the log.
+
+Invariant: `TopicEntry.write` returns one receipt for each message and lane, message by message, because `_copies`
+follows the order of `lanes`: readers, workers, passed captures, unknown readers. `published` relies on that to find
+each message's receipts.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+from msgspec import Struct, structs
+
+from dep2p.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.delivery.log.entry import LogEntry, TopicDraft
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.losses.reboot_gaps import RebootGaps
+from dep2p.delivery.programs.feed import ProgramFeed
+from dep2p.delivery.programs.seat_store import SeatedMessage
+from dep2p.delivery.readers.audience import Audience, ReaderLanes
+from dep2p.delivery.readers.client_lanes import sender_keys
+from dep2p.delivery.receipts import Receipt, TopicPublish
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.errors import MessageTooLargeError, StoreError
+from dep2p.gossipsub.chained_headers import dated_headers
+from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.topic_types import PublishResult
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES, PRECAUTION_LANE, is_of_subscribers
+from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord, encode_topic_record
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.logged import GroupChoice, with_marks
+from dep2p.pubsub.service import PubSub
+from dep2p.storage.delivery_store import OVERHEAD_BYTES
+from dep2p.types import PeerId
+
+_SIGNED_OVERHEAD_BYTES: Final = 512
+"""Bytes that the signature, its proof and a seal add to a message in a capture."""
+_NO_CAPTURES: Final = {"purpose": CopyPurpose.NO_CAPTURES}
+_ONLY_CAPTURES: Final = {"purpose": CopyPurpose.ONLY_CAPTURES}
+
+
+class PublisherParts(Struct, frozen=True):
+    """The services that an entry uses."""
+
+    own: PeerId
+    log: MessageLog
+    pubsub: PubSub
+    captures: Captures
+    lanes: ReaderLanes
+    programs: ProgramFeed
+    finder: AudienceFinder
+    reboot_gaps: RebootGaps
+
+
+class _Copy(Struct):
+    """What one lane gets of each message."""
+
+    peer: PeerId
+    changes: Mapping[str, object]
+    """The fields in which its record differs from that of the readers."""
+
+
+class TopicEntry(LogEntry):
+    """New messages of one publisher, with the audience and the lanes of the first.
+
+    They get their numbers only when the log has room, so numbers and lanes have the same order.
+    """
+
+    is_gossiped: bool = False
+    origin: object | None = None
+    readdress: Callable[[], Audience] | None = None
+    """Finds the audience again. A reader that is learnt while the message waits gets it by no backfill."""
+
+    def __init__(self, parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft], ttl_s: float) -> None:
+        self.drafts = drafts
+        self.results: list[PublishResult] = []
+        """One for each message, once they are written."""
+        self.name: str = drafts[0].topic
+        self.items: int = len(drafts)
+        self.size_bytes: int = sum([len(each.data) + each.headers.size_bytes + OVERHEAD_BYTES for each in drafts])
+        self.ttl_s = ttl_s
+        self._parts = parts
+        self._chained: list[RpcMessage] = []
+        self.audience: Audience = audience
+        self.is_from_client: bool = audience.is_from_client
+        self.is_long_lived: bool = audience.is_from_client
+        self._keys = sender_keys(self.name, drafts[0].headers) if audience.is_from_client else None
+
+    def lanes(self) -> list[PeerSender]:
+        """Return the lanes of the readers, of each group's worker, of passed captures, and of unknown readers."""
+        parts = self._parts
+        if self.readdress is not None and self.audience.version != parts.finder.version:
+            self.audience = self.readdress()
+        audience = self.audience
+        if self._keys is None:
+            found = [parts.lanes.lane(peer, self.name) for peer in audience.readers]
+        else:
+            found = [parts.lanes.clients.choose(peer, self.name, self._keys) for peer in audience.readers]
+        if audience.groups:
+            found += [parts.lanes.choose_worker(key, workers) for key, workers in audience.groups.items()]
+        if self._keys is not None:
+            found += self._passed_captures(found)
+        if audience.is_provisional:
+            found.append(parts.log.unaddressed.lane_for(self.name))
+        return found
+
+    def _passed_captures(self, lanes: Sequence[PeerSender]) -> list[PeerSender]:
+        passed = [each.peer for each in lanes if each.lane in PASSING_LANES and each.peer in self.audience.capturing]
+        return [self._parts.log.lane(peer, CLIENT_LANE) for peer in passed]
+
+    def is_dispensable(self, lane: PeerSender) -> bool:
+        return lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.plain and is_of_subscribers(lane.lane))
+
+    def is_awaited(self, lane: PeerSender) -> bool:
+        return not (
+            lane.lane == PRECAUTION_LANE or (lane.peer in self.audience.unawaited and is_of_subscribers(lane.lane))
+        )
+
+    def may_skip(self, lane: PeerSender) -> bool:
+        has_left = lane.is_waiting_for_program(self.name) and not self._is_still_read_by(lane.peer)
+        return self._parts.lanes.may_skip(self.audience, lane, self.name if has_left else "")
+
+    def _is_still_read_by(self, peer: PeerId) -> bool:
+        parts, topic = self._parts, self.name
+        if peer in self.audience.capturing or parts.finder.is_subscribed(peer, topic):
+            return True
+        return peer == parts.own and parts.pubsub.joined.has_subscription(topic)
+
+    def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
+        if self.refusals:
+            raise StoreError(str(self.refusals[0]))
+        parts, audience = self._parts, self.audience
+        run = b"" if parts.log.uploads is None else parts.log.uploads.run_for(lanes)
+        copies, now, ttl_s = self._copies(lanes), trio.current_time(), self.ttl_s
+        # A group that is learnt later gets its jobs by a backfill, so it must not take the readers' copy.
+        has_jobs = not (audience.has_undeclared or audience.named) and bool(
+            audience.groups or audience.lapsed or audience.is_provisional
+        )
+        receipts: list[Receipt] = []
+        for draft in self.drafts:
+            record = self._publish(draft, lanes, has_jobs)
+            record.run = run
+            topic, shared_body = draft.topic, encode_topic_record(record)
+            for copy in copies:
+                body = encode_topic_record(structs.replace(record, **copy.changes)) if copy.changes else shared_body
+                receipts.append(Receipt(b"", 0, body, now, False, ttl_s, peer=copy.peer, name=topic, topic=topic))
+        if self.is_from_client:
+            topics = dict.fromkeys([each.topic for each in self.drafts])
+            keys = [sender_keys(topic, self.drafts[0].headers) for topic in topics]
+            for lane in lanes[: len(audience.readers)]:
+                parts.lanes.clients.note(lane, keys, self.items)
+        return receipts
+
+    def _copies(self, lanes: Sequence[PeerSender]) -> list[_Copy]:
+        """Return what each of the `lanes` gets. A capture gets its own copy of a message that passes others."""
+        audience = self.audience
+        of_readers, others = lanes[: len(audience.readers)], lanes[len(audience.readers) :]
+        copies = [self._copy_for_reader(each) for each in of_readers]
+        for key, lane in zip(audience.groups, others, strict=False):
+            copies.append(_Copy(lane.peer, {"group": key}))
+        for lane in self._passed_captures(of_readers):
+            copies.append(_Copy(lane.peer, _ONLY_CAPTURES))
+        if audience.is_provisional:
+            served = audience.served_groups
+            copies.append(_Copy(lanes[-1].peer, {} if served is None else {"served_groups": served}))
+        return copies
+
+    def _copy_for_reader(self, lane: PeerSender) -> _Copy:
+        if lane.lane in PASSING_LANES:
+            return _Copy(lane.peer, _NO_CAPTURES)
+        return _Copy(lane.peer, _ONLY_CAPTURES if lane.peer in self.audience.inheriting else {})
+
+    def _publish(self, draft: TopicDraft, lanes: Sequence[PeerSender], has_jobs: bool) -> TopicRecord:
+        """Number a message, and tell those that do not wait for its commit."""
+        parts, audience, topic = self._parts, self.audience, draft.topic
+        headers, is_own_reader = self._signed_headers(draft, lanes), parts.own in audience.readers
+        message, result = parts.pubsub.logged.publish(
+            topic, draft.data, headers, self.origin, is_own_reader=is_own_reader or parts.own in audience.workers
+        )
+        self.results.append(result)
+        if audience.capturing:
+            parts.captures.published(message, audience.patterns)
+            self._chained.append(message)
+        if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
+            parts.programs.leave_to_lane()
+        elif is_own_reader:
+            parts.programs.offer_early(
+                SeatedMessage(message, parts.own, draft.body, self.origin),
+                self.ttl_s or parts.log.policy.age_max_s,
+                GroupChoice(not has_jobs, audience.sent_to),
+                is_caught_up=parts.log.is_caught_up(parts.own),
+            )
+        for peer in audience.lapsed:
+            parts.log.context.gaps.add(peer, topic)
+        for peer in audience.seemingly_lapsed:
+            parts.log.context.gaps.add_lapsed(peer, topic)
+        for peer in audience.closing:
+            parts.reboot_gaps.add(peer, topic)
+        return TopicRecord(
+            topic,
+            message.seqno,
+            headers.encoded,
+            draft.data,
+            audience.is_from_client,
+            sent_to=audience.sent_to,
+            group=NO_GROUP if has_jobs else None,
+        )
+
+    def published(self, awaited: Callable[[Audience, Sequence[Receipt]], list[Receipt]]) -> list[TopicPublish]:
+        """Return what the publisher gets for each message. ``awaited`` chooses among the receipts of one."""
+        results, audience = self.results, self.audience
+        if not self.is_gossiped:
+            workers = [each for each in audience.workers if each != self._parts.own and each not in audience.present]
+            sent_to = (*audience.present, *workers)
+            results = [structs.replace(each, sent_to=sent_to) for each in results]
+        copies = len(self.receipts) // self.items
+        return [
+            TopicPublish(result, awaited(audience, self.receipts[at * copies : (at + 1) * copies]), audience.wait_for)
+            for at, result in enumerate(results)
+        ]
+
+    def refuse(self, error: Exception) -> None:
+        for draft, result in zip(self.drafts, self.results, strict=True):
+            self._parts.pubsub.router_trace.not_accepted(result.id, draft.topic)
+        for message in self._chained:
+            self._parts.captures.refused(message, self.audience.patterns)
+        super().refuse(error)
+
+    def _signed_headers(self, draft: TopicDraft, lanes: Sequence[PeerSender]) -> MessageHeaders:
+        parts, audience, topic, headers = self._parts, self.audience, draft.topic, draft.headers
+        most = parts.pubsub.params.message_bytes_max
+        if audience.capturing:
+            headers = parts.captures.headers(headers, topic, audience.patterns, audience.capturing)
+            if (size := len(draft.data) + headers.size_bytes + len(topic.encode())) > most - _SIGNED_OVERHEAD_BYTES:
+                raise MessageTooLargeError(
+                    f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
+                    f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
+                )
+        elif audience.is_provisional or not audience.is_from_client:  # a capture may yet be learnt
+            with suppress(ValueError):
+                dated = dated_headers(headers, parts.captures.clock.now_us())
+                if len(draft.data) + dated.size_bytes <= most - _SIGNED_OVERHEAD_BYTES:
+                    headers = dated
+        if self.is_gossiped:
+            with suppress(ValueError):
+                marked = with_marks(headers, parts.lanes.ignoring_gossip(audience, lanes))
+                if len(draft.data) + marked.size_bytes <= most:
+                    return marked
+            parts.log.context.counts["messages_dropped_no_room_for_readers"] += 1
+        return headers

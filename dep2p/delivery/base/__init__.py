@@ -1,0 +1,1 @@
+"""What all parts of delivery stand on: commits, clocks, signatures, and waiting for room."""

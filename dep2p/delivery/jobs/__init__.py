@@ -1,0 +1,1 @@
+"""The messages of groups, each of which has one worker at a time."""

@@ -1,0 +1,151 @@
+"""How much of the log each kind of reader may use, and what a new message does when one has had its share.
+
+The shares rise with what is at stake: spare copies stop first, then absent subscribers, then absent captures. The last
+part is only for readers that are present, so no absent reader can stop those.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Final, Literal
+
+import trio
+
+from dep2p.base.limits import Limits
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.log.entry import LogEntry
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.protocols.delivery.lanes import (
+    PRECAUTION_LANE,
+    is_of_author,
+)
+from dep2p.protocols.delivery.wire import NUMBER_MAX
+from dep2p.types import PeerId
+
+_SPARE_UNTIL: Final = 1 / 4
+"""Up to this part of its size, the log also keeps messages for leaves and for slow subscriptions."""
+_SKIPPED_FROM: Final = 1 / 2
+"""From this part of the log's size on, absent readers lose new messages if the publisher can do without them."""
+_EVICTED_FROM: Final = 3 / 4
+_ABSENT_UNTIL: Final = 7 / 8
+"""The rest is kept for readers that are present."""
+_RECHECK_S: Final = 0.25
+"""Space on disk comes free with a later commit, which may be that of another realm."""
+_LAGGING_BYTES: Final = 8 << 20
+"""A lane with a larger backlog takes no expendable message."""
+
+
+class LogBounds:
+    """It only decides, and changes no message."""
+
+    def __init__(self, context: DeliveryContext, is_connected: Callable[[PeerId], bool]) -> None:
+        limits, usual = context.limits, Limits()
+        self._context = context
+        self._journal = context.journal
+        self._is_durable = context.journal.is_durable
+        self._is_connected = is_connected
+        self._bytes_max = limits.delivery_disk_bytes_max if self._is_durable else 2 * limits.delivery_queue_bytes_max
+        self._limits_all_items = limits.delivery_queue_items_max != usual.delivery_queue_items_max
+        self._limits_all_bytes = limits.delivery_queue_bytes_max != usual.delivery_queue_bytes_max
+        self.message_bytes_max: int = min(limits.delivery_queue_bytes_max, self._bytes_max)
+        self.unchecked_bytes: float = self._bytes_max * _SKIPPED_FROM
+        """While the log is smaller, only the limits of a lane apply to a direct message."""
+
+    @property
+    def _used_bytes(self) -> int:
+        return self._journal.store.used_bytes if self._is_durable else self._context.resident_bytes
+
+    @property
+    def _capacity_bytes(self) -> float:
+        return min(self._bytes_max, self._journal.store.capacity_bytes)
+
+    @property
+    def has_spare_room(self) -> bool:
+        """Whether the log is far from the bounds of this node's own messages."""
+        return self._used_bytes < self._capacity_bytes * _SPARE_UNTIL
+
+    @property
+    def is_short_of_space(self) -> bool:
+        """Whether the log is so near its limit, or the end of its disk, that dispensable messages must go."""
+        return self._used_bytes > self._capacity_bytes * _EVICTED_FROM
+
+    def has_ample_room(self, entry: LogEntry, lanes: Sequence[PeerSender]) -> bool:
+        """Whether all messages of an entry are so far from every bound that they need no `admit`."""
+        context = self._context
+        if not self._is_durable or context.nursery is None or context.is_draining:
+            return False
+        if entry.size_bytes > min(self.message_bytes_max, self._capacity_bytes * _SPARE_UNTIL - self._used_bytes):
+            return False
+        ttl_s = math.inf if entry.is_long_lived else entry.ttl_s
+        for lane in lanes:
+            if lane in context.admission.lines or lane.core.next_number + entry.items > NUMBER_MAX:
+                return False
+            if self._exceeds_limits(lane, entry.items, entry.size_bytes, ttl_s):
+                return False
+        return True
+
+    def admit(self, entry: LogEntry, lane: PeerSender, *, is_in_line: bool) -> Literal["take", "skip", "wait"]:
+        """Decide what a new message does about one of its lanes."""
+        admission, used = self._context.admission, self._used_bytes + entry.size_bytes
+        part = used / self._bytes_max
+        pressure = used / self._capacity_bytes  # of the limit, or of the disk if that ends sooner
+        is_awaited, is_dispensable = entry.is_awaited(lane), entry.is_dispensable(lane)
+        has_set_limits = self._limits_all_items or self._limits_all_bytes
+        is_always_limited = is_awaited or entry.is_expendable
+        if is_always_limited or (has_set_limits and entry.may_skip(lane)):
+            is_full = self.is_full(lane, entry.name, entry.size_bytes, math.inf if entry.is_long_lived else entry.ttl_s)
+        else:
+            is_full = self._is_out_of_numbers(lane)
+        if entry.is_expendable:
+            is_lagging = lane.size_bytes + lane.tail.size_bytes > _LAGGING_BYTES
+            return "skip" if is_full or is_lagging or part > _ABSENT_UNTIL else "take"
+        is_tight = (pressure if is_dispensable else part) > _SKIPPED_FROM
+        if (is_full or is_tight) and entry.may_skip(lane):
+            return "skip"
+        if is_dispensable and not is_awaited:
+            return "skip" if is_full or self._has_had_its_share(lane, pressure) else "take"
+        if is_full or (not is_in_line and lane in admission.lines):
+            return "wait"
+        if part > _ABSENT_UNTIL and not self._may_use_reserve(lane, entry.name, part):
+            admission.admit_soon(trio.current_time() + _RECHECK_S)
+            self._context.due.schedule(admission)
+            return "wait"
+        return "take"
+
+    def _has_had_its_share(self, lane: PeerSender, pressure: float) -> bool:
+        """Whether a reader for which nobody waits loses a new message. Until then its backlog may grow."""
+        if lane.lane == PRECAUTION_LANE:
+            return pressure > _SPARE_UNTIL
+        if pressure > 1:
+            return lane.backlog > 0
+        is_behind = lane.size_bytes + lane.tail.size_bytes > self._capacity_bytes / 16
+        return pressure > _SKIPPED_FROM and is_behind
+
+    def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
+        """An empty lane of a connected member always takes a message, so a full log only slows those that read."""
+        if lane.backlog:
+            return part <= 1 and lane.is_present(name)
+        return part <= 1 or self._is_connected(lane.peer)
+
+    def _is_out_of_numbers(self, lane: PeerSender) -> bool:
+        core = lane.core
+        if core.next_number > NUMBER_MAX and core.is_settled:
+            lane.renew()
+        return core.next_number > NUMBER_MAX or (not self._is_durable and core.is_full)
+
+    def is_full(self, lane: PeerSender, name: str, size_bytes: int, ttl_s: float) -> bool:
+        """Whether a lane is at its own limits for such a message."""
+        if self._is_out_of_numbers(lane):
+            return True
+        if not is_of_author(lane.lane) and self._is_durable:  # these limits are for what this node sends
+            return False
+        # Messages for a missing program leave as much room again for the member's other programs.
+        times = 2 if lane.waiting_for_programs and not lane.is_waiting_for_program(name) else 1
+        return self._exceeds_limits(lane, 1, size_bytes, ttl_s, times)
+
+    def _exceeds_limits(self, lane: PeerSender, items: int, size_bytes: int, ttl_s: float, times: int = 1) -> bool:
+        limits = self._context.limits
+        is_brief = ttl_s <= limits.delivery_age_max_s
+        if (is_brief or self._limits_all_items) and lane.backlog + items > times * limits.delivery_queue_items_max:
+            return True
+        size_bytes += lane.size_bytes + lane.tail.size_bytes
+        return (is_brief or self._limits_all_bytes) and size_bytes > times * limits.delivery_queue_bytes_max

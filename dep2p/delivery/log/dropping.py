@@ -1,0 +1,46 @@
+"""Drops waiting messages on request, and finds out whether they can still arrive."""
+
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from dep2p.delivery.log.message_log import DROPPED, MessageLog
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.protocols.delivery.lanes import MAIN_LANE, has_link, is_of_author
+
+_ANSWER_S: Final = 5.0
+"""How long the caller waits to hear of a recall. The recall itself goes on."""
+
+
+class OutboxDrop(Struct):
+    """The result of one request."""
+
+    log: MessageLog
+    count: int = 0
+    sent_from: dict[PeerSender, int] = {}
+    """The first dropped message of each lane, if it may have left this node."""
+
+    def drop(self, lane: PeerSender, number: int | None) -> None:
+        """Drop one message of a lane, or all."""
+        unsettled, log = lane.core.unsettled, self.log
+        first_number = next(iter(unsettled), lane.core.paged_from) if number is None else number
+        first = unsettled.get(first_number) or lane.tail.held.get(first_number)
+        count = lane.drop_all(DROPPED) if number is None else lane.drop(number, DROPPED)
+        self.count += count
+        if not count or not has_link(lane.lane):
+            return
+        if first is None or first.may_have_been_taken:
+            self.sent_from[lane] = first_number
+        may_be_held = lane.lane != MAIN_LANE and is_of_author(lane.lane) and lane.peer != log.context.gate.rights.own
+        if may_be_held and log.uploads is not None:
+            log.uploads.recall(lane)
+
+    async def may_arrive(self) -> bool:
+        """Wait for the holders' answers, and return whether a reader may get a dropped message all the same."""
+        with trio.move_on_after(_ANSWER_S):
+            for lane, first in self.sent_from.items():
+                if lane.link is not None or not await self.log.recalls.has_succeeded(lane, first):
+                    return True
+            return False
+        return True

@@ -1,0 +1,663 @@
+"""The log of one realm: all that this node has accepted, until each reader has it or its loss is reported.
+
+Accepting is appending: a message enters the lanes of all its readers in one step and one commit, or none of them.
+Design: docs/design/log.md.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Hashable, Sequence
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, Protocol
+
+import trio
+from msgspec import structs
+
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.token_bucket import TokenBucket
+from dep2p.delivery.base.ages import MessageAges
+from dep2p.delivery.base.journal import STORE_RETRY_S
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.log.bounds import LogBounds
+from dep2p.delivery.log.entry import LogEntry, SingleEntry
+from dep2p.delivery.log.recalls import ParcelRecalls
+from dep2p.delivery.log.stand_ins import StandIns
+from dep2p.delivery.losses.gaps import makes_gap
+from dep2p.delivery.losses.lost_list import EXPIRED_WHILE_OFF, LostList
+from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
+from dep2p.delivery.sending.sender import HeldParcels, LaneUploads, PeerSender, window_items
+from dep2p.delivery.sending.tail import PAGE_ITEMS, REACH, stored_receipts
+from dep2p.delivery.sending.unconfirmed import UnconfirmedLosses
+from dep2p.errors import (
+    DeliveryQueueFullError,
+    Dep2pError,
+    MessageTooLargeError,
+    StoreError,
+    StreamClosedError,
+)
+from dep2p.errors.outside_text import one_line
+from dep2p.host.interface import Connection, Host
+from dep2p.protocols.delivery.lanes import (
+    ALL_JOB_LANES,
+    HELD_JOB_LANES,
+    JOB_LANES,
+    LANE_SPAN,
+    MAIN_LANE,
+    PARCEL_LANES,
+    PRECAUTION_LANE,
+    RETIRED_LANES,
+    UNASKED_LANE,
+    UNCAPTURED_LANE,
+    LanePrefixes,
+    choose_lane,
+    follow_lane,
+    has_link,
+    lane_key,
+    split_key,
+)
+from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.records import NOT_CAPTURED, PASSED_ON
+from dep2p.protocols.delivery.sender import DeliveryPolicy
+from dep2p.protocols.delivery.states import ENDS, DeliveryState
+from dep2p.protocols.delivery.wire import NUMBER_MAX
+from dep2p.protocols.rights.right_set import RightKind, denial_text
+from dep2p.storage.delivery_store import InboxRow, OutboxRow, SendWindowRow
+from dep2p.types import PeerId
+
+logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
+
+DROPPED: Final = "dropped by request"
+_GIVEN_UP: Final = "it was not kept, because the receiver is absent or slow, and has used up its share of the outbox"
+_COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
+_LOST_LINES_PER_S: Final = 0.1
+"""The rate limit for logging lost messages; a summary line counts the suppressed ones."""
+_UNLISTED: Final = frozenset((PRECAUTION_LANE, *HELD_JOB_LANES))
+"""The lanes of spare copies. They are not counted, and their end is no loss."""
+_FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *RETIRED_LANES, *_UNLISTED))
+"""The lanes of messages for which no sender here waits."""
+_NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE, UNCAPTURED_LANE, *JOB_LANES}
+_PREFIX_NOTE: Final = "prefix "
+_PREFIX_SEPARATOR: Final = b"\xff"
+"""UTF-8 has no such byte."""
+
+
+class UnaddressedCopies(Protocol):
+    """See `UnaddressedMessages`."""
+
+    @property
+    def is_awaited(self) -> bool: ...
+    def lane_for(self, topic: str) -> PeerSender: ...
+    def lane_for_replay(self, topic: str) -> PeerSender: ...
+    def note_missing(self) -> None: ...
+    def lost(self, message: Receipt) -> None: ...
+
+
+class CaptureKeeper(Protocol):
+    """See `CaptureSuccession`."""
+
+    def keeps(self, lane: PeerSender) -> bool: ...
+    def is_orphaned(self, lane: PeerSender) -> bool: ...
+    def why_waiting(self, lane: PeerSender, message: Receipt) -> str: ...
+    def heirs(self, message: Receipt) -> list[PeerId]: ...
+    def give_up(self, member: PeerId | None) -> None: ...
+    def replayed(self, lane: PeerSender, first: int) -> None: ...
+    def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None: ...
+
+
+class MessageLog:
+    """The lanes of one realm, and their bounds."""
+
+    def __init__(self, context: DeliveryContext, host: Host) -> None:
+        limits = context.limits
+        self.bounds: LogBounds = LogBounds(context, self.is_connected)
+        self.context = context
+        self.uploads: LaneUploads | None = None
+        self.parcels: Callable[[], HeldParcels]
+        self.serves_several: Callable[[PeerId, str], bool] = lambda _peer, _topic: False
+        """See `MemberReaders.shares_lane`."""
+        self.unaddressed: UnaddressedCopies
+        self.succession: CaptureKeeper
+        self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
+        self.on_failure: Callable[[Receipt], None] = lambda _message: None
+        """It may find that the message `Receipt.is_spare`."""
+        self.recalls: ParcelRecalls = ParcelRecalls(context)
+        self.stand_ins: StandIns = StandIns()
+        self.short_of_space: WaitQueue = WaitQueue()
+        """Woken when space is short for a reader that must not lose its message."""
+        self.lanes: dict[str, PeerSender] = {}
+        """By `lane_key`."""
+        self.older_publishes: dict[PeerId, trio.Event] = {}
+        """Set when the publishes that 0.4.0 stored for a member have ended."""
+        self.lost: LostList = LostList(context.journal, context.realm_id, limits, context.drops)
+        self.unconfirmed: UnconfirmedLosses = UnconfirmedLosses(self)
+        self.watchers: dict[Statuses, None] = {}
+        self.policy: DeliveryPolicy = DeliveryPolicy(
+            ack_timeout_s=limits.delivery_ack_timeout_s,
+            retries_max=limits.delivery_retries,
+            dead_link_s=limits.liveness_interval_s + limits.liveness_timeout_s if limits.liveness_interval_s else 0.0,
+            age_max_s=limits.delivery_age_max_s,
+        )
+        self._host = host
+        self._journal = context.journal
+        self._counts = context.counts
+        self._is_durable = context.journal.is_durable
+        self._by_peer: dict[PeerId, list[PeerSender]] = {}
+        self._lost_lines = TokenBucket(_LOST_LINES_PER_S, burst=8)
+        self._lost_unsaid = 0
+        """Lost messages since the last line of the log."""
+
+    # Life
+
+    async def restore(self) -> dict[str, InboxRow]:
+        """Load the start of each lane, and return the receive windows. Raises StoreError."""
+        from dep2p.protocols.delivery.late_readers import stored_plans
+
+        context = self.context
+        stored = await self._journal.load(
+            context.realm_id, window_items(context), context.limits.delivery_queue_bytes_max
+        )
+        context.notes.update(stored.notes)
+        context.ages = MessageAges(context.notes, context.note, self._add_downtime)
+        heads = {key: stored_receipts(context, key, rows) for key, rows in groupby(stored.rows, attrgetter("peer"))}
+        highest = {key: last for key, (_, last) in stored.backlogs.items()}
+        for each in stored.lost:  # held and skipped messages have numbers beyond their window's
+            lane, number = divmod(each.number, LANE_SPAN)
+            key = lane_key(PeerId(each.peer), lane)
+            highest[key] = max(number, highest.get(key, 0))
+        plans, unfilled_from = stored_plans(context.notes), dict[str, int]()
+        for plan in plans:
+            unfilled_from[plan.target] = min(plan.target_next, unfilled_from.get(plan.target, NUMBER_MAX))
+        for key, window in stored.windows.items():
+            epoch = window.epoch if key in heads else context.new_epoch()
+            sending = self._add_lane(
+                *split_key(key), SendWindowRow(epoch, max(window.next_number, highest.get(key, 0) + 1))
+            )
+            if key in heads:
+                _restore_lane(
+                    sending,
+                    heads[key],
+                    window.next_number,
+                    *stored.backlogs[key],
+                    unfilled_from.get(key, NUMBER_MAX + 1),
+                )
+            if sending.lane in RETIRED_LANES:
+                context.drops.lose("messages_dropped_slow_program", sending.drop_all(DROPPED))
+        for plan in plans:
+            target = self.lane(*split_key(plan.target))
+            target.tail.await_filling(range(plan.target_next, plan.target_end))
+            target.last_topic_number = target.core.next_number - 1
+            self.lane(*split_key(plan.source)).pins += 1
+        self.lost.restore(stored.lost, stored.shelved)
+        if count := sum(each.backlog for each in self.listed_lanes()):
+            self._counts["messages_restored"] += count
+            logger.info("the outbox has %d stored messages for %d readers", count, len(heads))
+        return stored.inboxes
+
+    def _add_downtime(self, off_s: float) -> None:
+        for lane in self.lanes.values():
+            lane.core.make_older(self.context.ages.started_s, off_s)
+            self.context.due.schedule(lane)
+
+    def stop(self) -> None:
+        """Wake all waiters, because no message will complete any more."""
+        self.context.ages.store()
+        for lane in list(self.lanes.values()):
+            lane.stop()
+        self.stand_ins.stop()
+        for watcher in list(self.watchers):
+            watcher.close()
+        self.context.admission.admit()
+
+    # Lanes
+
+    def lane(self, peer: PeerId, lane: int) -> PeerSender:
+        """Return a lane, which is made if it is new."""
+        found = self.lanes.get(lane_key(peer, lane))
+        return found or self._add_lane(peer, lane, SendWindowRow(self.context.new_epoch(), 1))
+
+    def lanes_of(self, peer: PeerId) -> Sequence[PeerSender]:
+        """Return the lanes of one member."""
+        return tuple(self._by_peer.get(peer, ()))
+
+    def own_lanes(self) -> list[PeerSender]:
+        """Return the lanes of the messages that this node has accepted itself."""
+        return [each for each in self.lanes.values() if each.lane not in _FOR_OTHERS]
+
+    def listed_lanes(self) -> list[PeerSender]:
+        """Return the lanes that users see as the outbox."""
+        return [each for each in self.lanes.values() if each.lane not in _UNLISTED]
+
+    def is_caught_up(self, peer: PeerId) -> bool:
+        """Whether no published message waits for a member."""
+        return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in _NOT_PUBLISHED)
+
+    async def until_turn(self, lane: PeerSender) -> None:
+        """Wait while a lane's messages would overtake `older_publishes`."""
+        if lane.lane != MAIN_LANE and lane.peer in self.older_publishes:
+            await self.older_publishes[lane.peer].wait()
+
+    def prefixes_in(self, lane: PeerSender) -> tuple[str, ...]:
+        """Return the prefixes of the topics that a lane has taken on."""
+        stored = self.context.notes.get(_PREFIX_NOTE + lane.key, b"")
+        return tuple(each.decode() for each in stored.split(_PREFIX_SEPARATOR))
+
+    def _busy(self, peer: PeerId, lanes: range) -> dict[str, int]:
+        lines = self.context.admission.lines
+        busy = (each for each in self._by_peer.get(peer, ()) if each.lane in lanes and (each.backlog or each in lines))
+        return {prefix: each.lane for each in busy for prefix in self.prefixes_in(each)}
+
+    def lane_of_topic(self, peer: PeerId, topic: str, lanes: range, prefixes: LanePrefixes) -> PeerSender:
+        """Return the one of a member's ``lanes`` that keeps a topic in order; see `choose_lane`."""
+        busy = self._busy(peer, lanes)
+        added, number = choose_lane(topic, lanes, busy, prefixes)
+        lane = self.lane(peer, number)
+        if added:
+            taken_on = [*(prefix for prefix, other in busy.items() if other == number), *added]
+            self.context.note(_PREFIX_NOTE + lane.key, _PREFIX_SEPARATOR.join(each.encode() for each in taken_on))
+        return lane
+
+    def takes_topics(self, lane: PeerSender, topics: Sequence[str], lanes: range) -> bool:
+        """Whether `lane_of_topic` returns a lane for all these topics once it has a message."""
+        busy = dict.fromkeys(self.prefixes_in(lane), lane.lane) | self._busy(lane.peer, lanes)
+        return follow_lane(topics, lane.lane, busy)
+
+    def _add_lane(self, peer: PeerId, lane: int, numbering: SendWindowRow) -> PeerSender:
+        made = PeerSender(self.context, self, peer, lane, numbering)
+        made.core.reports_all = bool(self.watchers)
+        self.lanes[made.key] = made
+        self._by_peer.setdefault(peer, []).append(made)
+        return made
+
+    def forget_idle(self) -> None:
+        """Remove the lanes of idle members if there are too many. Call it before a new message chooses its lanes."""
+        if len(self._by_peer) <= self.context.limits.peers_known_max:
+            return
+        for peer in [peer for peer, lanes in self._by_peer.items() if all(each.is_idle for each in lanes)]:
+            for each in self._by_peer.pop(peer):
+                del self.lanes[each.key]
+            self.context.end_run()
+
+    def is_connected(self, peer: PeerId) -> bool:
+        """Whether the peer is this node, or has a connection to it."""
+        return peer == self._host.peer_id or bool(self._host.connections(peer))
+
+    def is_gone(self, lane: PeerSender, handler: str = "") -> bool:
+        """Whether a reader, or its handler of this name, is absent and not expected within moments."""
+        peer, host = lane.peer, self._host
+        has_way = bool(lane.backlog) and (bool(host.addrs(peer)) or self.context.gate.topology.may_answer(peer))
+        is_known_down = not self.is_connected(peer) and (host.dial_failure(peer) is not None or not has_way)
+        return lane.is_gone(handler, is_known_down=is_known_down)
+
+    # Appending
+
+    async def append(self, entry: LogEntry, *, wait: bool = True) -> bool:
+        """Give a message its place in the order, and return whether it waited for that. `LogEntry.stored` follows.
+
+        Raises DeliveryQueueFullError without ``wait``, MessageTooLargeError, StreamClosedError when this node stops,
+        and what `LogEntry.write` raises. It is a checkpoint only if it waits.
+        """
+        if entry.size_bytes > self.bounds.message_bytes_max:
+            raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
+        self.forget_idle()
+        if (full := self.attempt(entry, None)) is not None:
+            full.write_now()
+            if not wait:
+                raise self._refusal(full)
+            await self.context.admission.wait(full, partial(self.attempt, entry))
+        if entry.error is not None and not entry.receipts:
+            raise entry.error
+        return full is not None
+
+    def try_append(self, entry: LogEntry) -> bool:
+        """Do `append` unless that would wait or raise."""
+        return self.attempt(entry, None) is None and entry.error is None
+
+    def append_moved(self, entry: LogEntry) -> None:
+        """Do `append` without admission, for a message that leaves another lane."""
+        lanes = entry.lanes()
+        entry.receipts = entry.write(lanes)
+        self.store(entry, lanes, set())
+
+    def append_direct(self, entry: SingleEntry) -> bool:
+        """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""
+        lane, new = entry.lane, entry.receipt
+        context, core, size = self.context, lane.core, new.size_bytes
+        is_closed = context.nursery is None or context.is_draining
+        if is_closed:
+            return False
+        is_lane_long = (
+            lane.tail.items
+            or lane.items >= context.limits.delivery_queue_items_max
+            or lane.size_bytes + size > context.limits.delivery_queue_bytes_max
+        )
+        if is_lane_long:
+            return False
+        needs_space_check = self._journal.store.used_bytes + size > self.bounds.unchecked_bytes
+        if needs_space_check or core.next_number > NUMBER_MAX:
+            return False
+        number = new.number = core.reserve()
+        lane.count(1, size)
+        at_us, ttl_ms = context.ages.stamp_us(new.created_s), round(new.ttl_s * 1_000)
+        row = OutboxRow(context.realm_id, lane.key, number, at_us, new.name, "", new.head, new.flags, new.body, ttl_ms)
+        entry.rows = (row,)
+        self._journal.add(entry)
+        return True
+
+    def _refusal(self, full: PeerSender) -> DeliveryQueueFullError:
+        self._counts["messages_refused_queue_full"] += 1
+        return DeliveryQueueFullError(
+            f"the outbox is full: {full.backlog} messages wait for {full.peer}. Wait for some to complete, or raise "
+            "delivery_queue_items_max, delivery_queue_bytes_max or delivery_disk_bytes_max in [limits]"
+        )
+
+    def attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
+        """See `Attempt`."""
+        full = self._try_to_append(entry, first_of)
+        if full is None:
+            return None
+        would_wait_in_vain = entry.is_from_client and (full.lane == UNASKED_LANE or self.is_gone(full))
+        if would_wait_in_vain:
+            entry.error = self._refusal(full)
+            return None
+        return full
+
+    def _try_to_append(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
+        context = self.context
+        if context.nursery is None or context.is_draining:
+            entry.error = StreamClosedError(
+                "this node no longer accepts messages: it is stopping, or has left the realm"
+            )
+            return None
+        lanes, skipped = entry.lanes(), set[PeerSender]()
+        if self.bounds.is_short_of_space:
+            known = (each for each in lanes if each.lane != UNASKED_LANE)
+            if not all(map(entry.is_dispensable, known)):
+                self.short_of_space.wake_all()
+        for lane in lanes:
+            # A client's message never waits for unknown readers, so it has no place behind the programs that do.
+            passes_line = entry.is_from_client and lane.lane == UNASKED_LANE
+            verdict = self.bounds.admit(entry, lane, is_in_line=first_of is not None or passes_line)
+            if verdict == "wait":
+                return lane
+            if verdict == "skip":
+                skipped.add(lane)
+        self.append_admitted(entry, lanes, skipped)
+        return None
+
+    def append_admitted(self, entry: LogEntry, lanes: list[PeerSender], skipped: Collection[PeerSender] = ()) -> None:
+        """Do `append` for an entry that its lanes have room for. A failure becomes its ``error``."""
+        try:
+            entry.receipts = entry.write(lanes)
+        except (Dep2pError, ValueError) as error:
+            entry.error = error
+        else:
+            self.store(entry, lanes * entry.items, skipped)
+
+    def store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: Collection[PeerSender]) -> None:
+        """Number and write the receipts of an admitted entry, each in its lane."""
+        entry.kept = kept = list[tuple[PeerSender, Receipt]]()
+        for lane, receipt in zip(lanes, entry.receipts, strict=True):
+            if lane not in skipped:
+                lane.reserve(receipt)
+                if entry.is_dispensable(lane):
+                    receipt.flags |= DISPENSABLE
+                kept.append((lane, receipt))
+            elif lane.lane == PRECAUTION_LANE:
+                self.unaddressed.note_missing()
+            elif entry.is_expendable:
+                self._counts["messages_dropped_lagging"] += 1
+            else:
+                self._give_up(lane, receipt)
+        if entry.is_expendable:
+            for lane, receipt in kept:
+                receipt.flags = EXPENDABLE if lane.tail.items or lane.items > PAGE_ITEMS else EXPENDABLE | UNSTORED
+        if len(kept) > entry.items:
+            entry.uploads = self.uploads
+        if not (kept and self._is_durable):
+            entry.accept()
+            return
+        context, first = self.context, kept[0][1]
+        now_us, ttl_ms = (
+            context.ages.stamp_us(trio.current_time() if first.head else first.created_s),
+            round(first.ttl_s * 1_000),
+        )
+        name, topic = (first.name, first.topic) if first.head else ("", "")  # so records of all topics share rows
+        entry.rows = [
+            OutboxRow(
+                context.realm_id, lane.key, each.number, now_us, name, topic, each.head, each.flags, each.body, ttl_ms
+            )
+            for lane, each in kept
+            if not each.flags & UNSTORED
+        ]
+        self._journal.add(entry)  # also without rows, to follow the messages that are being written
+
+    def _give_up(self, lane: PeerSender, receipt: Receipt) -> None:
+        """Fail a new message without sending it. It gets a number all the same, for its receipt and for `replay`."""
+        receipt.number, receipt.lane = lane.core.reserve(), lane.lane
+        lane.core.release(receipt.number)
+        receipt.state, receipt.reason = DeliveryState.FAILED, _GIVEN_UP
+        self.created(receipt)
+        self._counts["messages_given_up_absent"] += 1
+        self.changed(lane, receipt)
+
+    # Messages that others take over
+
+    async def sweep(
+        self, lane: PeerSender, end: int, choose: Callable[[list[Receipt]], list[Receipt]], after: int = 0
+    ) -> None:
+        """`release` the chosen ones of a lane's messages below a number, once no backfill needs them."""
+        await lane.until_stored(end)
+        while lane.backlog:
+            try:
+                page = [each for each in await lane.read(after) if each.number < end]
+            except StoreError:
+                await trio.sleep(STORE_RETRY_S)
+                continue
+            if not page:
+                return
+            while lane.pins:
+                await lane.came.wait()
+            after = page[-1].number
+            self.release(lane, choose(page))
+            await trio.lowlevel.checkpoint()
+
+    def release(self, lane: PeerSender, receipts: list[Receipt]) -> None:
+        """Remove messages whose copies in other lanes are on disk. That is no loss."""
+        taken = lane.take_out(receipts)
+        if taken and self._is_durable:  # first, because a receipt that follows a successor takes its number
+            self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
+        for each in taken:
+            self.stand_ins.released(each)
+            if each.copies and self.stand_ins.follow_heirs(each, self.succession.heirs(each)):
+                continue
+            if lane.lane == UNASKED_LANE:
+                each.state = DeliveryState.ACKNOWLEDGED
+            else:
+                each.state, each.reason = DeliveryState.FAILED, PASSED_ON
+            each.ended()
+            self.notify_watchers(each, each.state)
+        if taken and lane.lane not in _UNLISTED:
+            self._counts["messages_acknowledged" if lane.lane == UNASKED_LANE else "messages_passed_on"] += len(taken)
+        lane.go_on()
+
+    def outlasts_member(self, lane: PeerSender) -> bool:
+        """Whether a lane's messages stay when its member goes, because another capture or worker may take them."""
+        rights = self.context.gate.rights
+        if lane.lane == MAIN_LANE or rights.removal(rights.own) is not None:
+            return False
+        return lane.lane in ALL_JOB_LANES or self.succession.keeps(lane)
+
+    def fail_all(self, lane: PeerSender, reason: str) -> None:
+        """Fail the messages of a member that has gone. Those that are only on disk are counted, and not listed."""
+        if not self.outlasts_member(lane):
+            unlisted = lane.tail.items - len(lane.tail.held) - len(lane.tail.unfilled)
+            if unlisted > 0 and lane.lane not in _FOR_OTHERS:
+                self.context.drops.lose("messages_lost_forgotten", unlisted)
+            lane.drop_all(reason)
+
+    # What becomes of messages
+
+    def created(self, receipt: Receipt) -> None:
+        """Report a message that was accepted."""
+        self._counts["messages_accepted"] += receipt.lane not in _UNLISTED
+        if self.watchers:
+            self.notify_watchers(receipt, DeliveryState.CREATED)
+
+    def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
+        """Remove the messages of one acknowledgement."""
+        self._counts["messages_acknowledged"] += 0 if lane.lane in _UNLISTED else len(receipts)
+        if lane.lane in JOB_LANES:
+            self.on_jobs_confirmed(lane, receipts)
+        self.context.gaps.review(lane.peer)
+        if self._is_durable:
+            self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number for receipt in receipts])
+        if self.watchers:
+            for receipt in receipts:
+                self.notify_watchers(receipt, DeliveryState.ACKNOWLEDGED)
+
+    def changed(self, lane: PeerSender, receipt: Receipt) -> None:
+        """Act on a message's new state, other than acknowledged."""
+        state = receipt.state
+        if lane.lane in _UNLISTED:
+            if self._is_durable and state in ENDS:
+                self._journal.remove_all(self.context.realm_id, lane.key, [receipt.number])
+            if state in ENDS:
+                receipt.ended()
+        elif state in ENDS:
+            if lane.lane in PARCEL_LANES and state is DeliveryState.FAILED:
+                self.parcels().on_failure(lane.peer)
+            if self._is_durable:
+                lane.core.leave(receipt.number)
+            if receipt.reason == f"rejected: {NOT_CAPTURED}" and not receipt.head and lane.lane not in _FOR_OTHERS:
+                self._pass_to_other_capture(lane, receipt)
+                return
+            self._remove_failed(lane, receipt, False)
+            receipt.ended()
+        elif state is DeliveryState.RETRYING:
+            self._counts["messages_retried"] += 1
+        if self.watchers:
+            self.notify_watchers(receipt, state)
+
+    def _pass_to_other_capture(self, lane: PeerSender, receipt: Receipt) -> None:
+        """End a message in its lane, and have its receipt go on waiting."""
+        failed = structs.replace(receipt, waiting=None)
+        receipt.state, receipt.reason = DeliveryState.DELIVERED, ""
+        self.stand_ins.expect_copies(receipt)
+        self.notify_watchers(failed, failed.state)
+
+        def remove(is_passed_on: bool) -> None:
+            self._remove_failed(lane, failed, is_passed_on)
+            if not (is_passed_on and self.stand_ins.follow_heirs(receipt, [lane.peer, *self.succession.heirs(failed)])):
+                receipt.state, receipt.reason = failed.state, failed.reason
+                receipt.ended()
+
+        self.succession.take_refused(lane, failed, remove)
+
+    def _remove_failed(self, lane: PeerSender, receipt: Receipt, is_passed_on: bool) -> None:
+        self.on_failure(receipt)
+        harmless = "messages_passed_on" if is_passed_on else _harmless_end(receipt)
+        self._counts[harmless or _COUNTED[receipt.state]] += 1
+        lost = None if receipt.reason == DROPPED or harmless else self._lose(receipt)
+        if lost is not None and lost.may_have_been_taken and has_link(lane.lane):
+            self.unconfirmed.add(lane, receipt)
+        if self._is_durable:
+            removed = partial(lane.removed, receipt.number)
+            self._journal.remove(self.context.realm_id, lane.key, receipt.number, removed, lost=lost)
+
+    def _lose(self, message: Receipt) -> LostMessage:
+        """Keep a message that failed or expired, and report it."""
+        ended_us = self.context.clock.unix_us(trio.current_time())
+        age_s = trio.current_time() - message.created_s
+        expiry_s = message.created_s + (message.ttl_s or self.policy.age_max_s)
+        if message.state is DeliveryState.EXPIRED and expiry_s <= self.context.ages.started_s:
+            message.reason = EXPIRED_WHILE_OFF
+        if message.lane == UNASKED_LANE:
+            self.unaddressed.lost(message)
+        elif makes_gap(message) and (not message.was_refused or self._lacked_right(message)):
+            self.context.gaps.add(message.peer, self.context.gaps.key_of(message))
+        lost = LostMessage(
+            peer=message.peer,
+            number=message.lane * LANE_SPAN + message.number,
+            created_us=ended_us - round(age_s * 1e6),
+            ended_us=ended_us,
+            name=message.name,
+            topic=message.topic,
+            head=message.head,
+            flags=message.flags,
+            body=message.body,
+            ttl_ms=round(message.ttl_s * 1_000),
+            state=message.state.value,
+            reason=message.reason,
+            may_have_been_taken=message.may_have_been_taken,
+        )
+        self.lost.add(lost)
+        self._lost_unsaid += 1
+        if not self._lost_lines.take(trio.current_time()):
+            also = f" (and {self._lost_unsaid - 1} others before it)" if self._lost_unsaid > 1 else ""
+            self._lost_unsaid = 0
+            logger.warning(
+                "a reliable message %r to %s was lost after %.0f s%s: %s; see `dep2p outbox ls --failed`",
+                message.topic or message.name,
+                message.peer,
+                age_s,
+                also,
+                one_line(message.reason),
+            )
+        return lost
+
+    def _lacked_right(self, message: Receipt) -> bool:
+        """Whether a receiver has refused a message because this node could not publish it, so no program saw it."""
+        return denial_text(self._host.peer_id, RightKind.PUBLISH) in message.reason
+
+    async def before_link(self, connection: Connection) -> None:
+        """Learn which of a reader's losses are true, before a new epoch makes it forget."""
+        await self.unconfirmed.ask(connection)
+
+    def take_back(self, message: LostMessage) -> None:
+        """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""
+        self.lost.remove([message])
+        if makes_gap(message):
+            self.context.gaps.remove(PeerId(message.peer), {self.context.gaps.key_of(message): 1})
+
+    def take_back_loss(self, message: LostMessage) -> None:
+        """Forget a lost message whose acknowledgement has come after all."""
+        self.take_back(message)
+        self._counts["messages_acknowledged_late"] += 1
+        if self.context.trace_log is not None:
+            from dep2p.delivery.trace_events import trace_late_acknowledgement
+
+            epoch = self.lane(PeerId(message.peer), message.number // LANE_SPAN).core.epoch
+            trace_late_acknowledgement(self.context.trace_log, message, epoch, self.context.realm_id)
+
+    def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
+        """Report a change to those that follow all of them."""
+        for watcher in () if message.lane in _FOR_OTHERS else self.watchers:
+            watcher.record(message, state, self.context.realm_id)
+        if self.context.trace_log is not None and message.lane in PARCEL_LANES:
+            from dep2p.delivery.trace_events import trace_hold
+
+            trace_hold(self.context.trace_log, message, state, self.context.realm_id)
+
+
+def _harmless_end(message: Receipt) -> str:
+    """Return the counter for a message whose failure is no loss that this node reports; otherwise nothing."""
+    if message.lane in PARCEL_LANES:
+        return "parcels_left_to_author"
+    if message.flags & EXPENDABLE:
+        return "messages_dropped_lagging"
+    return "messages_left_to_repair" if message.is_spare else ""
+
+
+def _restore_lane(
+    lane: PeerSender, loaded: list[Receipt], epoch_end: int, count: int, last: int, unfilled_from: int
+) -> None:
+    head = [each for each in loaded if each.number < min(loaded[0].number + REACH, unfilled_from)]
+    lane.core.restore(head, epoch_end=epoch_end)
+    lane.count(len(head), sum(each.size_bytes for each in head))
+    lane.last_topic_number = max((each.number for each in head if each.topic), default=0)
+    first_on_disk = head[-1].number + 1 if head else loaded[0].number
+    if first_on_disk <= last:
+        rest, lane.last_topic_number = max(1, count - len(head)), last
+        lane.tail.restore(first_on_disk, last, rest, rest * sum(each.size_bytes for each in loaded) // len(loaded))

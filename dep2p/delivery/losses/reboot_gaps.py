@@ -1,0 +1,52 @@
+"""Counts what a subscriber misses between the exit of its program and the stop of its node.
+
+While the node is up, such a reader has ended, and is sent nothing. Only if the node then goes down does it turn out to
+be a reboot. The program then gets a gap for those messages when it is back.
+"""
+
+from collections import Counter
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from dep2p.delivery.losses.gaps import GapReports
+from dep2p.gossipsub.absent_subscribers import RETURN_S
+from dep2p.protocols.delivery.readers.directory import MemberReaders
+from dep2p.protocols.delivery.readers.rows import ReaderKind, rows_of_topic
+from dep2p.types import PeerId
+
+_STOP_S: Final = RETURN_S
+"""A program that reads again on a node which stays up for this long has begun a new subscription."""
+
+
+class _Missed(Struct):
+    by_topic: Counter[str]
+    last_s: float = 0.0
+
+
+class RebootGaps:
+    """The counts are in memory until they become gaps."""
+
+    def __init__(self, gaps: GapReports) -> None:
+        self._gaps = gaps
+        self._missed: dict[PeerId, _Missed] = {}
+
+    def add(self, member: PeerId, topic: str) -> None:
+        """Count a message that a closed row would have read."""
+        missed = self._missed.setdefault(member, _Missed(Counter()))
+        missed.by_topic[topic] += 1
+        missed.last_s = trio.current_time()
+
+    def on_listing(self, member: PeerId, _old: MemberReaders, new: MemberReaders) -> None:
+        """Forget the counts of rows that have ended, and report those of a member that has gone down."""
+        missed = self._missed.pop(member, None)
+        if missed is None or trio.current_time() > missed.last_s + _STOP_S:
+            return
+        programs = [each for each in new.rows if each.kind is ReaderKind.PROGRAM]
+        counts = Counter({topic: count for topic, count in missed.by_topic.items() if rows_of_topic(programs, topic)})
+        if new.away_since_s is not None:
+            for topic, count in counts.items():
+                self._gaps.add(member, topic, count)
+        elif counts:
+            self._missed[member] = _Missed(counts, missed.last_s)

@@ -1,0 +1,1 @@
+"""This node's subscriptions: what each is owed, and what its program makes of it."""

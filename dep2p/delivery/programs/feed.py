@@ -1,0 +1,442 @@
+"""Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them.
+
+Invariant: a message leaves its sender only by a verdict, and only a program that has had it gives one. A message that
+its last program returns is left to its sender, which repeats it, with all after it, for the next subscription.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+import trio
+
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.programs.filters import ProgramFilters
+from dep2p.delivery.programs.gaps import ProgramGaps
+from dep2p.delivery.programs.seat_store import SeatedMessage
+from dep2p.delivery.programs.seats import ProgramSeats
+from dep2p.gossipsub.headers import OwnHeader
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.records import CopyPurpose
+from dep2p.pubsub.logged import GroupChoice
+from dep2p.pubsub.service import PubSub
+from dep2p.pubsub.subscription import Subscription
+
+_REMEMBERED_MAX: Final = 16_384
+"""Messages whose fate is remembered, for a lane that brings them after gossip did, or once more."""
+_AWAITED_MAX: Final = 131_072
+"""Above this, the oldest message that waits for its program is left to its sender's retry."""
+_EARLY_MAX: Final = 512
+"""Messages reach programs before their commit while those hold fewer than this."""
+_STUCK_S: Final = 10.0
+_ROOM_CHECK_S: Final = 1.0
+_OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
+
+
+class _Verdict(NamedTuple):
+    kind: TopicVerdict
+    reason: str = ""
+
+    def settle(self, arrival: Arrival) -> None:
+        """Tell the sender. Another reader's refusal has waited for this, since it makes the sender let go."""
+        if arrival.refusal:
+            arrival.source.settle(arrival, "rejected", arrival.refusal)
+        else:
+            arrival.source.settle(arrival, self.kind, self.reason)
+
+
+_HANDLED: Final = _Verdict("handled")
+
+
+class _Verdicts:
+    """The verdict of the first subscription that was done with each recent message.
+
+    They are forgotten a generation at a time, which costs far less than deleting each of them.
+    """
+
+    def __init__(self) -> None:
+        self._older: dict[bytes, _Verdict] = {}
+        self._newer: dict[bytes, _Verdict] = {}
+
+    def add(self, message_ids: Sequence[bytes], verdict: _Verdict) -> None:
+        if len(self._newer) >= _REMEMBERED_MAX:
+            self._older, self._newer = self._newer, {}
+        newer = self._newer
+        for message_id in message_ids:
+            newer.setdefault(message_id, verdict)
+
+    def of(self, message_id: bytes) -> _Verdict | None:
+        return self._older.get(message_id) or self._newer.get(message_id)
+
+    def remove(self, message_id: bytes) -> None:
+        self._older.pop(message_id, None)
+        self._newer.pop(message_id, None)
+
+
+class ProgramFeed:
+    """Sets itself as `JoinedTopics.outcomes`. A message is settled by the first subscription that is done with it."""
+
+    def __init__(self, log: MessageLog, pubsub: PubSub, resend: Callable[[str], None]) -> None:
+        """``resend``: has the senders repeat what waits for a topic or pattern."""
+        self._log, context = log, log.context
+        self.filters: ProgramFilters = ProgramFilters(context, resend)
+        self.room: WaitQueue = WaitQueue()
+        self._seats = ProgramSeats(log, self)
+        self._table = self._seats.table
+        self.gaps: ProgramGaps = ProgramGaps(self._seats, self.filters, pubsub.logged)
+        self._origins: dict[bytes, object] = {}
+        """The handles that have published own messages, and must not hear them."""
+        self._context = context
+        self._pubsub = pubsub
+        self._logged = pubsub.logged
+        self._resend = resend
+        self._own = context.gate.rights.own
+        self._verdicts = _Verdicts()
+        self._awaited: dict[bytes, list[Arrival]] = {}
+        self._with_workers: dict[bytes, int] = {}
+        """How many workers have each unsettled message for which no author has chosen one. They have no seats."""
+        self._unread: dict[bytes, None] = {}
+        """Messages that came, and that no program has handled or holds."""
+        self._stalled: dict[LaneSource, set[Subscription]] = {}
+        """The stuck subscriptions that each link passes by. Its sender keeps their messages."""
+        self._is_behind = True
+        """Whether a message may wait in a lane to this node, and not be with the programs."""
+        pubsub.joined.outcomes = self
+
+    def restore(self) -> None:
+        """Expect the programs of the last run."""
+        self.filters.restore()
+        self._seats.restore()
+
+    def may_come_by_gossip(self, arrival: Arrival) -> bool:
+        """Whether this node also accepts a copy from gossip."""
+        headers = arrival.message.headers
+        if arrival.record is None:
+            return True
+        is_gossiped = OwnHeader.LOGGED_FOR in headers.own and not (
+            arrival.author == self._own or arrival.is_for_programs
+        )
+        return is_gossiped and not self._logged.is_brought(headers)
+
+    def _is_held(self, message_id: bytes) -> bool:
+        return message_id in self._with_workers or self._table.is_held(message_id)
+
+    def _verdict_of(self, message_id: bytes) -> _Verdict | None:
+        seated = self._table.open.get(message_id)
+        if seated is not None and seated.outcome is not None:  # perhaps from an earlier run
+            return _Verdict("rejected", seated.outcome) if seated.outcome else _HANDLED
+        return self._verdicts.of(message_id)
+
+    def has_seat(self, topic: str) -> bool:
+        """Whether a topic has a seat, with or without its program."""
+        return bool(self._table.logs_of(topic))
+
+    def has_come(self, arrival: Arrival) -> bool:
+        """Whether a subscription has got the message already."""
+        message_id = arrival.message.id
+        if self._is_held(message_id) or self._verdict_of(message_id) is not None:
+            return True
+        if not self.may_come_by_gossip(arrival) or message_id in self._unread:
+            return False
+        programs = self._logged.programs(arrival.message.topic)  # gossip forgets a message within minutes
+        return self._pubsub.has_seen(message_id) or any(one.has_passed_on(message_id) for one in programs)
+
+    def holds_gossiped(self, arrival: Arrival) -> bool:
+        """Whether a program may have a message from gossip, and has yet to finish it."""
+        return self._is_held(arrival.message.id) and self.may_come_by_gossip(arrival)
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no program of this node subscribes, did so lately, or is expected to."""
+        return self.filters.is_empty and not (self._awaited or self._table.logs or self._origins)
+
+    def is_awaited(self, arrival: Arrival) -> bool:
+        """Whether a program that is not subscribed now should get the message all the same."""
+        topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
+        if self.filters.is_returning(topic):
+            return True
+        had_program = arrival.is_for_programs and arrival.purpose is not CopyPurpose.ONLY_SEATS
+        is_owed_to_program = was_returned or had_program or self._context.is_draining
+        return is_owed_to_program and self.filters.was_read(topic)
+
+    def wait_for_program(self, arrival: Arrival) -> None:
+        """Leave a message that no program takes now to its sender. Empty seats keep its place in their order."""
+        if (content := self._for_empty_seats(arrival)) is not None:
+            self._seats.add_for_absent(content, arrival.left_s, stays_with_author=True)
+            content.left = arrival
+        arrival.source.settle(arrival, "unsubscribed")
+        arrival.let_go()
+
+    def settle_without_program(self, arrival: Arrival) -> None:
+        """Let the sender forget a message that no program has taken. Empty seats keep it."""
+        message_id, verdict = arrival.message.id, _Verdict("kept")
+        if (content := self._for_empty_seats(arrival)) is not None:
+            self._seats.add_for_absent(content, arrival.left_s, stays_with_author=False)
+            self._table.settle(message_id, "", is_reported=True)
+            self._seats.store.save()
+            verdict = _HANDLED  # which waits for the commit
+        self._awaited.pop(message_id, None)
+        self._origins.pop(message_id, None)
+        verdict.settle(arrival)
+
+    def _for_empty_seats(self, arrival: Arrival) -> SeatedMessage | None:
+        message = arrival.message
+        if arrival.payload is None or not self.has_seat(message.topic):
+            return None
+        return SeatedMessage(message, arrival.author, arrival.payload, self._origins.get(message.id))
+
+    async def offer(self, arrival: Arrival) -> bool:
+        """Give a message to the programs, when one has room. Returns False if it has no reader among them now."""
+        message, source = arrival.message, arrival.source
+        stuck_s = 0.0
+        while not source.is_over:
+            if self._repeat_verdict(arrival):
+                return True
+            if (has_come := self.has_come(arrival)) or arrival.is_question:
+                return self._await_other_copy(arrival, has_come=has_come)
+            origin = self._origins.get(message.id)
+            subscribed = self._logged.programs(message.topic, with_groups=arrival.groups.is_open)
+            programs = [one for one in subscribed if one.hears(origin)]
+            if not programs or arrival.payload is None:
+                return False
+            if source in self._stalled and not self._stalled[source].isdisjoint(programs):
+                self._stalled[source].update(programs)  # their later messages must not overtake this one
+                source.settle(arrival, "unsubscribed")
+                return True
+            size = len(arrival.payload) + message.headers.size_bytes
+            has_room = any(self._seats.has_room(one, size) for one in programs)
+            is_paused = any(one.holds_publishers for one in programs)
+            if not is_paused and (has_room or self._may_wait_in_seats(arrival, programs)):
+                content, groups = SeatedMessage(message, arrival.author, arrival.payload, origin), arrival.groups
+                if self.may_come_by_gossip(arrival):
+                    self._logged.mark_seen(message)
+                self._await(arrival, "here")
+                self._context.counts["topic_messages_delivered_direct"] += 1
+                self._give(content, arrival.left_s, groups, may_overflow=has_room)
+                return True
+            stuck_s = stuck_s or trio.current_time() + _STUCK_S
+            # A hub forwards all topics of all its leaves on one link.
+            if (arrival.is_kept or arrival.place is not None) and trio.current_time() >= stuck_s:
+                self._stalled.setdefault(source, set()).update(programs)
+                self._context.start(partial(self._resume, source, message.topic))
+                continue
+            with trio.move_on_after(_ROOM_CHECK_S):
+                await self.room.wait()
+        return True
+
+    def _repeat_verdict(self, arrival: Arrival) -> bool:
+        """Settle a message with which a program is done already, and return whether it is one."""
+        known = self._verdict_of(arrival.message.id)
+        if known is None:
+            return False
+        known.settle(arrival)
+        self._table.settle(arrival.message.id, known.reason, is_reported=True)
+        self._seats.store.save()
+        if known.kind == "rejected":
+            self._allow_replay(arrival.message.id)
+        return True
+
+    def _await_other_copy(self, arrival: Arrival, *, has_come: bool) -> bool:
+        """Do `offer` for a message that reaches the programs by gossip, or has come on an earlier link."""
+        message = arrival.message
+        if not self._pubsub.joined.has_subscription(message.topic):
+            return False
+        if not self._is_held(message.id):
+            for one in self._logged.programs(message.topic):
+                one.want_confirmation(message.id)
+        self._await(arrival, "here" if has_come else "absent")
+        return True
+
+    def _may_wait_in_seats(self, arrival: Arrival, programs: list[Subscription]) -> bool:
+        """Whether a message for full buffers can leave its link, on which other readers' messages may follow."""
+        has_others = arrival.is_kept or self._log.serves_several(self._own, arrival.message.topic)
+        return has_others and self._seats.has_memory and all(one.group is None for one in programs)
+
+    async def _resume(self, source: LaneSource, topic: str) -> None:
+        """Have a stalled link's sender repeat its messages, in order, once a program has emptied its buffer."""
+        while not source.is_over:
+            await trio.sleep(_ROOM_CHECK_S)
+            if not min(map(len, self._logged.programs(topic)), default=0):
+                self._resend(topic)
+        self._stalled.pop(source, None)
+
+    def offer_early(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, is_caught_up: bool) -> None:
+        """Give the programs a message that is about to enter a lane to this node, if that keeps the order.
+
+        Its lane then only waits for their verdict. ``is_caught_up``: the lanes to this node are empty.
+        """
+        message, origin = content.message, content.origin
+        subscribed = self._logged.programs(message.topic, with_groups=groups.is_open)
+        programs, size = [one for one in subscribed if one.hears(origin)], content.size_bytes
+        if len(programs) < len(subscribed):
+            self._origins[message.id] = origin
+        has_room = (
+            bool(programs)
+            and all(self._seats.has_room(one, size) for one in programs)
+            and len(self._table.open) + len(self._with_workers) < _EARLY_MAX
+        )
+        self._is_behind = not has_room or (self._is_behind and not is_caught_up)
+        if not self._is_behind:
+            self._give(content, left_s, groups, may_overflow=True)
+
+    def leave_to_lane(self) -> None:
+        """Note that a message enters a lane to this node without `offer_early`, so that none overtakes it."""
+        self._is_behind = True
+
+    def _give(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, may_overflow: bool) -> None:
+        message, is_own = content.message, content.author == self._own
+        chosen = self._logged.chosen(message, content.origin, groups)
+        made = public_message(self._context, message, content.author, content.payload)
+        self._unread.pop(message.id, None)
+        if chosen:
+            self._pubsub.counters_by_name["messages_delivered_local" if is_own else "messages_delivered_direct"] += 1
+            if is_own:
+                self._pubsub.router_trace.delivered_locally(message, len(chosen), trio.current_time())
+        self._put(chosen, content, left_s, made, may_overflow=may_overflow)
+        if not chosen:  # another reader of the group has it
+            self.handled((message.id,))
+
+    def _put(
+        self,
+        chosen: Sequence[Subscription],
+        content: SeatedMessage,
+        left_s: float,
+        made: TopicMessage,
+        *,
+        may_overflow: bool,
+    ) -> None:
+        if workers := [one for one in chosen if one.group is not None]:
+            self._with_workers[made.id] = len(workers)
+        self._seats.add(content, left_s, made, may_overflow=may_overflow)
+        for one in workers:
+            one.put_logged(made, self._dropped_by_worker)
+
+    def expect_verdict(self, arrival: Arrival) -> None:
+        """Note that a program gets a message from its seat, before its sender has repeated it."""
+        if self._is_held(arrival.message.id):
+            self._awaited.setdefault(arrival.message.id, [arrival])
+
+    def _await(self, arrival: Arrival, verdict: TopicVerdict) -> None:
+        if len(self._awaited) >= _AWAITED_MAX:
+            self._context.counts["topic_questions_forgotten"] += _AWAITED_MAX // 16
+            self._awaited = dict(islice(self._awaited.items(), _AWAITED_MAX // 16, None))
+        place = arrival.source.window, arrival.number
+        others = [
+            one for one in self._awaited.get(arrival.message.id, ())[-3:] if (one.source.window, one.number) != place
+        ]
+        self._awaited[arrival.message.id] = [*others, arrival]
+        arrival.source.settle(arrival, verdict)
+        arrival.let_go()
+
+    # Copies that gossip brings before their lanes
+
+    def put_gossiped(self, chosen: Sequence[Subscription], signed: RpcMessage, message: TopicMessage) -> None:
+        """Give subscriptions a message. As in `_give`, it counts for programs that are slower, or not back yet."""
+        if not self._logged.programs(message.topic):  # only the MQTT broker gets it
+            self.gossip_ignored(message.id)
+        elif message.sender is not None and self._verdict_of(message.id) is None:
+            content = SeatedMessage(signed, message.sender, message.body)
+            self._put([one for one in chosen if one.is_program], content, math.inf, message, may_overflow=True)
+        for one in chosen:
+            if not one.is_program:
+                one.put(message)
+
+    def gossip_ignored(self, message_id: bytes) -> None:
+        """Leave a message to its lane, although this node has seen it."""
+        if not self._is_held(message_id):
+            self._mark_unread(message_id)
+
+    # What subscriptions report
+
+    def subscriptions_changed(self, name: str, subscription: Subscription, *, has_new: bool) -> None:
+        """Act on a subscription that has begun or ended."""
+        self._pubsub.joined.readers_changed()
+        if subscription.is_program and subscription.group is None:
+            if has_new:
+                self._seats.open(name, subscription)
+            else:
+                self._seats.close(subscription)
+        if has_new:
+            self.gaps.tell_new_program()
+        topic = self._pubsub.topics_by_name.get(name)
+        self.filters.set(name, is_open=topic is not None and any(one.is_program for one in topic.subscriptions))
+        self.room.wake_all()
+        # What has passed a stuck subscription by must enter its empty seat before any later message.
+        if has_new or any(subscription in each for each in self._stalled.values()):
+            self._resend(name)
+
+    def handled(self, message_ids: Sequence[bytes]) -> None:
+        """Settle messages that a program has handled."""
+        self._decide(message_ids, _HANDLED)
+
+    def failed(self, message_id: bytes, reason: str) -> None:
+        """Settle a message whose handler has failed."""
+        is_reported = message_id in self._awaited
+        self._decide((message_id,), _Verdict("rejected", reason))
+        if is_reported:
+            self._allow_replay(message_id)
+
+    def _allow_replay(self, message_id: bytes) -> None:
+        """Forget a reported rejection. The lane answers a repetition itself, so what comes again is a replay."""
+        self._verdicts.remove(message_id)
+        self._mark_unread(message_id)
+
+    def _decide(self, message_ids: Sequence[bytes], verdict: _Verdict) -> None:
+        self._verdicts.add(message_ids, verdict)
+        outcome = "" if verdict.kind == "handled" else verdict.reason or "the handler failed"
+        for message_id in message_ids if self._awaited or self._table.open or self._with_workers else ():
+            self._with_workers.pop(message_id, None)
+            self._origins.pop(message_id, None)
+            arrivals = self._awaited.pop(message_id, ())
+            self._table.settle(message_id, outcome, is_reported=bool(arrivals))
+            for arrival in arrivals:
+                verdict.settle(arrival)
+        self._seats.store.save()
+        if self.room.tasks:
+            self.room.wake_all()
+
+    def _take_from_worker(self, message_id: bytes) -> bool:
+        """Return whether a worker had the message."""
+        count = self._with_workers.pop(message_id, 0)
+        if count > 1:
+            self._with_workers[message_id] = count - 1
+        return count > 0
+
+    def _dropped_by_worker(self, message_id: bytes) -> None:
+        if self._take_from_worker(message_id) and not self._is_held(message_id):
+            self.failed(message_id, _OVERFLOWED)
+
+    def overflowed(self, message_id: bytes) -> None:
+        """Reject an unsettled message that the full buffer of its last program has dropped."""
+        seated = self._table.open.get(message_id)
+        if seated is not None and seated.outcome is None and not self._is_held(message_id):
+            self.failed(message_id, _OVERFLOWED)
+
+    def unread(self, message_id: bytes) -> None:
+        """Leave a message to its sender: no program got it, or a worker has ended without handling it."""
+        if self._take_from_worker(message_id):
+            self.leave_to_authors([message_id])
+        else:
+            self.gossip_ignored(message_id)
+
+    def leave_to_authors(self, message_ids: Iterable[bytes]) -> None:
+        """Have messages repeated that a program has let go, unless another one has them."""
+        for message_id in message_ids:
+            if not self._is_held(message_id):
+                self._is_behind = True
+                self._mark_unread(message_id)
+
+    def _mark_unread(self, message_id: bytes) -> None:
+        if len(self._unread) >= _REMEMBERED_MAX:
+            for old in list(islice(self._unread, _REMEMBERED_MAX // 16)):
+                del self._unread[old]
+        self._unread[message_id] = None
+        for arrival in self._awaited.get(message_id, ()):
+            arrival.source.settle(arrival, "unsubscribed")
+            if self._logged.programs(arrival.message.topic):
+                self._resend(arrival.message.topic)

@@ -1,0 +1,122 @@
+"""Remembers what this node's programs read, so that their messages wait for them across a restart.
+
+Invariant: an open subscription never also counts as ended, returning or overdue, because opening it removes it from all
+three. So no deadline gives up on a program that is subscribed.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+import trio
+from msgspec import msgpack
+
+from dep2p.base.topic_patterns import matches
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.log.message_log import logger
+from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.protocols.delivery.lanes import LanePrefixes, prefixes_of
+
+_ENDED_MAX: Final = 1_024
+_NOTE: Final = "programs"
+
+
+class ProgramFilters:
+    """What this node's programs subscribe to, and did lately. After a start they are expected back for a while."""
+
+    def __init__(self, context: DeliveryContext, on_gone: Callable[[str], None]) -> None:
+        self.armed_at: float = math.inf
+        self._context = context
+        self._on_gone = on_gone
+        self.on_opened: Callable[[], None] = lambda: None
+        self._open: dict[str, None] = {}
+        self._ended: dict[str, float] = {}
+        """When each one's last subscription ended, the earliest first."""
+        self._returning: dict[str, None] = {}
+        self._overdue: dict[str, None] = {}
+        """The subscriptions of the last run that have not come back in time."""
+        self._returning_until_s = self._save_at_s = math.inf
+        self._prefixes: LanePrefixes | None = None
+
+    def restore(self) -> None:
+        """Expect the subscriptions of the last run."""
+        now = trio.current_time()
+        if names := msgpack.decode(self._context.notes.get(_NOTE, b"\x90"), type=list[str]):
+            self._returning, self._ended = dict.fromkeys(names), dict.fromkeys(names, now)
+            self._returning_until_s = now + RETURN_S
+            self._context.due.schedule(self)
+
+    def set(self, name: str, *, is_open: bool) -> None:
+        """Note whether a program subscribes to a topic or pattern."""
+        if is_open == (name in self._open):
+            return
+        self._prefixes, now = None, trio.current_time()
+        if is_open:
+            self._open[name] = None
+            self._ended.pop(name, None)
+            self._returning.pop(name, None)
+            if name in self._overdue:
+                del self._overdue[name]
+                self._context.counts["programs_returned_late"] += 1
+                logger.warning(
+                    "a program subscribed to %r again over a minute after this node's start, and may have missed "
+                    "messages: start it with its node, or give it a durable name",
+                    name,
+                )
+            self.on_opened()
+        else:
+            del self._open[name]
+            self._ended[name] = now
+        self._save_at_s = min(self._save_at_s, now if is_open else now + SHUTDOWN_S)
+        self._context.due.schedule(self)
+
+    def names(self) -> list[str]:
+        """Return the subscriptions that are open, expected back, or may have ended only because the node stops."""
+        since_s = trio.current_time() - SHUTDOWN_S
+        return [*self._open, *self._returning, *(name for name, at_s in self._ended.items() if at_s > since_s)]
+
+    def prefixes(self) -> LanePrefixes:
+        """Return what separates the subscriptions into lanes."""
+        if self._prefixes is None:
+            self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._returning]))
+        return self._prefixes
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it knows of no subscription."""
+        return not (self._open or self._ended or self._returning or self._overdue)
+
+    def is_returning(self, topic: str) -> bool:
+        """Whether a program read the topic until this node restarted, and may still come back."""
+        return bool(self._returning) and any(matches(name, topic) for name in self._returning)
+
+    def is_overdue(self, topic: str) -> bool:
+        """Whether such a program is late, or will not come back."""
+        return bool(self._overdue) and any(matches(name, topic) for name in self._overdue)
+
+    def was_read(self, topic: str) -> bool:
+        """Whether a program read the topic within the usual life of a message."""
+        return any(matches(name, topic) for name in self._ended)
+
+    def next_deadline(self) -> float | None:
+        """Return when a subscription is stored or forgotten."""
+        forget_s = next(iter(self._ended.values()), math.inf) + self._context.limits.delivery_age_max_s
+        first = min(self._save_at_s, self._returning_until_s, forget_s)
+        return None if first == math.inf else first
+
+    def on_deadline(self, now: float) -> None:
+        """Store the subscriptions, and stop waiting for those that have not come back."""
+        excess, age_max_s = len(self._ended) - _ENDED_MAX, self._context.limits.delivery_age_max_s
+        gone = [name for at, (name, at_s) in enumerate(self._ended.items()) if at < excess or at_s + age_max_s <= now]
+        for name in gone:
+            del self._ended[name]
+        if now >= self._returning_until_s:
+            self._overdue = self._returning
+            gone, self._returning, self._returning_until_s = [*gone, *self._returning], {}, math.inf
+        # A subscription that has just ended may have ended with the node.
+        recent = [name for name, at_s in self._ended.items() if now < at_s + SHUTDOWN_S]
+        self._save_at_s = now + SHUTDOWN_S if recent else math.inf
+        names = sorted({*self._open, *self._returning, *recent})
+        self._context.note(_NOTE, msgpack.encode(names) if names else None)
+        for name in gone:
+            self._on_gone(name)

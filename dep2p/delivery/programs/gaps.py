@@ -1,0 +1,103 @@
+"""Tells this node's programs of the messages that their authors have given up.
+
+Invariant: an author hears that its report has come only when the seats have it on disk, with its id. So a crash
+neither loses a gap nor counts it twice.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+import trio
+from msgspec import msgpack
+
+from dep2p.delivery.base.journal import STORE_RETRY_S
+from dep2p.delivery.dated_notes import DatedNotes
+from dep2p.delivery.programs.filters import ProgramFilters
+from dep2p.delivery.programs.seats import ProgramSeats
+from dep2p.protocols.delivery.readers.rows import group_key_of
+from dep2p.protocols.delivery.records import NO_GROUP, GapSubject
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.pubsub.logged import LoggedTopics
+from dep2p.pubsub.subscription import Subscription
+from dep2p.types import PeerId
+
+_RETURNING: Final = PeerId("programs")
+"""In place of a member, for the gaps that wait for a program without a seat."""
+_REPORTS_MAX: Final = 16
+"""The ids that are kept for each author. It has one open report, but a holder may bring earlier ones."""
+
+
+class ProgramGaps:
+    """A worker has no seat, so its gap waits in its buffer."""
+
+    def __init__(self, seats: ProgramSeats, filters: ProgramFilters, logged: LoggedTopics) -> None:
+        self._context = seats.context
+        self._rights = seats.context.gate.rights
+        self._seats = seats
+        self._filters = filters
+        self._logged = logged
+        self._told = DatedNotes(seats.context, "told gaps ")
+        self._storing: list[trio.Event] = []
+
+    def take_report(self, author: PeerId, counts: Mapping[str, int], report_id: int) -> bool:
+        """Count a report once, and return whether its author may forget it."""
+        subjects = list(map(GapSubject.parse, counts))
+        if all(self._rights.lacks(author, RightKind.PUBLISH, each.topic) for each in subjects):
+            return False  # they come again, perhaps when their sender has the right again
+        told = msgpack.decode(self._told.get(author) or b"\x90", type=list[int])
+        if report_id in told:
+            workers = [one for each in subjects for one in self._concerned_by(each) if one.group is not None]
+            return not (self._storing or any(one.has_unread_gap() for one in workers))
+        self._told.set(author, msgpack.encode([*told, report_id][-_REPORTS_MAX:]))
+        self.count(author, counts)
+        if self._context.journal.is_durable:
+            self._storing.append(trio.Event())
+            self._context.start(self._store)
+        return False
+
+    async def _store(self) -> None:
+        journal = self._context.journal
+        journal.before_commit(lambda: None)  # the report may be in a commit that has begun, and may fail
+        while not await journal.commit():  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+        self._storing.pop(0).set()
+
+    async def until_stored(self) -> None:
+        """Wait before a message is confirmed that may have carried a report."""
+        if self._storing:
+            await self._storing[-1].wait()
+
+    def count(self, author: PeerId, counts: Mapping[str, int]) -> None:
+        """Tell programs of an author's lost messages."""
+        for key, count in counts.items():
+            subject = GapSubject.parse(key)
+            if not self._rights.lacks(author, RightKind.PUBLISH, subject.topic):
+                self.add(subject, count)
+
+    def add(self, subject: GapSubject, count: int) -> None:
+        """Count lost messages. Without a program or a seat that expects one, store them for the next program."""
+        programs, is_for_seats = self._concerned_by(subject), subject.concerns(NO_GROUP)
+        if not programs and not (is_for_seats and self._seats.expects(subject.topic)):
+            self._context.gaps.add(_RETURNING, subject.key, count)
+            return
+        if is_for_seats:
+            self._seats.add_gap(subject.topic, count)
+        for worker in (each for each in programs if each.group is not None):
+            worker.put_missed(count)
+
+    def tell_new_program(self) -> None:
+        """Pass on the stored counts that concern a subscription now."""
+        gaps = self._context.gaps
+        for key, count in gaps.counts(_RETURNING).items():
+            if self._concerned_by(subject := GapSubject.parse(key)):
+                gaps.remove(_RETURNING, {key: count})
+                if self._filters.was_read(subject.topic) or self._filters.is_overdue(subject.topic):
+                    self.add(subject, count)
+
+    def _concerned_by(self, subject: GapSubject) -> list[Subscription]:
+        return [one for one in self._logged.programs(subject.topic) if subject.concerns(_group_key(one))]
+
+
+def _group_key(subscription: Subscription) -> bytes:
+    group = subscription.group
+    return NO_GROUP if group is None else group_key_of(group.topic, group.group)

@@ -1,0 +1,207 @@
+"""Fills one subscription's buffer from its seat, and passes on what its program makes of each message.
+
+Invariant: the subscription gets its reliable messages in the order of the seat, because `_give` takes only `Seat.next`.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import trio
+
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.delivery.arrival import Arrival, public_message
+from dep2p.delivery.base.journal import STORE_RETRY_S
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.programs.seat_store import SeatedMessage, SeatStore
+from dep2p.errors import StoreError
+from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.seats.parts import Seat, SeatEntry, SeatState
+from dep2p.protocols.delivery.seats.table import SeatTable
+from dep2p.pubsub.subscription import Subscription
+
+_POLL_S: Final = 0.02, 1.0
+"""A program also makes room by reading plain publishes, which nothing reports."""
+
+
+class MessageVerdicts(Protocol):
+    """Tells authors what has become of their messages."""
+
+    room: WaitQueue
+    """Woken as programs read."""
+
+    def handled(self, message_ids: Sequence[bytes]) -> None: ...
+    def failed(self, message_id: bytes, reason: str) -> None: ...
+    def overflowed(self, message_id: bytes) -> None: ...
+    def expect_verdict(self, arrival: Arrival) -> None: ...
+    def leave_to_authors(self, message_ids: Iterable[bytes]) -> None: ...
+
+
+class SeatKeeper(Protocol):
+    """All seats of the realm."""
+
+    context: DeliveryContext
+    table: SeatTable[SeatedMessage]
+    store: SeatStore
+    verdicts: MessageVerdicts
+
+    def leave(self, feed: "SeatFeed") -> None: ...
+
+
+class SeatFeed:
+    """A `SubscriptionSeat`."""
+
+    def __init__(self, keeper: SeatKeeper, seat: Seat[SeatedMessage], subscription: Subscription) -> None:
+        self.seat = seat
+        self.subscription = subscription
+        self._keeper = keeper
+        self._context = keeper.context
+        self._table = keeper.table
+        self._verdicts = keeper.verdicts
+        self._taken_s = keeper.context.ages.now_s()
+        """A message that had expired by then is a gap. One that only waits for a slow program never is."""
+        self._is_catching_up = False
+        self._told = 0
+        """The part of the seat's gap that the subscription has."""
+        self._passed = 0
+        """The part of that which has left its buffer."""
+
+    # Into the buffer
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether a new message would enter the buffer at once."""
+        return not self._is_catching_up and self.subscription.has_room(size_bytes)
+
+    def offer(self, entry: SeatEntry[SeatedMessage], made: TopicMessage, *, may_overflow: bool) -> None:
+        """Act on a new message in the seat's log. ``may_overflow``: a program that chose a small buffer gets a gap."""
+        seat, subscription = self.seat, self.subscription
+        if self._is_catching_up or not seat.is_behind:
+            return
+        is_taken = subscription.has_room(entry.content.size_bytes) or (may_overflow and not subscription.wants_all)
+        if is_taken and entry.id not in seat.given:
+            self._give(made)
+        else:
+            self.catch_up()
+
+    def _give(self, made: TopicMessage) -> None:
+        self._table.give(self.seat, made.id)
+        self.subscription.put_logged(made, self._dropped)
+
+    def catch_up(self) -> None:
+        """Give the subscription what waits, as it makes room."""
+        if self.seat.is_behind and not self._is_catching_up:
+            self._is_catching_up = True
+            self._context.start(self._catch_up)
+
+    async def _catch_up(self) -> None:
+        seat, pause_s = self.seat, _POLL_S[0]
+        page, page_end = dict[int, SeatEntry[SeatedMessage]](), 0
+        while seat.state is SeatState.TAKEN and seat.is_behind:
+            number = seat.next
+            entry = seat.log.memory.get(number) or page.get(number)
+            if entry is None and number >= page_end:
+                page, page_end = await self._read(number)
+            elif entry is None:
+                self._skip_missing(next((each for each in page if each > number), page_end))
+            elif self._try_to_give(entry):
+                pause_s = _POLL_S[0]
+            else:
+                with trio.move_on_after(pause_s):
+                    await self._verdicts.room.wait()
+                pause_s = min(2 * pause_s, _POLL_S[1])
+        self._is_catching_up = False
+        self._verdicts.room.wake_all()
+
+    async def _read(self, first: int) -> tuple[dict[int, SeatEntry[SeatedMessage]], int]:
+        try:
+            return await self._keeper.store.read(self.seat.log, first)
+        except StoreError:
+            self._context.counts["reads_failed"] += 1
+            await trio.sleep(STORE_RETRY_S)
+            return {}, 0
+
+    def _try_to_give(self, entry: SeatEntry[SeatedMessage]) -> bool:
+        content = entry.content
+        if entry.id in self.seat.given or not self.subscription.has_room(content.size_bytes):
+            return False
+        is_heard = self.subscription.hears(content.origin)
+        if is_heard and entry.deadline_s >= self._taken_s:
+            if content.left is not None:
+                self._verdicts.expect_verdict(content.left)
+                content.left = None
+            self._give(public_message(self._context, content.message, content.author, content.payload))
+            return True
+        self._table.give(self.seat, entry.id)
+        if self._release(entry.id) and is_heard:
+            self._context.drops.lose("messages_expired_in_seat")
+            self.add_gap(1)
+        return True
+
+    def _release(self, message_id: bytes) -> bool:
+        """Finish a message unhandled, and return whether that is a loss."""
+        is_lost = self._table.finish(self.seat, message_id) and self._table.release(message_id)
+        self._keeper.store.save()
+        if not is_lost:
+            self._verdicts.leave_to_authors([message_id])
+        return is_lost
+
+    def _skip_missing(self, end: int) -> None:
+        lost, left = self._table.skip_missing(self.seat, end)
+        self._context.drops.lose("messages_dropped_slow_program", lost)
+        self.tell_gap()
+        self._verdicts.leave_to_authors(left)
+
+    # Gaps
+
+    def add_gap(self, count: int) -> None:
+        """Count lost messages until the program has read of them."""
+        self._table.add_gap(self.seat, count)
+        self.tell_gap()
+
+    def tell_gap(self) -> None:
+        """Act on a gap that has grown."""
+        self._keeper.store.save()
+        if untold := self.seat.gap - self._told:
+            self._told = self.seat.gap
+            self.subscription.put_missed(untold)
+
+    def _dropped(self, message_id: bytes) -> None:
+        """The full buffer has made a gap of a message."""
+        if self._table.finish(self.seat, message_id):
+            self._told += 1
+            self.add_gap(1)
+            self._verdicts.overflowed(message_id)
+
+    def pass_gap(self, count: int) -> Callable[[], None] | None:
+        """See `SubscriptionSeat`."""
+        count = min(count, self._told - self._passed)
+        self._passed += count
+        return partial(self._gap_read, count) if count else None
+
+    def _gap_read(self, count: int) -> None:
+        if self.seat.state is not SeatState.LEFT:
+            self._told -= count
+            self._passed -= count
+            self.add_gap(-count)
+
+    # From the program
+
+    def message_handled(self, *message_ids: bytes) -> None:
+        """See `MessageOutcomes`."""
+        for each in message_ids if self.seat.given else ():
+            self._table.finish(self.seat, each)
+        self._verdicts.handled(message_ids)
+
+    def message_failed(self, message_id: bytes, reason: str) -> None:
+        """See `MessageOutcomes`."""
+        self._table.finish(self.seat, message_id)
+        self._verdicts.failed(message_id, reason)
+
+    def message_returned(self, message_id: bytes) -> None:
+        """See `MessageOutcomes`. After `leave`, the seat keeps the message."""
+        if self._release(message_id):
+            self.add_gap(1)
+
+    def leave(self) -> None:
+        """See `SubscriptionSeat`."""
+        self._keeper.leave(self)

@@ -1,0 +1,202 @@
+"""Stores the seats with the log: their messages as rows of the outbox, and the rest as notes.
+
+Invariant: the changes are taken when a commit begins, so the one that lets an author forget a message has them. If its
+rows fail, its notes are still written, and the missing numbers become gaps.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import MappingProxyType
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from dep2p.delivery.arrival import Arrival, message_of_record
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.sending.sender import READ_BYTES
+from dep2p.delivery.sending.tail import PAGE_ITEMS
+from dep2p.errors import SealedContentError, StoreError
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record, encode_topic_record
+from dep2p.protocols.delivery.seats.parts import (
+    NAMELESS,
+    FilterLog,
+    Seat,
+    SeatEntry,
+    SeatState,
+    StoredLog,
+    StoredOpenMessage,
+    StoredSeat,
+)
+from dep2p.protocols.delivery.seats.position import SeatPosition
+from dep2p.protocols.delivery.seats.table import SeatTable
+from dep2p.protocols.rights.seal_mark import is_sealed
+from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
+from dep2p.types import PeerId, peer_id_bytes
+
+_LOG_NOTE: Final = "seats "
+_OPEN_NOTE: Final = "seated message "
+_VACANCIES_NOTE: Final = "vacancies "
+"""Release 0.6.0 has stored only how many subscriptions a filter had, and their largest gap."""
+
+
+class SeatedMessage(Struct, eq=False):
+    """A message as a seat keeps it."""
+
+    message: RpcMessage
+    author: PeerId
+    payload: bytes
+    origin: object | None = None
+    """The handle that has published it."""
+    left: Arrival | None = None
+    """Its place in its lane, if no program was there when it came."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Its size in a subscription's buffer."""
+        return len(self.payload) + self.message.headers.size_bytes
+
+
+_Added = list[tuple[FilterLog[SeatedMessage], int, SeatEntry[SeatedMessage]]]
+
+
+class _SeatRows(Struct):
+    """An `Addition`."""
+
+    rows: Sequence[OutboxRow]
+    on_stored: Callable[[], None]
+    on_refused: Callable[[], None]
+    notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
+    refusals: None = None
+    may_spend: bool = False
+
+    def windows(self) -> dict[tuple[str, str], SendWindowRow]:
+        return {}
+
+    def accept(self) -> None:
+        self.on_stored()
+
+    def refuse(self, error: Exception) -> None:
+        self.on_refused()
+
+    def doubt(self, error: Exception) -> None:
+        """Wait on for the outcome."""
+
+
+class SeatStore:
+    """Call `save` after each change of the table."""
+
+    def __init__(self, log: MessageLog, table: SeatTable[SeatedMessage]) -> None:
+        self._bounds = log.bounds
+        self._context = log.context
+        self._journal = log.context.journal
+        self._table = table
+        self._realm = f"{log.context.realm_id}/seats"
+        self._spare_bytes = log.context.limits.delivery_queue_bytes_max // 2
+        """The memory for settled messages. The other half is for those that wait for their first program."""
+
+    def restore(self) -> list[Seat[SeatedMessage]]:
+        """Load the seats of the last run."""
+        context, logs, open_messages = self._context, dict[str, StoredLog](), dict[bytes, StoredOpenMessage]()
+        self._convert_vacancies()
+        for key, value in context.notes.items():
+            if key.startswith(_LOG_NOTE):
+                logs[key.removeprefix(_LOG_NOTE)] = msgpack.decode(value, type=StoredLog)
+            elif key.startswith(_OPEN_NOTE):
+                message_id = bytes.fromhex(key.removeprefix(_OPEN_NOTE))
+                open_messages[message_id] = msgpack.decode(value, type=StoredOpenMessage)
+        seats = self._table.restore(logs, open_messages)
+        for message_id, each in open_messages.items():
+            if each.outcome is not None and each.deadline_s < context.ages.now_s():
+                self._table.close(message_id)
+        if self._journal.is_durable:
+            context.start(self._remove_orphans)
+        return seats
+
+    def _convert_vacancies(self) -> None:
+        context = self._context
+        for key in [each for each in context.notes if each.startswith(_VACANCIES_NOTE)]:
+            count, gap = msgpack.decode(context.notes[key], type=tuple[int, int])
+            stored = StoredLog([StoredSeat(NAMELESS, SeatPosition.at(0), gap)] * count)
+            context.note(_LOG_NOTE + key.removeprefix(_VACANCIES_NOTE), msgpack.encode(stored))
+            context.note(key, None)
+
+    async def _remove_orphans(self) -> None:
+        """Remove the rows whose note was damaged, or that a failed commit has delayed beyond their removal."""
+        with suppress(StoreError):  # the next start tries again
+            found = await self._journal.last_numbers(self._realm)
+            in_use = {each.key for each in self._table.logs.values()}
+            for key, last in found.items():
+                if key not in in_use:
+                    self._journal.clear(self._realm, key, 0, last, lambda: None)
+
+    # Writing
+
+    def save(self) -> None:
+        """Have the next commit store the changes."""
+        if not self._table.has_changes:
+            return
+        if self._journal.is_durable:
+            self._journal.before_commit(self._write)
+        else:
+            self._keep_in_memory(self._table.take_changes().added)
+
+    def _write(self) -> None:
+        changes, note = self._table.take_changes(), self._context.note
+        for name, log in changes.logs.items():
+            note(_LOG_NOTE + name, None if log is None else msgpack.encode(log))
+        for message_id, message in changes.open.items():
+            note(_OPEN_NOTE + message_id.hex(), None if message is None else msgpack.encode(message))
+        for key, end in changes.removed_ends.items():
+            self._journal.clear(self._realm, key, 0, end - 1, lambda: None)
+        added = changes.added
+        if added and self._bounds.has_spare_room:
+            rows = [self._row(*each) for each in added]
+            self._journal.add(_SeatRows(rows, partial(self._stored, added), partial(self._keep_in_memory, added)))
+        else:
+            self._keep_in_memory(added)
+
+    def _row(self, log: FilterLog[SeatedMessage], number: int, entry: SeatEntry[SeatedMessage]) -> OutboxRow:
+        """Its time is the deadline."""
+        message, author = entry.content.message, entry.content.author
+        record = TopicRecord(message.topic, message.seqno, message.headers.encoded, message.data, author=author)
+        deadline_us = round(entry.deadline_s * 1e6)
+        return OutboxRow(self._realm, log.key, number, deadline_us, "", "", b"", 0, encode_topic_record(record))
+
+    def _stored(self, added: _Added) -> None:
+        """Only memory knows the handle that has published a message, which may yet take a seat of the last run."""
+        logs = {log for log, _number, entry in added if entry.content.origin is not None}
+        if any(seat.state is SeatState.RETURNING for log in logs for seat in log.seats):
+            self._table.unload(added, self._spare_bytes)
+        else:
+            self._table.unload(added)
+
+    def _keep_in_memory(self, added: _Added) -> None:
+        if added and (self._journal.is_durable or self._table.memory_bytes > self._spare_bytes):
+            self._context.counts["seat_messages_not_stored"] += len(added)
+        self._table.unload(reversed(added), self._spare_bytes)
+
+    # Reading
+
+    async def read(self, log: FilterLog[SeatedMessage], first: int) -> tuple[dict[int, SeatEntry[SeatedMessage]], int]:
+        """Return a page from a number on that is not in memory, and the page's end. Raises StoreError."""
+        assert first < log.stored_end
+        # What is in memory may not be on disk yet.
+        end = min(log.stored_end, next((each for each in log.memory if each > first), log.end))
+        if not self._journal.is_durable:
+            return {}, end
+        rows = await self._journal.read(self._realm, log.key, range(first, end), PAGE_ITEMS, READ_BYTES)
+        page: dict[int, SeatEntry[SeatedMessage]] = {}
+        for row in rows:
+            with suppress(SealedContentError):  # it counts as missing
+                page[row.number] = await self._entry_of(row)
+        return page, rows[-1].number + 1 if rows else end
+
+    async def _entry_of(self, row: OutboxRow) -> SeatEntry[SeatedMessage]:
+        record = decode_topic_record(row.body)
+        author, payload = PeerId(record.author), record.data
+        if is_sealed(payload):
+            payload = await self._context.open_sealed("topic", record.topic, payload)
+        content = SeatedMessage(message_of_record(peer_id_bytes(author), record), author, payload)
+        return SeatEntry(content.message.id, content, content.size_bytes, row.created_us / 1e6)

@@ -1,0 +1,179 @@
+"""Gives each subscription without a group a seat, and drops the seats that nobody takes.
+
+The rules are in protocols/delivery/seats/. Invariant: a seat has a feed exactly while it is taken or closing.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Final
+
+import trio
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.programs.seat_feed import MessageVerdicts, SeatFeed
+from dep2p.delivery.programs.seat_store import SeatedMessage, SeatStore
+from dep2p.delivery.types import TTL_MAX_S
+from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.seats.parts import FilterLog, Seat, SeatEntry, SeatOwner, SeatState
+from dep2p.protocols.delivery.seats.table import SeatTable
+from dep2p.pubsub.subscription import SUBSCRIBER, Subscription
+
+_OVERHEAD_BYTES: Final = 1_024
+"""About the memory of the objects around a message."""
+
+_Seat = Seat[SeatedMessage]
+
+
+class ProgramSeats:
+    """A `SeatKeeper`."""
+
+    def __init__(self, log: MessageLog, verdicts: MessageVerdicts) -> None:
+        self.armed_at: float = math.inf
+        self.context: DeliveryContext = log.context
+        self.table: SeatTable[SeatedMessage] = SeatTable(lambda: log.context.new_epoch().hex())
+        self.store: SeatStore = SeatStore(log, self.table)
+        self.verdicts: MessageVerdicts = verdicts
+        self._feeds: dict[_Seat, SeatFeed] = {}
+        self._open: dict[Subscription, SeatFeed] = {}
+        self._due_s = math.inf
+        self._overdue: dict[tuple[str, str], list[int]] = {}
+        """The gaps of the last run's seats that were not taken in time, by filter and name."""
+
+    def restore(self) -> None:
+        """Expect the subscriptions of the last run."""
+        for seat in self.store.restore():
+            self._keep_for(seat, RETURN_S)
+
+    # Subscriptions
+
+    def open(self, name: str, subscription: Subscription) -> None:
+        """Seat a new subscription of the calling program."""
+        owner = SUBSCRIBER.get()
+        seat, unshared = self.table.take(name, owner)
+        feed = self._feeds[seat] = self._open[subscription] = SeatFeed(self, seat, subscription)
+        subscription.take_seat(feed)
+        overdue = self._overdue_gap(name, owner)
+        self._count_missed(unshared + overdue)
+        feed.add_gap(overdue)
+        feed.catch_up()
+
+    def _overdue_gap(self, name: str, owner: SeatOwner) -> int:
+        gaps = self._overdue.get((name, owner.name)) or self._overdue.get((name, ""))
+        if not gaps:
+            return 0
+        largest = max(gaps)
+        gaps.remove(min(gaps))
+        return largest
+
+    def _count_missed(self, count: int) -> None:
+        if count:
+            self.context.counts["messages_missed_at_restart"] += count
+
+    def close(self, subscription: Subscription) -> None:
+        """Give a subscription no more. Its program may still read its buffer."""
+        seat = self._open.pop(subscription).seat
+        seat.state = SeatState.CLOSING
+        self._keep_for(seat, RETURN_S)
+        self.verdicts.leave_to_authors(self.table.unsettled_of(seat).values())
+
+    def leave(self, feed: SeatFeed) -> None:
+        """Empty a seat whose program has gone."""
+        seat = feed.seat
+        if self._feeds.pop(seat, None) is None:
+            return
+        unsettled = self.table.unsettled_of(seat)
+        if (successor := self.table.leave(seat)) is not None:
+            self._feeds[successor].tell_gap()
+        else:  # without a process, it only waits to see whether the node stops too
+            self._keep_for(seat, RETURN_S if seat.owner.process else SHUTDOWN_S)
+        self.verdicts.leave_to_authors(unsettled.values())
+
+    # Messages
+
+    def has_room(self, subscription: Subscription, size_bytes: int) -> bool:
+        """Whether a new message would enter a buffer at once."""
+        return self._open.get(subscription, subscription).has_room(size_bytes)
+
+    @property
+    def has_memory(self) -> bool:
+        """Whether a message may wait here that no program has room for."""
+        return self.table.memory_bytes < self.context.limits.delivery_queue_bytes_max
+
+    def _enter(
+        self, content: SeatedMessage, left_s: float, logs: Sequence[FilterLog[SeatedMessage]]
+    ) -> SeatEntry[SeatedMessage]:
+        message_id, now_s = content.message.id, self.context.ages.now_s()
+        earlier = self.table.open.get(message_id)
+        if earlier is not None and earlier.deadline_s < now_s:  # so this is a replay
+            self.table.close(message_id)
+        deaf: list[_Seat] = []
+        if content.origin is not None:
+            feeds = (self._feeds[seat] for log in logs for seat in log.seats if seat in self._feeds)
+            deaf = [each.seat for each in feeds if not each.subscription.hears(content.origin)]
+        entry = SeatEntry(message_id, content, content.size_bytes + _OVERHEAD_BYTES, now_s + min(left_s, TTL_MAX_S))
+        self.table.enter(entry, logs, deaf)
+        self.store.save()
+        return entry
+
+    def add(self, content: SeatedMessage, left_s: float, made: TopicMessage, *, may_overflow: bool) -> None:
+        """Have every matching seat owed an unsettled message. See `SeatFeed.offer`."""
+        logs = self.table.logs_of(content.message.topic)
+        entry = self._enter(content, left_s, logs)
+        for log in logs:
+            for seat in log.seats:
+                if seat.state is SeatState.TAKEN:
+                    self._feeds[seat].offer(entry, made, may_overflow=may_overflow)
+
+    def add_for_absent(self, content: SeatedMessage, left_s: float, *, stays_with_author: bool) -> None:
+        """Do `add` for a message that no program gets now."""
+        logs = self.table.logs_of(content.message.topic)
+        if stays_with_author:
+            for each in logs:
+                each.is_passed_by |= not self.has_memory
+            logs = [] if any(each.is_passed_by for each in logs) else logs
+        self._enter(content, left_s, logs)
+        for seat in (seat for log in logs for seat in log.seats if seat.state is SeatState.TAKEN):
+            self._feeds[seat].catch_up()
+
+    def add_gap(self, topic: str, count: int) -> None:
+        """Count messages that their author has given up."""
+        for seat in (seat for log in self.table.logs_of(topic) for seat in log.seats):
+            self.table.add_gap(seat, count)
+            if seat.state is SeatState.TAKEN:
+                self._feeds[seat].tell_gap()
+        self.store.save()
+
+    def expects(self, topic: str) -> bool:
+        """Whether a program may take an empty seat of a topic while this node runs."""
+        seats = (seat for log in self.table.logs_of(topic) for seat in log.seats)
+        return any(each.state is SeatState.RETURNING or each.owner.process for each in seats)
+
+    # Time
+
+    def _keep_for(self, seat: _Seat, wait_s: float) -> None:
+        seat.until_s = trio.current_time() + wait_s
+        self._due_s = min(self._due_s, seat.until_s)
+        self.context.due.schedule(self)
+
+    def next_deadline(self) -> float | None:
+        """Return when the next seat is dropped. A node that stops keeps all for its next run."""
+        return None if self._due_s == math.inf or self.context.is_draining else self._due_s
+
+    def on_deadline(self, now: float) -> None:
+        """Drop the seats that are due. A program that is late after a reboot still gets a gap."""
+        if self.context.is_draining:
+            return
+        for feed in [each for seat, each in self._feeds.items() if seat.until_s <= now]:
+            self.leave(feed)  # its program has closed it, and not left its block
+        seats = [seat for log in self.table.logs.values() for seat in log.seats]
+        self._due_s = min((each.until_s for each in seats if each.until_s > now), default=math.inf)
+        for seat in (each for each in seats if each.until_s <= now):
+            owed = seat.count - len(self.table.unsettled_of(seat))
+            if owed:
+                self.context.counts["seat_messages_unclaimed"] += owed
+            if seat.state is SeatState.RETURNING:
+                self._overdue.setdefault((seat.log.filter, seat.owner.name), []).append(owed + seat.gap)
+            self.table.drop(seat)
+        self.store.save()

@@ -1,0 +1,132 @@
+"""Lets one MQTT client's alarm pass the backlog of others.
+
+Invariant: all waiting messages of a client for one member's sessions and programs are in one lane, because a client
+changes its lane only when it has none there. A topic stays in its lane too unless its client's order forbids that, as
+each run of `mosquitto_pub` is another client. Which keys a jammed or passing lane has is committed with its messages.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+import trio
+from msgspec import msgpack
+
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.gossipsub.chained_headers import decoded_chained_headers
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, CLIENT_LANES, PASSING_LANES
+from dep2p.protocols.delivery.readers.directory import ReaderDirectory
+from dep2p.protocols.delivery.readers.rows import ReaderKind, rows_of_topic
+from dep2p.protocols.delivery.records import CopyPurpose, decode_topic_record
+from dep2p.protocols.delivery.sender_keys import KEYS, LaneSenders, SenderKeys, StoredSenders, key_of
+from dep2p.types import PeerId
+
+_NOTE: Final = "senders "
+_JAM_S: Final = 2.0
+"""A lane whose oldest message is younger is only busy."""
+_JAM_ITEMS: Final = 64
+_JAM_BYTES: Final = 262_144
+_ITEMS_PER_CLIENT: Final = 4
+"""Sensors that report at about the same rate all get into one lane before it counts as jammed."""
+
+
+def sender_keys(topic: str, headers: MessageHeaders) -> SenderKeys:
+    """Return the keys of a client's message or will."""
+    will_id = headers.own.get(OwnHeader.MQTT_WILL)
+    client = will_id % KEYS if isinstance(will_id, int) else key_of(str(headers.own.get(OwnHeader.MQTT_CLIENT)))
+    return SenderKeys(client, key_of(topic))
+
+
+class ClientLanes:
+    """A client without waiting messages takes the first lane that is not jammed."""
+
+    def __init__(self, log: MessageLog, directory: ReaderDirectory) -> None:
+        self._log = log
+        self._context = log.context
+        self._directory = directory
+        self._senders: dict[str, LaneSenders] = {}
+        """By the key of the lane."""
+        self._passing: dict[PeerId, list[PeerSender]] = {}
+
+    def restore(self) -> None:
+        """Load whose messages have waited since the last run."""
+        for lane in [each for each in self._log.lanes.values() if each.lane in CLIENT_LANES]:
+            if not lane.backlog:
+                self._context.note(_NOTE + lane.key, None)
+                continue
+            self._senders[lane.key] = self._restored(lane)
+            if lane.lane in PASSING_LANES:
+                self._passing.setdefault(lane.peer, []).append(lane)
+
+    def _restored(self, lane: PeerSender) -> LaneSenders:
+        last = lane.core.next_number - 1
+        if (stored := self._context.notes.get(_NOTE + lane.key)) is not None:
+            return LaneSenders.restored(msgpack.decode(stored, type=StoredSenders), last)
+        senders = LaneSenders(unknown_until=last if lane.tail.items else 0)
+        for each in lane.core.unsettled.values():
+            if (record := decode_topic_record(each.body)).purpose is not CopyPurpose.ONLY_CAPTURES:
+                senders.add(sender_keys(each.topic, decoded_chained_headers(record.headers)), each.number)
+        return senders
+
+    def choose(self, peer: PeerId, topic: str, keys: SenderKeys) -> PeerSender:
+        """Return the lane of a new message for a member's sessions and programs."""
+        usual = self._log.lane(peer, CLIENT_LANE)
+        if peer not in self._passing and not self._is_jammed(usual):
+            return usual
+        if passing := [each for each in self._passing.pop(peer, ()) if each.backlog]:
+            self._passing[peer] = passing
+        waiting = {lane: self._senders_of(lane) for lane in (*passing, usual) if lane.backlog}
+        for lane, senders in waiting.items():
+            if max(senders.clients.get(keys.client, 0), senders.unknown_until) > lane.core.settled:
+                return lane
+        for lane, senders in waiting.items():
+            if senders.topics.get(keys.topic, 0) > lane.core.settled:
+                return lane
+        if not self._may_pass(peer, topic):
+            return usual
+        lanes = (self._log.lane(peer, number) for number in CLIENT_LANES)
+        return next((each for each in lanes if not self._is_jammed(each)), usual)
+
+    def _may_pass(self, peer: PeerId, topic: str) -> bool:
+        """A capture's second copy needs room."""
+        listing = self._directory.get(peer)
+        if peer == self._context.gate.rights.own or not self._log.bounds.has_spare_room:
+            return False
+        return any(row.kind in (ReaderKind.PROGRAM, ReaderKind.SESSIONS) for row in rows_of_topic(listing.rows, topic))
+
+    def _is_jammed(self, lane: PeerSender) -> bool:
+        is_large = lane.size_bytes + lane.tail.size_bytes > _JAM_BYTES
+        if not is_large and lane.backlog < _JAM_ITEMS:
+            return False
+        first = next(iter(lane.core.unsettled.values()), None)
+        is_old = bool(lane.tail.items) if first is None else trio.current_time() - first.created_s > _JAM_S
+        return is_old and (is_large or lane.backlog > _ITEMS_PER_CLIENT * len(self._senders_of(lane).clients))
+
+    def _senders_of(self, lane: PeerSender) -> LaneSenders:
+        if lane.key not in self._senders:
+            self._senders[lane.key] = LaneSenders()
+        return self._senders[lane.key]
+
+    def note(self, lane: PeerSender, all_keys: Iterable[SenderKeys], count: int = 1) -> None:
+        """Note the keys of so many messages, which get the lane's next numbers in this step."""
+        if not lane.backlog:
+            self._senders.pop(lane.key, None)
+        senders, is_passing = self._senders_of(lane), lane.lane != CLIENT_LANE
+        must_store = is_passing or bool(lane.tail.items) or self._is_jammed(lane)
+        for keys in all_keys:
+            senders.add(keys, lane.core.next_number + count - 1)
+            if must_store and senders.store(keys):
+                self._context.note(_NOTE + lane.key, msgpack.encode(senders.stored))
+        if not must_store:
+            senders.stored = None
+            self._context.note(_NOTE + lane.key, None)
+        elif is_passing and lane not in self._passing.setdefault(lane.peer, []):
+            self._passing[lane.peer].append(lane)
+
+    def note_backfill(self, lane: PeerSender) -> None:
+        """Have all clients follow the numbers that a lane has given out."""
+        if lane.lane == CLIENT_LANE:
+            senders = self._senders_of(lane)
+            senders.unknown_until, senders.stored = lane.core.next_number - 1, None
+            self._context.note(_NOTE + lane.key, None)

@@ -1,0 +1,90 @@
+"""Takes a publish out of the outbox of an absent capturing member, once other copies have it.
+
+That member fetches the message from them when it returns (docs/spec/capture.md).
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.readers.backfill import waiting_record
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.protocols.delivery.lanes import is_of_subscribers
+from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.pubsub.logged import mark_of
+from dep2p.types import PeerId
+
+_LEFT_TO_REPAIR: Final = "it is absent, and will fetch the message from another capturing member"
+
+
+class SpareCopies:
+    """The unacknowledged messages that their receivers can get from another capturing member."""
+
+    def __init__(
+        self,
+        log: MessageLog,
+        can_fetch: Callable[[PeerId, str, Sequence[PeerId]], bool],
+        known: KnownReaders,
+    ) -> None:
+        self._log = log
+        self._is_reachable = known.is_up
+        self._directory = known.directory
+        self._failed_until: dict[PeerId, bytes] = {}
+        """The highest seqno that has failed for each capturing member."""
+        self._can_fetch = can_fetch
+        self._spare: dict[PeerId, deque[Receipt]] = {}
+
+    def review(self, receipts: Sequence[Receipt], copies: int, named: Sequence[PeerId]) -> None:
+        """Act on the end of one of a publish's receipts. A ``named`` critical peer always gets the message."""
+        holders = [each.peer for each in receipts if each.state is DeliveryState.ACKNOWLEDGED]
+        for each in receipts if len(holders) >= copies else ():
+            if each.has_ended or each.is_spare or each.peer in named:
+                continue
+            if self._can_fetch(each.peer, each.topic, holders):
+                each.is_spare = True
+                self._spare.setdefault(each.peer, deque()).append(each)
+                self.make_room(each.peer, 0)
+
+    def make_room(self, peer: PeerId, size_bytes: int) -> None:
+        """Drop a member's spare messages if it is down, or if they would keep a new message out of the outbox."""
+        spare, log = self._spare.get(peer), self._log
+        while spare and spare[0].has_ended:
+            spare.popleft()
+        if (
+            not spare
+            or not self._is_reachable(peer)
+            or log.bounds.is_full(log.lane(peer, spare[-1].lane), "", size_bytes, 0.0)
+        ):
+            for each in self._spare.pop(peer, ()):
+                if not each.has_ended:
+                    log.lane(peer, each.lane).drop(each.number, _LEFT_TO_REPAIR)
+
+    def note_failure(self, message: Receipt) -> None:
+        """Mark a message as spare that has expired for one copy of a capture, if another copy has it.
+
+        If it fails for all copies, the first failure finds it waiting for the others, and the later ones find that.
+        """
+        if message.head or not is_of_subscribers(message.lane) or message.peer not in self._directory.capturing:
+            return
+        waiting = waiting_record(self._log, message)
+        seqno = waiting.record.seqno
+        self._failed_until[message.peer] = max(seqno, self._failed_until.get(message.peer, b""))
+        may_be_named = waiting.record.sent_to is None
+        if message.state is DeliveryState.EXPIRED and not may_be_named:
+            addressed = (each for each in self._directory.capturing if mark_of(each) in waiting.captured_by)
+            holders = [each for each in addressed if self._has_confirmed(each, seqno)]
+            message.is_spare |= bool(holders) and self._can_fetch(message.peer, message.topic, holders)
+
+    def _has_confirmed(self, member: PeerId, seqno: bytes) -> bool:
+        if not self._is_reachable(member) or self._failed_until.get(member, b"") >= seqno:
+            return False
+        return all(_is_beyond(each, seqno) for each in self._log.lanes_of(member) if is_of_subscribers(each.lane))
+
+
+def _is_beyond(lane: PeerSender, seqno: bytes) -> bool:
+    first = next(iter(lane.core.unsettled.values()), None)
+    return not lane.tail.items if first is None else decode_topic_record(first.body).seqno > seqno

@@ -1,0 +1,272 @@
+"""What is due at a capture stays in the log until a capture of its topic has it, whichever member that is by then.
+
+Invariant: a capture in the directory has been given every waiting message that is due at any capture of its topic.
+Either it was known when the message was accepted, or it got a backfill when it became known. So a message whose capture
+has ended can go if and only if the directory has another one.
+
+This runs at each author, over its own log. What the old capture had confirmed is no longer there: a new capture gets
+that history only from another copy (dep2p/pubsub/capture/repair.py).
+"""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import trio
+from msgspec import Struct, msgpack
+
+from dep2p.base.topic_patterns import includes
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.log.record_entry import MovedEntry
+from dep2p.delivery.readers.audience import ReaderLanes
+from dep2p.delivery.readers.backfill import Backfill, waiting_record
+from dep2p.delivery.readers.inheritance import HeirClaim, Inheritance
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR, TTL_MAX_S
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, CLIENT_LANES, PASSING_LANES, TOPIC_LANES, UNCAPTURED_LANE
+from dep2p.protocols.delivery.late_readers import LateCaptures
+from dep2p.protocols.delivery.readers.directory import MemberReaders
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, rows_of_topic
+from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.pubsub.logged import mark_of
+from dep2p.types import PeerId
+
+_NOTE: Final = "ended captures"
+_LANES: Final = (UNCAPTURED_LANE, *CLIENT_LANES, *TOPIC_LANES)
+"""In the order of their messages."""
+
+
+class _EndedCaptures(Struct, array_like=True):
+    rows: tuple[ReaderRow, ...] = ()
+    ended_s: float = 0.0
+    is_gone: bool = False
+    """Whether the member has gone. Otherwise it has deleted them."""
+    vacant: tuple[ReaderRow, ...] = ()
+    """Those of a member that has gone, until another takes their place. New messages still wait for them."""
+    handed_back_until: int = 0
+    """If the member captures again: the number below which it has been given what it had refused."""
+
+
+def _stands_in(row: ReaderRow, kind: ReaderKind) -> bool:
+    return row.kind in (ReaderKind.CAPTURE, kind)
+
+
+class CaptureSuccession:
+    """Sets itself as `MessageLog.succession`. ``kept_since_s``: see `UnaddressedMessages.whole_since_s`."""
+
+    def __init__(
+        self,
+        log: MessageLog,
+        known: KnownReaders,
+        lanes: ReaderLanes,
+        backfill: Backfill,
+        inheritance: Inheritance,
+        kept_since_s: Callable[[], float],
+    ) -> None:
+        self.inheritance = inheritance
+        self._log = log
+        self._context = log.context
+        self._known = known
+        self._directory = known.directory
+        self._lanes = lanes
+        self._backfill = backfill
+        self._kept_since_s = kept_since_s
+        self._ended: dict[PeerId, _EndedCaptures] = {}
+        self._has_work = trio.Event()
+        log.succession = self
+
+    def restore(self) -> None:
+        """Load the captures that have ended."""
+        self.inheritance.restore()
+        self._ended = msgpack.decode(self._context.notes.get(_NOTE, b"\x80"), type=dict[PeerId, _EndedCaptures])
+
+    def _save(self) -> None:
+        self._context.note(_NOTE, msgpack.encode(self._ended) if self._ended else None)
+
+    def _lanes_of(self, member: PeerId) -> list[PeerSender]:
+        by_number = {each.lane: each for each in self._log.lanes_of(member)}
+        return [by_number[number] for number in _LANES if number in by_number and by_number[number].backlog]
+
+    # Captures that come and go
+
+    def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
+        """Give a new capture what is due at the others, and remember one that has ended."""
+        replaced = self.inheritance.on_listing(member, old, new)
+        if old.captures == new.captures and not replaced:
+            return
+        for each in replaced:
+            self._ended.setdefault(each, _EndedCaptures()).is_gone = True
+        if ending := tuple(each for each in old.captures if each not in new.captures):
+            earlier = self._ended.get(member, _EndedCaptures()).rows
+            self._ended[member] = _EndedCaptures(
+                tuple(dict.fromkeys([*earlier, *ending])),
+                self._context.ages.now_s(),
+                is_gone=new.is_gone,
+                vacant=ending if new.is_gone else (),
+            )
+        if fresh := tuple(each for each in new.captures if each not in old.captures):
+            self._hand_over(member, fresh)
+            if member in self._ended:
+                self._ended[member].is_gone = False
+                self._ended[member].handed_back_until = self._log.lane(member, UNCAPTURED_LANE).core.next_number
+        for ended in self._ended.values():
+            ended.vacant = tuple(each for each in ended.vacant if not self._is_replaced(each))
+        self._save()
+        self._has_work.set()
+
+    def _hand_over(self, member: PeerId, rows: tuple[ReaderRow, ...]) -> None:
+        others = dict.fromkeys([*self._ended, *self._directory.capturing])
+        sources = [lane for other in others for lane in self._lanes_of(other)]
+        is_late_reader = member != self._known.own and member not in self._ended
+        before_s = self._kept_since_s() if is_late_reader else math.inf
+        for source in sources:
+            if source.peer == member and source.lane != UNCAPTURED_LANE:
+                continue
+            self._plan(source, member, rows, before_s)
+
+    def _plan(
+        self, source: PeerSender, member: PeerId, rows: tuple[ReaderRow, ...], before_s: float, first: int = 0
+    ) -> None:
+        if source.lane in PASSING_LANES:
+            return
+        for target, selection in self._lanes.of_rows(member, rows):
+            if source.lane == UNCAPTURED_LANE or (source.lane == CLIENT_LANE) == (target.lane == CLIENT_LANE):
+                rule = LateCaptures(selection, mark_of(source.peer), before_s)
+                self._backfill.plan(source, target, rule, first=first)
+
+    def _is_replaced(self, ended: ReaderRow) -> bool:
+        rows = (row for member in self._directory.capturing for row in self._directory.get(member).captures)
+        return any(_stands_in(row, ended.kind) and includes(row.filter, ended.filter) for row in rows)
+
+    def _has_stand_in(self, member: PeerId, topic: str) -> bool:
+        had = rows_of_topic(self._ended.get(member, _EndedCaptures()).rows, topic)
+        kind = min((each.kind for each in had), default=ReaderKind.CAPTURE)
+        others = (rows for other, rows in self._directory.of_topic(topic).items() if other != member)
+        return any(_stands_in(row, kind) for rows in others for row in rows)
+
+    def is_pending(self, topic: str) -> bool:
+        """Whether a new capture of the topic would get a backfill, which no message must overtake."""
+        absent = [
+            self._directory.get(each).captures for each in self._directory.capturing if not self._known.is_up(each)
+        ]
+        return any(rows_of_topic(rows, topic) for rows in (*absent, *(each.rows for each in self._ended.values())))
+
+    def vacancies(self, topic: str) -> dict[PeerId, list[ReaderRow]]:
+        """Return the members that have gone, and whose captures of a topic nobody has taken over."""
+        found: dict[PeerId, list[ReaderRow]] = {}
+        for member, ended in self._ended.items():
+            rows = rows_of_topic(ended.vacant, topic)
+            is_recent = self._context.ages.now_s() < ended.ended_s + TTL_MAX_S
+            if rows and is_recent and not self._has_stand_in(member, topic):
+                found[member] = rows
+        return found
+
+    # For the log
+
+    def keeps(self, lane: PeerSender) -> bool:
+        """Whether a lane may hold messages for a capture or a successor, which must outlast the member."""
+        has_captured = lane.peer in self._ended or lane.peer in self._directory.capturing
+        has_successor = lane.peer in self._directory.members and self._known.lineage(lane.peer).is_replaced
+        return lane.lane in _LANES and (has_captured or has_successor)
+
+    def why_waiting(self, lane: PeerSender, message: Receipt) -> str:
+        """Return the `OutboxItem.last_error` of a message in an orphaned lane."""
+        waiting = waiting_record(self._log, message)
+        is_due = waiting.is_due_at_capture(mark_of(lane.peer))
+        lacks_capture = is_due and not self._has_stand_in(lane.peer, message.topic)
+        lacks_heir = self.inheritance.claim(lane.peer, waiting.record) is HeirClaim.AWAITED
+        return AWAITS_SUCCESSOR if lacks_heir and not lacks_capture else AWAITS_CAPTURE
+
+    def is_orphaned(self, lane: PeerSender) -> bool:
+        """Whether the messages of a lane wait for some member to capture their topics."""
+        is_gone = lane.peer in self._ended and self._ended[lane.peer].is_gone
+        return lane.lane == UNCAPTURED_LANE or (is_gone and lane.lane in _LANES)
+
+    def replayed(self, lane: PeerSender, first: int) -> None:
+        """Give the messages from a number on to the captures that were learnt while they counted as lost."""
+        if lane.lane not in _LANES:
+            return
+        is_removed = self._context.gate.rights.removal(lane.peer) is not None
+        if is_removed or lane.lane == UNCAPTURED_LANE:
+            ended = self._ended.setdefault(lane.peer, _EndedCaptures())
+            ended.is_gone |= is_removed
+            if lane.lane == UNCAPTURED_LANE and lane.peer in self._directory.capturing:
+                ended.handed_back_until = lane.core.next_number
+            self._save()
+        for member in self._directory.capturing:
+            if member != lane.peer or lane.lane == UNCAPTURED_LANE:
+                self._plan(lane, member, self._directory.get(member).captures, math.inf, first)
+        self._has_work.set()
+
+    def give_up(self, member: PeerId | None) -> None:
+        """Keep no new messages for the readers of a member that has gone, or of any."""
+        self.inheritance.give_up(member)
+        for each, ended in self._ended.items():
+            if member in (None, each):
+                ended.vacant = ()
+        self._save()
+
+    def heirs(self, message: Receipt) -> list[PeerId]:
+        """Return the members that may have taken a message over from its own."""
+        captures = (
+            each
+            for each in self._directory.capturing
+            if rows_of_topic(self._directory.get(each).captures, message.topic)
+        )
+        return [*captures, *self.inheritance.successors_of(message.peer)]
+
+    def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None:
+        """Take a message that its member no longer captures. ``remove`` is told whether it is safe elsewhere."""
+        if self._has_stand_in(lane.peer, message.topic):
+            lane.when_unpinned(partial(remove, True))
+            return
+        if lane.peer not in self._ended:
+            self._ended[lane.peer] = _EndedCaptures()
+            self._save()
+        entry = MovedEntry(message, decode_topic_record(message.body), self._log.lane(lane.peer, UNCAPTURED_LANE))
+
+        def on_stored() -> None:
+            if entry.error is None:
+                self._log.stand_ins.handed_over(message, entry.receipts[0])
+            remove(entry.error is None)
+
+        entry.on_stored = on_stored
+        self._log.append_moved(entry)
+
+    # Removing what others have taken over
+
+    async def run(self) -> None:
+        """Serve until cancelled."""
+        while True:
+            self._has_work = trio.Event()
+            for member in list(self._ended):
+                for lane in filter(self.is_orphaned, self._lanes_of(member)):
+                    await self._log.sweep(lane, lane.core.next_number, partial(self._taken_over, lane))
+                gets_new_messages = bool(self._ended[member].vacant) or self.inheritance.is_open(member)
+                if not (gets_new_messages or self._lanes_of(member)):
+                    del self._ended[member]
+                    self._save()
+            await self._has_work.wait()
+
+    def _taken_over(self, lane: PeerSender, page: list[Receipt]) -> list[Receipt]:
+        """Return the messages that others have been given. Fail those that only a removed member wanted."""
+        member, found = lane.peer, list[Receipt]()
+        removal, own_rows = self._context.gate.rights.removal(member), self._directory.get(member).captures
+        for each in page if self.is_orphaned(lane) else ():
+            waiting = waiting_record(self._log, each)
+            claim = self.inheritance.claim(member, waiting.record)
+            if claim is HeirClaim.AWAITED:
+                continue
+            if not waiting.is_due_at_capture(mark_of(member)):
+                if claim is HeirClaim.GIVEN:
+                    found.append(each)
+                elif removal is not None or lane.lane in CLIENT_LANES:
+                    lane.drop_read(each, removal or "the receiver has left the realm")
+            elif self._has_stand_in(member, each.topic):
+                found.append(each)
+            elif each.number < self._ended[member].handed_back_until and rows_of_topic(own_rows, each.topic):
+                found.append(each)
+        return found

@@ -1,0 +1,1 @@
+"""The links of other members: each message is checked, taken once, and answered."""

@@ -1,0 +1,131 @@
+"""The receiving end of reliable delivery in one realm: the links of all senders, and the window of each lane."""
+
+from collections import Counter
+from typing import Final
+
+from dep2p.delivery.arrival import ArrivalReader
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.receiving.receive_link import ReceiveLink, Wanted
+from dep2p.host.interface import ByteStream
+from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key, split_key
+from dep2p.protocols.delivery.receiver import ReceiveWindow
+from dep2p.protocols.delivery.unconfirmed import PlacesAsked, PlacesHandled, SentPlace
+from dep2p.protocols.wire.payload import PayloadReader
+from dep2p.realm.links.pull_link import SessionLink
+from dep2p.storage.delivery_store import InboxRow
+from dep2p.types import PeerId
+
+_LINKS_PER_LANE_MAX: Final = 2
+"""Two for a moment, when the sender reconnects."""
+
+
+class DeliveryInbound:
+    """The receiving end. A lane's window outlives its links."""
+
+    topics: ArrivalReader
+
+    def __init__(self, context: DeliveryContext) -> None:
+        self._context = context
+        self._windows: dict[PeerId, dict[int, ReceiveWindow]] = {}
+        self._receiving: dict[PeerId, list[ReceiveLink]] = {}
+
+    def restore(self, key: str, row: InboxRow) -> None:
+        """Restore a lane's window from an earlier run."""
+        peer, lane = split_key(key)
+        window = ReceiveWindow(row.epoch, floor=row.floor, done=row.done, rejected=row.rejected)
+        self._windows.setdefault(peer, {})[lane] = window
+
+    def _all(self) -> list[ReceiveLink]:
+        return [each for links in self._receiving.values() for each in links]
+
+    def links(self) -> list[SessionLink]:
+        """The open links."""
+        return [each.link for each in self._all()]
+
+    async def accept(self, stream: ByteStream) -> None:
+        """Take a stream that a peer has opened."""
+        if self._context.is_draining or not self._context.start(lambda: self._serve(stream)):
+            stream.reset()
+
+    async def _serve(self, stream: ByteStream) -> None:
+        context, peer = self._context, stream.connection.peer
+        links = self._receiving.setdefault(peer, [])
+        if len(links) >= LINKS_MAX + _LINKS_PER_LANE_MAX:
+            context.counts["links_refused_per_peer_max"] += 1
+            stream.reset()
+            return
+        payloads = PayloadReader(context.limits, context.zstd_for(stream.connection))
+        links.append(receiving := ReceiveLink(context, self, stream, payloads))
+        try:
+            await receiving.run(is_verified=context.gate.is_verified(stream.connection))
+        finally:
+            links.remove(receiving)
+            if not links:
+                del self._receiving[peer]
+
+    # Receive windows
+
+    def window(self, peer: PeerId, lane: int, epoch: bytes) -> ReceiveWindow | None:
+        """Return the window of a lane's numbering, or None if it has too many links. Another epoch begins a new one."""
+        if sum(each.key == lane_key(peer, lane) for each in self._receiving[peer]) >= _LINKS_PER_LANE_MAX:
+            self._context.counts["links_refused_per_peer_max"] += 1
+            return None
+        if peer not in self._windows and len(self._windows) >= self._context.limits.peers_known_max:
+            if (idle := next((known for known in self._windows if known not in self._receiving), None)) is not None:
+                del self._windows[idle]
+                self._context.counts["senders_forgotten"] += 1
+        windows = self._windows.setdefault(peer, {})
+        if lane not in windows or windows[lane].epoch != epoch:
+            windows[lane] = ReceiveWindow(epoch)
+        return windows[lane]
+
+    def is_current(self, peer: PeerId, window: ReceiveWindow) -> bool:
+        """Whether the sender still uses this numbering."""
+        return window in self._windows.get(peer, {}).values()
+
+    def links_of(self, peer: PeerId, window: ReceiveWindow) -> list[ReceiveLink]:
+        """Return the links on which this numbering is used, the newest last. An ended one may still run a handler."""
+        return [each for each in self._receiving.get(peer, ()) if each.window is window]
+
+    def handled(self, peer: PeerId, asked: PlacesAsked) -> PlacesHandled:
+        """Say which of a sender's messages were handled here."""
+        keys = {lane_key(peer, each.lane) for each in asked.places}
+        indexes = [index for index, each in enumerate(asked.places) if self._has_handled(peer, each)]
+        has_read_gaps = bool(asked.gaps_id) and self.topics.report_gaps(peer, asked.gaps, asked.gaps_id)
+        self._report_left(peer, asked)
+        is_final = not any(each.key in keys for each in self._receiving[peer])
+        undecided = [index for index, each in enumerate(asked.places) if self._is_undecided(peer, each)]
+        return PlacesHandled(indexes, is_final, has_read_gaps, undecided)
+
+    def _window_of(self, peer: PeerId, place: SentPlace) -> ReceiveWindow | None:
+        window = self._windows.get(peer, {}).get(place.lane)
+        return window if window is not None and window.epoch == place.epoch else None
+
+    def _report_left(self, peer: PeerId, asked: PlacesAsked) -> None:
+        """Turn the messages that have expired while they waited for a program into its gap."""
+        counts = Counter[str]()
+        for place in asked.places:
+            window = self._window_of(peer, place)
+            if place.gap_key is None or window is None or self._has_handled(peer, place):
+                continue
+            if window.forget_left(place.number):
+                counts[place.gap_key] += 1
+        if counts:
+            self.topics.count_gaps(peer, counts)
+
+    def _is_undecided(self, peer: PeerId, place: SentPlace) -> bool:
+        window = self._window_of(peer, place)
+        if window is None or self._has_handled(peer, place):
+            return False
+        return window.is_undecided(place.number) and bool(self.links_of(peer, window))
+
+    def _has_handled(self, peer: PeerId, place: SentPlace) -> bool:
+        window = self._window_of(peer, place)
+        if window is not None and window.has_handled(place.number):
+            return True
+        return bool(place.run) and self.topics.has_handled(lane_key(peer, place.lane), place.run, place.number)
+
+    def app_came(self, wanted: Wanted) -> None:
+        """Note that a handler or a subscription is here now: messages that wait for it come again."""
+        for receiving in self._all():
+            receiving.app_came(wanted)

@@ -1,0 +1,438 @@
+"""Published messages that lanes bring: one transfer serves this node's MQTT broker, its captures and its programs.
+
+A message is confirmed only when all of them have it. Until then its sender keeps it, and the lane waits.
+"""
+
+import math
+from collections.abc import Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, Protocol
+
+import trio
+from cachetools import FIFOCache
+from msgspec import msgpack, structs
+
+from dep2p.base.topic_patterns import matches
+from dep2p.delivery.arrival import Arrival
+from dep2p.delivery.base.journal import STORE_RETRY_S
+from dep2p.delivery.jobs.feed import JobFeed
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.log.record_entry import RecordEntry
+from dep2p.delivery.programs.feed import ProgramFeed
+from dep2p.delivery.programs.seat_store import SeatedMessage
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.delivery.types import TTL_MAX_S
+from dep2p.errors import (
+    Dep2pError,
+    MessageTooLargeError,
+    NotOwnerError,
+    ProtocolError,
+    PublishRefusedError,
+    QueueFullError,
+    RateLimitedError,
+    SealedContentError,
+    StoreError,
+    StreamClosedError,
+)
+from dep2p.gossipsub.absent_subscribers import RETURN_S
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
+from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, GapSubject
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.rights.seal_mark import is_sealed
+from dep2p.pubsub.capture.chain import is_brought_to
+from dep2p.pubsub.capture.service import Captures
+from dep2p.pubsub.logged import mark_of
+from dep2p.pubsub.service import PubSub
+from dep2p.realm.membership import Membership
+from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.delivery.receiving.parcels import ForwardedMessages
+
+_TRACED_MAX: Final = 4_096
+_BROKER_NOTE: Final = "broker"
+
+
+class BrokerReader(Protocol):
+    """The MQTT broker, as a reader of lanes."""
+
+    async def take(self, arrivals: Sequence[Arrival]) -> None:
+        """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
+
+    def note_unwanted(self, arrival: Arrival) -> None:
+        """Set the ``departure`` of a message that no session wants, if its client has moved."""
+
+    def take_jobs(self, jobs: Sequence[Arrival]) -> None:
+        """Give jobs to their shared subscriptions, once each, and set the ``refusal`` of those that are not taken."""
+
+    def answer_for_jobs(self, questions: Sequence[Arrival]) -> None:
+        """Settle each copy of a job once the broker no longer has that job."""
+
+    async def stored(self) -> bool:
+        """Wait until the sessions have them on disk; return False if the broker has stopped before."""
+        ...
+
+
+class TopicReceiver:
+    """The receiving end of reliable publishes in one realm."""
+
+    def __init__(
+        self,
+        log: MessageLog,
+        pubsub: PubSub,
+        membership: Membership,
+        captures: Captures,
+        programs: ProgramFeed,
+        jobs: JobFeed,
+    ) -> None:
+        self.broker: BrokerReader | None = None
+        self._log = log
+        self._context = log.context
+        self._pubsub = pubsub
+        self._membership = membership
+        self._router_trace = pubsub.router_trace
+        self._traced_as: FIFOCache[bytes, bytes] = FIFOCache(_TRACED_MAX)
+        """The group for which each recent message came first. Its copy for other readers is no repeat."""
+        self._captures = captures
+        self._programs = programs
+        self._jobs = jobs
+        self._rights = log.context.gate.rights
+        self._mark = mark_of(self._rights.own)
+        self._broker_due_s = trio.current_time() + RETURN_S
+        self.started: trio.Event = trio.Event()
+        """Set when the captures run, and the subscriptions of the last run are known."""
+
+    def expect_broker(self, names: list[str] | None = None) -> None:
+        """Have messages wait while `broker` is not set, also for a while after a restart. ``names``: its topics."""
+        self._broker_due_s = math.inf
+        if names is not None:
+            self._context.note(_BROKER_NOTE, msgpack.encode(names) if names else None)
+
+    def broker_names(self) -> list[str]:
+        """Return the topics and patterns that the broker has last read."""
+        return msgpack.decode(self._context.notes.get(_BROKER_NOTE, b"\x90"), type=list[str])
+
+    def is_broker_expected(self, topic: str) -> bool:
+        """Whether a broker that reads the topic has yet to start."""
+        if self.broker is not None or _BROKER_NOTE not in self._context.notes:
+            return False
+        if trio.current_time() >= self._broker_due_s:  # its listener was turned off
+            self._context.note(_BROKER_NOTE, None)
+            return False
+        return any(matches(name, topic) for name in self.broker_names())
+
+    async def receive(self, arrivals: list[Arrival]) -> None:
+        """Take the next messages of one link. Raises ProtocolError."""
+        source = arrivals[0].source
+        if not self.started.is_set():
+            await self.started.wait()
+        if source.lane in HELD_JOB_LANES:
+            await self._ask_broker(arrivals)
+        elif source.lane in PARCEL_LANES or (
+            source.peer != self._rights.own and any([each.record.run for each in arrivals if each.record is not None])
+        ):
+            await self.forwarded.receive(arrivals)
+        else:
+            await self._deliver(arrivals)
+
+    @cached_property
+    def forwarded(self) -> "ForwardedMessages":
+        """The part for messages that several routes may bring."""
+        from dep2p.delivery.receiving.parcels import ForwardedMessages
+
+        return ForwardedMessages(self._context, self._pubsub, self._membership, self, self._deliver)
+
+    async def _deliver(self, arrivals: list[Arrival]) -> None:
+        source = arrivals[0].source
+        await self._programs.gaps.until_stored()
+        arrivals = [each for each in arrivals if await self._admit(each)]
+        if jobs := [each for each in arrivals if each.job_of and each.is_shared_job]:
+            arrivals = [each for each in arrivals if not each.is_shared_job]
+            await self._give_to_broker(jobs)
+        new = [each for each in arrivals if not (each.is_for_programs or each.job_of)]
+        while not (source.is_over or await self._keep(new)):  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+        later: list[Arrival] = []
+        for each in arrivals:
+            if source.is_over:
+                return
+            if each.place is not None and (outcome := self.forwarded.outcome_of(*each.place)) is not None:
+                # A program has finished the copy from another route during the commit.
+                reason = each.refusal or outcome
+                source.settle(each, "rejected" if reason else "handled", reason)
+            elif each.job_of:
+                await self._jobs.offer(each, each.job_of)
+            elif each.purpose is CopyPurpose.ONLY_CAPTURES:
+                source.settle(each, "kept" if each.is_kept else "rejected", each.refusal)
+            elif (
+                each.is_kept
+                and self._programs.is_unused
+                and not (each.refusal or self._programs.may_come_by_gossip(each))
+            ):
+                source.settle(each, "kept")
+            elif self._is_kept_for_programs(each):
+                later.append(each)
+            elif not await self._programs.offer(each):
+                self._settle_unread(each)
+        while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+
+    def has_handled(self, key: str, run: bytes, number: int) -> bool:
+        """See `ArrivalReader`."""
+        return self.forwarded.outcome_of(key, run, number) == ""
+
+    def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
+        """Tell subscriptions, once, how many messages of each topic a sender has given up. See `ArrivalReader`."""
+        sender, _lane = split_key(key)
+        return self._programs.gaps.take_report(sender, gaps, gaps_id)
+
+    def count_gaps(self, author: PeerId, gaps: dict[str, int]) -> None:
+        """See `ArrivalReader`."""
+        self._programs.gaps.count(author, gaps)
+
+    # Checks
+
+    async def _admit(self, arrival: Arrival) -> bool:
+        """Open and check a message. One that fails is rejected."""
+        message, validators = arrival.message, self._pubsub.validators
+        if reason := self._objection(arrival):
+            arrival.source.settle(arrival, "rejected", reason)
+            return False
+        if arrival.is_question:
+            return True
+        is_foreign = arrival.author != self._rights.own and not arrival.is_for_programs
+        is_new = is_foreign and not self._programs.has_come(arrival)
+        is_judged = message.topic in validators.by_topic and is_foreign
+        arrival.payload = message.data
+        if is_judged or is_sealed(message.data):
+            # The author may lose its right during either wait.
+            if reason := await self._open(arrival, is_judged=is_judged) or self._objection(arrival):
+                arrival.source.settle(arrival, "rejected", reason)
+                return False
+        is_passed_on = bool(arrival.stored_at) or (arrival.is_from_client and arrival.is_shared_job)
+        if is_new and not is_passed_on:
+            self._pubsub.logged.arrived(message, arrival.author)
+            if self._router_trace.log is not None:
+                self._trace(arrival)
+        return True
+
+    def _trace(self, arrival: Arrival) -> None:
+        """Record a delivery, unless the message has no reader now, and stays with its sender."""
+        message, topic, now = arrival.message, arrival.message.topic, trio.current_time()
+        is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
+        is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
+        has_id = message.seqno != bytes(8)  # a job that a site has passed on has none
+        has_reader_now = is_kept or is_read
+        if has_id and (has_reader_now or self._is_kept_for_programs(arrival)):
+            if self._traced_as.setdefault(message.id, arrival.job_of) == arrival.job_of:
+                self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
+
+    def _objection(self, arrival: Arrival) -> str:
+        message = arrival.message
+        if arrival.is_for_programs:
+            return ""
+        if denial := self._rights.denial(arrival.author, RightKind.PUBLISH, message.topic):
+            self._context.counts["messages_denied"] += 1
+            return str(denial)
+        try:
+            self._pubsub.logged.check(message.topic, len(message.data) + message.headers.size_bytes)
+        except (MessageTooLargeError, ValueError) as error:
+            return str(error)
+        return ""
+
+    def _is_read_here(self, arrival: Arrival) -> bool:
+        """Whether a program or the MQTT broker needs the content."""
+        topic = arrival.message.topic
+        has_program = self._pubsub.joined.has_subscription(topic) or self._programs.has_seat(topic)
+        return arrival.is_shared_job or has_program or self.is_broker_expected(topic)
+
+    async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
+        """Remove the seal and ask the validators; return the reason of a rejection."""
+        message, payload = arrival.message, arrival.message.data
+        try:
+            if is_sealed(payload):
+                arrival.payload = None  # a capture keeps it sealed
+                if is_judged or self._is_read_here(arrival):
+                    payload = arrival.payload = await self._context.open_sealed("topic", message.topic, payload)
+            if is_judged:
+                await self._pubsub.validators.judge_own(message.topic, payload, arrival.author, message.headers)
+        except PublishRefusedError:
+            return "a validator of the topic refused it"
+        except SealedContentError as error:
+            arrival.refusal, arrival.is_unreadable = str(error), True
+        return arrival.refusal if is_judged else ""
+
+    # Shared subscriptions
+
+    async def _give_to_broker(self, jobs: list[Arrival]) -> None:
+        """Confirm jobs when the broker has them on disk."""
+        source = jobs[0].source
+        while not source.is_over:
+            if (broker := self.broker) is not None:
+                broker.take_jobs([each for each in jobs if not each.refusal])
+                if await broker.stored():
+                    for each in jobs:
+                        source.settle(each, "rejected" if each.refusal else "kept", each.refusal)
+                    return
+            elif trio.current_time() >= self._broker_due_s:
+                for each in jobs:
+                    source.settle(each, "rejected", "the member no longer has an MQTT listener")
+                return
+            await trio.sleep(STORE_RETRY_S)
+
+    async def _ask_broker(self, questions: list[Arrival]) -> None:
+        """Without a broker there is no answer, so the asker moves the jobs in the end."""
+        questions = [each for each in questions if not each.stored_at or await self._admit(each)]
+        if not questions:
+            return
+        while self.broker is None and not questions[0].source.is_over:  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+        if self.broker is not None:
+            self.broker.answer_for_jobs(questions)
+
+    # The broker and the captures
+
+    async def _keep(self, arrivals: list[Arrival]) -> bool:
+        """Have both commit messages. Returns False if that must be repeated, which neither takes for new messages."""
+        broker = self.broker
+        if broker is not None:
+            for each in arrivals:
+                if each.payload is None and not self._is_read_here(each):  # so it has stayed sealed
+                    broker.note_unwanted(each)
+            await broker.take([each for each in arrivals if self._is_for_broker(each)])
+        is_captured = await self._capture([each for each in arrivals if each.purpose is not CopyPurpose.NO_CAPTURES])
+        if broker is not None:
+            return await broker.stored() and is_captured
+        topics = {each.message.topic for each in arrivals} if _BROKER_NOTE in self._context.notes else ()
+        return is_captured and self.broker is None and not any(map(self.is_broker_expected, topics))
+
+    def _is_for_broker(self, arrival: Arrival) -> bool:
+        if arrival.purpose is CopyPurpose.ONLY_CAPTURES or arrival.payload is None:
+            return False
+        # Only the headers of a record tell the broker to remember the copy from gossip.
+        return arrival.record is not None or not self._programs.has_come(arrival)
+
+    async def _capture(self, arrivals: list[Arrival]) -> bool:
+        captured = {topic for topic in {each.message.topic for each in arrivals} if self._captures.captures_here(topic)}
+        for each in arrivals:
+            if each.message.topic not in captured and self._is_due_at_capture(each):
+                if any(matches(one.pattern, each.message.topic) for one in self._captures.own_captures()):
+                    return False  # its queue is there, and has yet to start
+                each.refusal = NOT_CAPTURED
+        signed = [each for each in arrivals if each.message.topic in captured and await self._prove(each)]
+        if not signed:
+            return True
+        errors = await self._captures.store([each.message for each in signed])
+        if any(_may_pass(errors[each.message.id], each) for each in signed if each.message.id in errors):
+            return False
+        for each in signed:
+            if (error := errors.get(each.message.id)) is None:
+                each.is_kept = True
+            else:
+                each.refusal = f"it was not captured: {error}"
+                self._router_trace.not_captured("a capturing queue", [each.message])
+        return True
+
+    def _is_due_at_capture(self, arrival: Arrival) -> bool:
+        return arrival.purpose is not CopyPurpose.READERS or is_brought_to(arrival.message.headers, self._mark)
+
+    async def _prove(self, arrival: Arrival) -> bool:
+        """Check the signature that a capture keeps, and return whether the message has one. Raises ProtocolError."""
+        message = arrival.message
+        if arrival.signed is not None:
+            arrival.signed.prove(message, arrival.index)
+        if message.signature:
+            if self._pubsub.check_signature(message) is not None:
+                raise ProtocolError("a message for a capturing queue does not have its author's signature")
+            return True
+        # It was stored before release 0.5.0, in ignorance of the queue, so only pub/sub brings its signature.
+        arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
+        if not (arrival.is_kept or arrival.is_question):
+            arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"
+        return False
+
+    # Programs
+
+    def _is_kept_for_programs(self, arrival: Arrival) -> bool:
+        """Whether a message waits for programs in this node's own log, where they delay no session and no capture.
+
+        That is only for what MQTT clients publish: a receipt means that a program has handled the message.
+        """
+        if not arrival.is_from_client or arrival.is_for_programs:
+            return False
+        if not self._context.journal.is_durable and self.broker is None:
+            return False
+        is_wanted = self._programs.has_seat(arrival.message.topic) or self._has_program(arrival)
+        # Left with its sender, an unfinished message would follow later ones if its program crashed.
+        return is_wanted and (self._programs.holds_gossiped(arrival) or not self._programs.has_come(arrival))
+
+    def _has_program(self, arrival: Arrival) -> bool:
+        """Whether a program reads a message's topic, or has ended only with this node."""
+        topic, filters = arrival.message.topic, self._programs.filters
+        if self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open) or filters.is_returning(topic):
+            return True
+        return (filters.is_overdue(topic) or self._context.is_draining) and filters.was_read(topic)
+
+    async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
+        """Append messages to the lanes of this node's programs; return those that must be tried again."""
+        appended: list[tuple[Arrival, RecordEntry]] = []
+        try:
+            for each in arrivals:
+                assert each.record is not None
+                is_caught_up = self._log.is_caught_up(self._rights.own)
+                record = structs.replace(each.record, author=each.author)
+                if not self._has_program(each):
+                    record.purpose = CopyPurpose.ONLY_SEATS
+                await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
+                if entry.kept and each.payload is not None and not self._programs.has_come(each):
+                    content = SeatedMessage(each.message, each.author, each.payload)
+                    self._programs.offer_early(content, TTL_MAX_S, each.groups, is_caught_up=is_caught_up)
+                appended.append((each, entry))
+                if self._programs.may_come_by_gossip(each):
+                    self._pubsub.logged.mark_seen(each.message)
+        except StreamClosedError:  # this node stops: its next run gets the rest
+            pass
+        except MessageTooLargeError as error:
+            (each := arrivals[len(appended)]).source.settle(each, "rejected", str(error))
+            del arrivals[len(appended)]
+        failed: list[Arrival] = []
+        for each, entry in appended:
+            try:
+                await entry.stored()
+                each.source.settle(each, "rejected" if each.refusal else "handled", each.refusal)
+            except StoreError:
+                failed.append(each)
+        return [each for each in (*failed, *arrivals[len(appended) :]) if not each.source.is_over]
+
+    def _program_lanes(self, topic: str) -> list[PeerSender]:
+        return [self._log.lane_of_topic(self._rights.own, topic, PROGRAM_LANES, self._programs.filters.prefixes())]
+
+    def _settle_unread(self, arrival: Arrival) -> None:
+        """Settle a message that no program has taken."""
+        message, settle = arrival.message, arrival.source.settle
+        if self._programs.is_awaited(arrival) and not arrival.is_unreadable:
+            self._programs.wait_for_program(arrival)
+        elif arrival.refusal:
+            self._programs.settle_without_program(arrival)
+        elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
+            if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):
+                self._context.drops.lose("messages_dropped_program_gone")
+                self._programs.gaps.add(GapSubject(message.topic), 1)
+            if self._programs.may_come_by_gossip(arrival):
+                self._pubsub.logged.mark_seen(message)
+            self._programs.settle_without_program(arrival)
+        elif self._captures.captures_here(message.topic):
+            settle(arrival, "absent")
+        elif arrival.departure and not self._programs.filters.was_read(message.topic):
+            settle(arrival, "rejected", arrival.departure)
+        else:
+            self._programs.wait_for_program(arrival)
+
+
+def _may_pass(error: Dep2pError, arrival: Arrival) -> bool:
+    """Whether a capture's error means "not now". A program hears of a full queue by its receipt; a client cannot."""
+    if isinstance(error, StreamClosedError | NotOwnerError):
+        return True
+    if isinstance(error, StoreError):
+        return not error.is_about_batch
+    return arrival.is_from_client and isinstance(error, QueueFullError | RateLimitedError)

@@ -1,0 +1,184 @@
+"""Asks readers about the lost messages that had left without an answer, and takes back the loss of those that arrived.
+
+A lane asks before it opens a link, so the gap that it then carries counts only what the reader lacks. If no
+message is left to carry that gap, it travels in place of a question.
+"""
+
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
+from weakref import WeakValueDictionary
+
+import trio
+from msgspec import Struct, msgpack
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.losses.gaps import makes_gap
+from dep2p.delivery.losses.lost_list import LostList
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sending.sender import PeerSender
+from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
+from dep2p.host.interface import Connection
+from dep2p.protocols.delivery.lanes import LANE_SPAN
+from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.parcels import decoded, forwarding_frame
+from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.protocols.delivery.unconfirmed import ASKED_MAX, PlacesAsked, PlacesHandled, SentPlace
+from dep2p.protocols.timing.backoff import Backoff
+from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.realm.links.pull_link import LinkCalls, SessionLink
+from dep2p.types import PeerId
+
+_NOTE: Final = "unconfirmed "
+_SPANS_MAX: Final = 64
+_PAUSE: Final = Backoff(first_s=1.0, max_s=30.0)
+_ROUNDS_MAX: Final = 16
+_CARRIER_ROUNDS: Final = 3
+"""How long a gap waits for a message of a backlog to carry it. Those of a stuck program have all left already."""
+
+
+class _Span(Struct, array_like=True):
+    """Numbers of one lane and epoch, among which are such messages."""
+
+    lane: int
+    epoch: bytes
+    low: int
+    high: int
+
+
+class LossKeeper(Protocol):
+    """The log."""
+
+    context: DeliveryContext
+    lost: LostList
+
+    def is_caught_up(self, peer: PeerId) -> bool: ...
+    def take_back_loss(self, message: LostMessage) -> None: ...
+
+
+class UnconfirmedLosses:
+    """A member has a note until it has given a final answer."""
+
+    def __init__(self, log: LossKeeper) -> None:
+        self._log = log
+        self._context = log.context
+        self._gate = log.context.gate
+        self._pursued: set[PeerId] = set()
+        self._turns: WeakValueDictionary[PeerId, trio.Lock] = WeakValueDictionary()
+        log.context.gaps.on_untold = self.pursue
+
+    def _spans(self, peer: PeerId) -> list[_Span]:
+        return msgpack.decode(self._context.notes.get(_NOTE + peer, b"\x90"), type=list[_Span])
+
+    def add(self, lane: PeerSender, message: Receipt) -> None:
+        """Note a lost message that may have arrived."""
+        number = message.number
+        if lane.link is not None and message.tries and makes_gap(message):
+            self._context.gaps.doubted[lane.peer][self._context.gaps.key_of(message)] += 1
+        spans, epoch = self._spans(lane.peer), lane.core.epoch if number < lane.core.epoch_end else b""
+        span = next((each for each in spans if (each.lane, each.epoch) == (lane.lane, epoch)), None)
+        if span is None:
+            spans.append(_Span(lane.lane, epoch, number, number))
+        else:
+            span.low, span.high = min(span.low, number), max(span.high, number)
+        self._context.note(_NOTE + lane.peer, msgpack.encode(spans[-_SPANS_MAX:]))
+        self.pursue(lane.peer)
+
+    def pursue(self, peer: PeerId) -> None:
+        """Begin to ask a member that may be up, if there is a question or a gap for it."""
+        if peer not in self._pursued and self._is_due(peer) and self._context.start(partial(self._pursue, peer)):
+            self._pursued.add(peer)
+
+    def _is_due(self, peer: PeerId) -> bool:
+        if not self._gate.topology.may_answer(peer):
+            return False
+        return _NOTE + peer in self._context.notes or self._context.gaps.is_awaited(peer)
+
+    async def _pursue(self, peer: PeerId) -> None:
+        try:
+            for count in range(1, _ROUNDS_MAX + 1):
+                await trio.sleep(_PAUSE.after(count))
+                if not self._is_due(peer):
+                    return
+                with suppress(Dep2pError):
+                    connection = await self._gate.connect(peer, timeout_s=self._gate.dial_timeout_s)
+                    is_last = count == _ROUNDS_MAX
+                    is_answered = await self.ask(connection, is_last=is_last, may_wait=not is_last)
+                    if is_answered and (count > _CARRIER_ROUNDS or self._log.is_caught_up(peer)):
+                        await self._tell_gaps(connection)
+        finally:
+            self._pursued.remove(peer)
+            self._context.gaps.doubted.pop(peer, None)
+
+    async def _tell_gaps(self, connection: Connection) -> None:
+        peer, gaps = connection.peer, self._context.gaps
+        if not gaps.is_awaited(peer):
+            return
+        report = gaps.report(peer)
+        if report is not None and report.carrier is None:
+            answer = await self._request(connection, PlacesAsked([], report.counts, report.id))
+            if answer is not None and answer.has_read_gaps:
+                gaps.confirm(peer, report)
+
+    async def ask(self, connection: Connection, *, is_last: bool = False, may_wait: bool = False) -> bool:
+        """Ask once, if there is a question. Returns False if some losses have got no answer: they stay listed.
+
+        ``may_wait``: keep undecided messages out of the gap. A new link must not, since it ends the one that has them.
+        """
+        peer, context = connection.peer, self._context
+        if _NOTE + peer not in context.notes:
+            return True
+        async with self._turns.setdefault(peer, trio.Lock()):
+            noted, asked = context.notes.get(_NOTE + peer), self._questions(peer)
+            doubted = Counter[str](context.gaps.doubted.get(peer, ()))
+            question = PlacesAsked(list(asked))
+            answer = await self._request(connection, question) if asked else PlacesHandled([], True)
+            if answer is None:
+                return False
+            listed, handled = {each.id for each in self._log.lost.all()}, set(answer.indexes)
+            for index, message in enumerate(asked.values()):
+                if index in handled and message.id in listed:
+                    listed.remove(message.id)
+                    self._log.take_back_loss(message)
+            indexes = set(answer.undecided if may_wait else ())
+            undecided = [each for index, each in enumerate(asked.values()) if index in indexes and makes_gap(each)]
+            doubted -= Counter(map(context.gaps.key_of, undecided))
+            context.gaps.doubted[peer] -= doubted
+            if context.notes.get(_NOTE + peer) != noted:  # more were lost while the answer was on its way
+                return False
+            if not undecided:
+                del context.gaps.doubted[peer]
+            if answer.is_final or is_last:
+                context.note(_NOTE + peer, None)
+            return True
+
+    def _questions(self, peer: PeerId) -> dict[SentPlace, LostMessage]:
+        found, spans = dict[SentPlace, LostMessage](), self._spans(peer)
+        for message in (each for each in self._log.lost.all() if each.peer == peer and each.may_have_been_taken):
+            lane, number = divmod(message.number, LANE_SPAN)
+            run = b"" if message.head else decode_topic_record(message.body).run
+            epochs = [each.epoch for each in spans if each.lane == lane and each.low <= number <= each.high]
+            if epochs and len(found) < ASKED_MAX:
+                found[SentPlace(lane, number, epochs[-1], run)] = message
+        return found
+
+    async def _request(self, connection: Connection, question: PlacesAsked) -> PlacesHandled | None:
+        context, answers, ended = self._context, list[PlacesHandled](), trio.Event()
+
+        def on_frames(_link: SessionLink, frames: list[Frame]) -> None:
+            if frames[0].flags or frames[0].type != FrameType.RESPONSE:
+                raise ProtocolError(f"unexpected frame type 0x{frames[0].type:02x} in place of an answer")
+            answers.append(decoded(frames[0].payload, PlacesHandled))
+            ended.set()
+
+        with suppress(Dep2pError):
+            stream = await connection.open_stream(context.protocol, timeout_s=context.limits.stream_open_timeout_s)
+            link = context.make_link(stream, LinkCalls(lambda _size: [], on_frames, lambda _link, _error: ended.set()))
+            link.start()
+            context.start(link.run)
+            link.out.put_urgent(forwarding_frame(FrameType.REQUEST, question))
+            with trio.move_on_after(self._gate.topology.timeout_s(context.limits.delivery_ack_timeout_s, 4)):
+                await ended.wait()
+            link.end(StreamClosedError("the question is over"), abort=not answers)
+        return answers[0] if answers else None
