@@ -12,8 +12,8 @@ from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
 from dep2p.base.token_bucket import TokenBucket
-from dep2p.delivery.base.admission import LogAdmission
 from dep2p.delivery.base.ages import MessageAges
+from dep2p.delivery.base.backpressure import LogAdmission
 from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.losses.gaps import DropReports, GapReports
 from dep2p.errors import SealedContentError

@@ -13,15 +13,15 @@ from dep2p.delivery.previous_release.inferred_readers import InferredReaders
 from dep2p.delivery.previous_release.misplaced import move_misplaced
 from dep2p.delivery.readers.audience import ReaderLanes
 from dep2p.delivery.readers.backfill import Backfill
+from dep2p.delivery.readers.capture_replacement import CaptureReplacement
+from dep2p.delivery.readers.discovery import ReaderDiscovery
 from dep2p.delivery.readers.eviction import evict_when_short
-from dep2p.delivery.readers.inheritance import Inheritance
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
+from dep2p.delivery.readers.member_replacement import MemberReplacement
+from dep2p.delivery.readers.offline_publishes import OfflinePublishes
 from dep2p.delivery.readers.own_table import OwnTable
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
-from dep2p.delivery.readers.succession import CaptureSuccession
-from dep2p.delivery.readers.touch import RealmTouch
-from dep2p.delivery.readers.unaddressed import UnaddressedMessages
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
@@ -66,23 +66,23 @@ class RealmReaders:
         self._links = ReaderLinks(context, host, known, pubsub.hubs)
         self.seen: SeenSubscribers = SeenSubscribers(context, pubsub, membership, known, self._links)
         self._inferred = InferredReaders(known, self._links, self.seen, captures, pubsub.hubs)
-        self.touch: RealmTouch = RealmTouch(host, membership, pubsub.hubs, self._links)
+        self.discovery: ReaderDiscovery = ReaderDiscovery(host, membership, pubsub.hubs, self._links)
         self.lanes: ReaderLanes = ReaderLanes(log, known, self.seen, membership)
         self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
-        self._unaddressed = UnaddressedMessages(log, known, self.touch, self.lanes, self._backfill)
-        inheritance = Inheritance(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
-        self._succession = CaptureSuccession(
-            log, known, self.lanes, self._backfill, inheritance, lambda: self._unaddressed.whole_since_s
+        self._unaddressed = OfflinePublishes(log, known, self.discovery, self.lanes, self._backfill)
+        member_replacement = MemberReplacement(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
+        self._capture_replacement = CaptureReplacement(
+            log, known, self.lanes, self._backfill, member_replacement, lambda: self._unaddressed.whole_since_s
         )
         # In the order of their messages: what waits for another capture is older.
-        known.subscribers += self._succession.on_listing, self._unaddressed.on_listing
+        known.subscribers += self._capture_replacement.on_listing, self._unaddressed.on_listing
         context.gaps.readers_of = lambda peer, key: known.directory.get(peer).programs_of(GapSubject.parse(key))
         self.reboot_gaps: RebootGaps = RebootGaps(context.gaps)
         known.subscribers.append(self.reboot_gaps.on_listing)
         self.finder: AudienceFinder = AudienceFinder(
             known,
-            self.touch,
-            self._succession,
+            self.discovery,
+            self._capture_replacement,
             pubsub,
             subscribers,
             captures,
@@ -103,7 +103,7 @@ class RealmReaders:
         self._links.restore()
         self.lanes.restore()
         self.lanes.clients.restore()
-        self._succession.restore()
+        self._capture_replacement.restore()
         self._unaddressed.restore()
         self._backfill.resume()
         move_misplaced(self._log, self._backfill)
@@ -125,7 +125,7 @@ class RealmReaders:
                 if not self._pubsub.hubs.is_leaf:
                     self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
                 nursery.start_soon(self._unaddressed.run)
-                nursery.start_soon(self._succession.run)
+                nursery.start_soon(self._capture_replacement.run)
                 nursery.start_soon(self._move_jobs)
                 nursery.start_soon(evict_when_short, self._log, self.known)
                 task_status.started()
@@ -143,7 +143,7 @@ class RealmReaders:
         self._inferred.on_loaded()
         self.known.discount_downtime()
         self.known.review_all()
-        self.touch.start()
+        self.discovery.start()
 
     def freeze(self) -> None:
         """Have messages go on waiting for this node's readers, because it stops."""
@@ -154,7 +154,7 @@ class RealmReaders:
 
     def _on_member(self, event: MemberEvent) -> None:
         if event.kind != "changed" and not self._links.is_complete:
-            self.touch.changed()
+            self.discovery.changed()
         is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
         if is_gone and not self._membership.topology.is_expected_back(event.peer):
             self._fail_readings(event.peer)
@@ -168,9 +168,9 @@ class RealmReaders:
     async def _meet_subscribers(self, topic: str) -> None:
         """Have the first plain publishes wait briefly, until pub/sub has a way to the readers that are up."""
         async with self._first_turn:  # concurrent publishes keep their order
-            if self.touch.is_starting:
-                await self.touch.learn(topic, _FIRST_CONTACT_S)
-            while self.touch.is_starting and self._lacks_way(topic):  # noqa: ASYNC110  (once in a life)
+            if self.discovery.is_starting:
+                await self.discovery.learn(topic, _FIRST_CONTACT_S)
+            while self.discovery.is_starting and self._lacks_way(topic):  # noqa: ASYNC110  (once in a life)
                 await trio.sleep(_POLL_S)
             if not self._first_turn.statistics().tasks_waiting:
                 self._subscribers.first_contact = None

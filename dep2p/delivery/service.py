@@ -63,8 +63,8 @@ def checked_ttl_s(ttl_s: float) -> float:
 def _why_waiting(log: MessageLog, lane: PeerSender, message: Receipt) -> str:
     if lane.lane == UNASKED_LANE:
         return "kept until a hub says who else subscribes"
-    if lane.lane != MAIN_LANE and log.succession.is_orphaned(lane):
-        return log.succession.why_waiting(lane, message)
+    if lane.lane != MAIN_LANE and log.capture_replacement.is_orphaned(lane):
+        return log.capture_replacement.why_waiting(lane, message)
     return "" if lane.link is not None else lane.last_error
 
 
@@ -460,7 +460,7 @@ class ReliableDelivery:
                 self._log.lane(self.own_peer, PRECAUTION_LANE).drop_all(DROPPED)
         if message_id is None:
             if self.topics is not None:
-                self._log.succession.give_up(peer)
+                self._log.capture_replacement.give_up(peer)
             for each in lanes:
                 dropped.drop(each, None)
             return dropped
@@ -514,7 +514,7 @@ class ReliableDelivery:
 
         def hand_over() -> None:
             while firsts:
-                self._log.succession.replayed(*firsts.popitem())
+                self._log.capture_replacement.replayed(*firsts.popitem())
 
         for entry in entries:
             if not self._log.try_append(entry):

@@ -33,7 +33,7 @@ from dep2p.storage.recorded_stores import OpenedFile
 from dep2p.tracing.shared_trace import SharedTrace
 
 if TYPE_CHECKING:
-    from dep2p.delivery.topic_sender import DeliveryTopics
+    from dep2p.delivery.topic_service import DeliveryTopics
     from dep2p.messaging.member_services import MemberServices
     from dep2p.node.network_reports import NetworkReports
     from dep2p.node.queue_names import QueueNames
@@ -196,7 +196,7 @@ class NodeServices:
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
-        from dep2p.delivery.topic_sender import DeliveryTopics
+        from dep2p.delivery.topic_service import DeliveryTopics
         from dep2p.messaging.member_services import MemberServices
         from dep2p.node.network_reports import NetworkReports
         from dep2p.node.queue_names import QueueNames

@@ -86,7 +86,7 @@ def test_clients_keep_their_lanes_through_a_restart_and_a_capture_its_one_order(
             await capture(reader)
             await trio.sleep(5)
         async with fleet.running("site", is_leaf=is_leaf) as site:
-            while not site.delivery().topics.touch.knows("a.>"):  # noqa: ASYNC110  (no client passes a backfill)
+            while not site.delivery().topics.discovery.knows("a.>"):  # noqa: ASYNC110  (no client passes a backfill)
                 await trio.sleep(1)
             for body in numbers(70):
                 await publish(site, "sensor", "a.temp", body)

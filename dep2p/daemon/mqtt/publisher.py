@@ -363,7 +363,7 @@ class RealmPublisher:
         if not sites:
             return False
         is_short = all(self._has_short_backlog(each.peer) for each in sites)
-        return is_short and self._topics.touch.knows(name)  # the client must not wait for a hub
+        return is_short and self._topics.discovery.knows(name)  # the client must not wait for a hub
 
     def _has_short_backlog(self, peer: PeerId) -> bool:
         return all(map(lt, self.backlog_of(peer), _VALUES_BACKLOG_MAX))

@@ -189,7 +189,7 @@ class SharedJobs:
 
     def has_table(self, peer: PeerId, name: str) -> bool:
         """See `BrokerRealm`."""
-        self._readers.touch.knows(name)  # a leaf gets the rows of the topics that it names
+        self._readers.discovery.knows(name)  # a leaf gets the rows of the topics that it names
         return self._known.directory.get(peer).table.version > 0
 
     def keep_copy(self, site: PeerId, text: str, job: MqttMessage) -> bool:

@@ -12,9 +12,9 @@ from msgspec import Struct, structs
 
 from dep2p.base.topic_patterns import matches
 from dep2p.delivery.readers.audience import Audience
+from dep2p.delivery.readers.capture_replacement import CaptureReplacement
+from dep2p.delivery.readers.discovery import ReaderDiscovery
 from dep2p.delivery.readers.known import KnownReaders
-from dep2p.delivery.readers.succession import CaptureSuccession
-from dep2p.delivery.readers.touch import RealmTouch
 from dep2p.gossipsub.topic_types import WaitFor
 from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address, with_kinds
 from dep2p.protocols.delivery.readers.rows import (
@@ -61,8 +61,8 @@ class AudienceFinder:
     def __init__(
         self,
         known: KnownReaders,
-        touch: RealmTouch,
-        succession: CaptureSuccession,
+        discovery: ReaderDiscovery,
+        capture_replacement: CaptureReplacement,
         pubsub: PubSub,
         subscribers: TopicReaders,
         captures: Captures,
@@ -70,9 +70,9 @@ class AudienceFinder:
     ) -> None:
         self._known = known
         self._own = known.own
-        self._touch = touch
-        self._succession = succession
-        self._inheritance = succession.inheritance
+        self._discovery = discovery
+        self._capture_replacement = capture_replacement
+        self._inheritance = capture_replacement.member_replacement
         self._pubsub = pubsub
         self._subscribers = subscribers
         self._captures = captures
@@ -81,11 +81,11 @@ class AudienceFinder:
     @property
     def version(self) -> int:
         """Grows when an audience may have changed."""
-        return self._known.directory.version + self._touch.version
+        return self._known.directory.version + self._discovery.version
 
     def of_program(self, publish: ProgramPublish) -> Audience:
         """Return the audience of a reliable publish."""
-        topic, is_in_touch = publish.topic, self._touch.knows(publish.topic)
+        topic, is_in_touch = publish.topic, self._discovery.knows(publish.topic)
         early = [
             peer for peer in (*self._subscribers.present(topic), *self.viewing(topic)) if peer not in publish.viewers
         ]
@@ -121,7 +121,7 @@ class AudienceFinder:
             wait_for=publish.wait_for,
             has_undeclared=found.has_undeclared,
             is_provisional=not is_in_touch,
-            is_learning=not is_in_touch and self._touch.is_answer_expected(),
+            is_learning=not is_in_touch and self._discovery.is_answer_expected(),
             version=self.version,
         )
 
@@ -135,7 +135,7 @@ class AudienceFinder:
         shares: BrokerShares | None,
     ) -> Audience:
         """Return the audience of an MQTT client's message. ``sites``: those whose clients are known to want it."""
-        is_in_touch = self._touch.knows(topic)
+        is_in_touch = self._discovery.knows(topic)
         viewers = self.viewing(topic)
         early = [peer for peer in self._subscribers.present(topic) if peer not in viewers] if is_in_touch else None
         members = [self._without_served_shares(each, shares) for each in self._members(topic, early, is_read_here)]
@@ -156,7 +156,7 @@ class AudienceFinder:
             is_from_client=True,
             has_undeclared=found.has_undeclared,
             is_provisional=not is_in_touch,
-            is_learning=not is_in_touch and self._touch.is_answer_expected(),
+            is_learning=not is_in_touch and self._discovery.is_answer_expected(),
             version=self.version,
         )
         return self._with_vacancies(audience, topic, replaced)
@@ -179,7 +179,7 @@ class AudienceFinder:
 
     def _with_vacancies(self, audience: Audience, topic: str, replaced: list[PeerId]) -> Audience:
         """Add the members that have gone, and whose readers nobody has taken over."""
-        captures = self._succession.vacancies(topic)
+        captures = self._capture_replacement.vacancies(topic)
         vacant = [peer for peer in dict.fromkeys([*captures, *replaced]) if peer not in audience.readers]
         if not vacant:
             return audience
@@ -206,7 +206,7 @@ class AudienceFinder:
     def reading_now(self, name: str) -> frozenset[PeerId]:
         """Return the other members that are up, and on which a program or a client reads a topic or pattern."""
         check_filter(name)
-        self._touch.knows(name)
+        self._discovery.knows(name)
         members = (each for each in self._known.members_of(name) if each.is_up)
         return frozenset(
             each.peer for each in members if any(_is_reading(row) and not row.is_capture for row in each.rows)
@@ -235,7 +235,7 @@ class AudienceFinder:
     def _members(self, topic: str, early: Collection[PeerId] | None, is_read_here: bool) -> list[TopicMember]:
         """``early``: the subscribers that pub/sub shows; None while out of touch."""
         members = {each.peer: each for each in self._known.members_of(topic)}
-        if early is not None and not self._succession.is_pending(topic):
+        if early is not None and not self._capture_replacement.is_pending(topic):
             for peer in early:
                 if peer not in members or not any(map(_explains_subscription, members[peer].rows)):
                     members[peer] = TopicMember(peer, [ReaderRow(">", ReaderKind.UNDECLARED)], is_up=True, away_s=0)

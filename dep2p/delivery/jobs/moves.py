@@ -122,7 +122,7 @@ class JobMoves:
             for entry in filter(None, entries.values()):
                 with suppress(StoreError):
                     await entry.stored()
-                    self._log.stand_ins.moved(entry.original, entry.receipts[0])
+                    self._log.moving_receipts.moved(entry.original, entry.receipts[0])
                     ended.append(entry.original)
             self._log.release(lane, ended)
 

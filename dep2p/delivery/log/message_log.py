@@ -22,14 +22,14 @@ from dep2p.delivery.base.journal import STORE_RETRY_S
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.log.bounds import LogBounds
 from dep2p.delivery.log.entry import LogEntry, SingleEntry
+from dep2p.delivery.log.moving_receipts import MovingReceipts
 from dep2p.delivery.log.recalls import ParcelRecalls
-from dep2p.delivery.log.stand_ins import StandIns
 from dep2p.delivery.losses.gaps import makes_gap
 from dep2p.delivery.losses.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
+from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH, stored_receipts
+from dep2p.delivery.sending.late_acknowledgements import UnconfirmedLosses
 from dep2p.delivery.sending.sender import HeldParcels, LaneUploads, PeerSender, window_items
-from dep2p.delivery.sending.tail import PAGE_ITEMS, REACH, stored_receipts
-from dep2p.delivery.sending.unconfirmed import UnconfirmedLosses
 from dep2p.errors import (
     DeliveryQueueFullError,
     Dep2pError,
@@ -84,7 +84,7 @@ _PREFIX_SEPARATOR: Final = b"\xff"
 
 
 class UnaddressedCopies(Protocol):
-    """See `UnaddressedMessages`."""
+    """See `OfflinePublishes`."""
 
     @property
     def is_awaited(self) -> bool: ...
@@ -95,7 +95,7 @@ class UnaddressedCopies(Protocol):
 
 
 class CaptureKeeper(Protocol):
-    """See `CaptureSuccession`."""
+    """See `CaptureReplacement`."""
 
     def keeps(self, lane: PeerSender) -> bool: ...
     def is_orphaned(self, lane: PeerSender) -> bool: ...
@@ -118,12 +118,12 @@ class MessageLog:
         self.serves_several: Callable[[PeerId, str], bool] = lambda _peer, _topic: False
         """See `MemberReaders.shares_lane`."""
         self.unaddressed: UnaddressedCopies
-        self.succession: CaptureKeeper
+        self.capture_replacement: CaptureKeeper
         self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
         self.on_failure: Callable[[Receipt], None] = lambda _message: None
         """It may find that the message `Receipt.is_spare`."""
         self.recalls: ParcelRecalls = ParcelRecalls(context)
-        self.stand_ins: StandIns = StandIns()
+        self.moving_receipts: MovingReceipts = MovingReceipts()
         self.short_of_space: WaitQueue = WaitQueue()
         """Woken when space is short for a reader that must not lose its message."""
         self.lanes: dict[str, PeerSender] = {}
@@ -205,7 +205,7 @@ class MessageLog:
         self.context.ages.store()
         for lane in list(self.lanes.values()):
             lane.stop()
-        self.stand_ins.stop()
+        self.moving_receipts.stop()
         for watcher in list(self.watchers):
             watcher.close()
         self.context.admission.admit()
@@ -469,8 +469,8 @@ class MessageLog:
         if taken and self._is_durable:  # first, because a receipt that follows a successor takes its number
             self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
         for each in taken:
-            self.stand_ins.released(each)
-            if each.copies and self.stand_ins.follow_heirs(each, self.succession.heirs(each)):
+            self.moving_receipts.released(each)
+            if each.copies and self.moving_receipts.follow_heirs(each, self.capture_replacement.heirs(each)):
                 continue
             if lane.lane == UNASKED_LANE:
                 each.state = DeliveryState.ACKNOWLEDGED
@@ -487,7 +487,7 @@ class MessageLog:
         rights = self.context.gate.rights
         if lane.lane == MAIN_LANE or rights.removal(rights.own) is not None:
             return False
-        return lane.lane in ALL_JOB_LANES or self.succession.keeps(lane)
+        return lane.lane in ALL_JOB_LANES or self.capture_replacement.keeps(lane)
 
     def fail_all(self, lane: PeerSender, reason: str) -> None:
         """Fail the messages of a member that has gone. Those that are only on disk are counted, and not listed."""
@@ -544,16 +544,19 @@ class MessageLog:
         """End a message in its lane, and have its receipt go on waiting."""
         failed = structs.replace(receipt, waiting=None)
         receipt.state, receipt.reason = DeliveryState.DELIVERED, ""
-        self.stand_ins.expect_copies(receipt)
+        self.moving_receipts.expect_copies(receipt)
         self.notify_watchers(failed, failed.state)
 
         def remove(is_passed_on: bool) -> None:
             self._remove_failed(lane, failed, is_passed_on)
-            if not (is_passed_on and self.stand_ins.follow_heirs(receipt, [lane.peer, *self.succession.heirs(failed)])):
+            if not (
+                is_passed_on
+                and self.moving_receipts.follow_heirs(receipt, [lane.peer, *self.capture_replacement.heirs(failed)])
+            ):
                 receipt.state, receipt.reason = failed.state, failed.reason
                 receipt.ended()
 
-        self.succession.take_refused(lane, failed, remove)
+        self.capture_replacement.take_refused(lane, failed, remove)
 
     def _remove_failed(self, lane: PeerSender, receipt: Receipt, is_passed_on: bool) -> None:
         self.on_failure(receipt)

@@ -14,8 +14,8 @@ from msgspec import Struct, msgpack
 
 from dep2p.delivery.arrival import Arrival, message_of_record
 from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.sending.disk_tail import PAGE_ITEMS
 from dep2p.delivery.sending.sender import READ_BYTES
-from dep2p.delivery.sending.tail import PAGE_ITEMS
 from dep2p.errors import SealedContentError, StoreError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record, encode_topic_record

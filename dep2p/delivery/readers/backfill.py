@@ -17,8 +17,8 @@ from dep2p.delivery.base.journal import STORE_RETRY_S
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.readers.client_lanes import ClientLanes
 from dep2p.delivery.receipts import Receipt, copy_of_receipt
+from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, stored_receipts
 from dep2p.delivery.sending.sender import PeerSender
-from dep2p.delivery.sending.tail import PAGE_ITEMS, stored_receipts
 from dep2p.errors import StoreError
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.headers import OwnHeader
@@ -182,12 +182,12 @@ class Backfill:
         if isinstance(rule, LateReaders) and rule.had_lapsed(waiting_record(self._log, copy.original)):
             self._context.gaps.remove_lapsed(copy.made.peer, copy.made.topic)
         if not isinstance(rule, LateCaptures | InheritingReaders):
-            self._log.stand_ins.copied(copy.original, copy.made)
+            self._log.moving_receipts.copied(copy.original, copy.made)
             return
         source, number = self._log.lane(copy.original.peer, copy.original.lane), copy.original.number
         if (held := source.core.unsettled.get(number) or source.tail.held.get(number)) is not None:
-            self._log.stand_ins.expect_copies(held)
-        self._log.stand_ins.handed_over(copy.original, copy.made)
+            self._log.moving_receipts.expect_copies(held)
+        self._log.moving_receipts.handed_over(copy.original, copy.made)
 
     async def _commit(self, plan: BackfillPlan, target: PeerSender, made: list[Receipt]) -> bool:
         realm, stamp_us = self._context.realm_id, self._context.ages.stamp_us

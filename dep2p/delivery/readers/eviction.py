@@ -25,7 +25,7 @@ async def evict_when_short(log: MessageLog, known: KnownReaders) -> None:
         lanes = [each for each in log.lanes.values() if is_of_subscribers(each.lane)]
         for lane in sorted(lanes, key=lambda each: each.size_bytes + each.tail.size_bytes, reverse=True):
             await log.context.journal.commit()
-            is_absent = not known.is_up(lane.peer) and not log.succession.keeps(lane)
+            is_absent = not known.is_up(lane.peer) and not log.capture_replacement.keeps(lane)
             if lane.backlog and is_absent and log.bounds.is_short_of_space:
                 after, looked_until[lane.key] = looked_until.get(lane.key, 0), lane.core.next_number - 1
                 await log.sweep(lane, lane.core.next_number, partial(_evict, lane), after)

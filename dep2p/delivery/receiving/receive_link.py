@@ -502,7 +502,7 @@ class ReceiveLink:
                     return
                 reason = await self._handle(number, entry, body)
             else:
-                from dep2p.delivery.receiving.single_form import single_arrival
+                from dep2p.delivery.receiving.old_publishes import single_arrival
 
                 await self._windows.topics.receive([single_arrival(self, number, headers, body)])
                 window.abandon(number)  # in case it has no verdict

@@ -18,8 +18,8 @@ from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import UNSTORED, Receipt
+from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.delivery.sending.frames import FrameWriter
-from dep2p.delivery.sending.tail import PAGE_ITEMS, REACH, DiskTail
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StreamClosedError
 from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES, PROGRAM_LANES, TOPIC_LANES, has_link, lane_key

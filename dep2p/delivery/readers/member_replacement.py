@@ -51,8 +51,8 @@ def _subscribing(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
     return tuple(each.in_state(RowState.OPEN) for each in rows if each.kind in kinds)
 
 
-class Inheritance:
-    """`CaptureSuccession` removes the old messages. ``first_seqno``: see `UnaddressedMessages.first_seqno`."""
+class MemberReplacement:
+    """`CaptureReplacement` removes the old messages. ``first_seqno``: see `OfflinePublishes.first_seqno`."""
 
     def __init__(
         self,

@@ -16,8 +16,8 @@ from dep2p.base.topic_patterns import matches
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.readers.audience import ReaderLanes
 from dep2p.delivery.readers.backfill import Backfill
+from dep2p.delivery.readers.discovery import ReaderDiscovery
 from dep2p.delivery.readers.known import KnownReaders
-from dep2p.delivery.readers.touch import RealmTouch
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import LANE_SPAN, PRECAUTION_LANE, UNASKED_LANE
@@ -68,22 +68,22 @@ def _addressed(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
     return tuple(each.in_state(RowState.OPEN) for each in kept)
 
 
-class UnaddressedMessages:
+class OfflinePublishes:
     """Sets itself as `MessageLog.unaddressed`."""
 
     def __init__(
-        self, log: MessageLog, known: KnownReaders, touch: RealmTouch, lanes: ReaderLanes, backfill: Backfill
+        self, log: MessageLog, known: KnownReaders, discovery: ReaderDiscovery, lanes: ReaderLanes, backfill: Backfill
     ) -> None:
         self._log = log
         self._context = log.context
         self._known = known
-        self._touch = touch
+        self._discovery = discovery
         self._lanes = lanes
         self._backfill = backfill
         self._period: _Period | None = None
         self._has_work = trio.Event()
         log.unaddressed = self
-        touch.on_change = self._end_if_in_touch
+        discovery.on_change = self._end_if_in_touch
 
     def restore(self) -> None:
         """Go on with the period of the last run."""
@@ -102,7 +102,7 @@ class UnaddressedMessages:
     async def run(self) -> None:
         """Remove the copies of past periods, until cancelled."""
         for name in self._period.scope if self._period is not None else ():
-            self._touch.knows(name)
+            self._discovery.knows(name)
         while True:
             self._end_if_in_touch()
             self._has_work = trio.Event()
@@ -125,7 +125,7 @@ class UnaddressedMessages:
     @property
     def is_awaited(self) -> bool:
         """Whether receipts wait for the next exchange, and a message that expires before it counts as lost."""
-        return self._touch.is_blind if self._period is None else self._period.lane == UNASKED_LANE
+        return self._discovery.is_blind if self._period is None else self._period.lane == UNASKED_LANE
 
     @property
     def whole_since_s(self) -> float:
@@ -156,7 +156,7 @@ class UnaddressedMessages:
 
     def lane_for_replay(self, topic: str) -> PeerSender:
         """Return the lane of a lost message that `lost` has prepared."""
-        self._touch.knows(topic)
+        self._discovery.knows(topic)
         lane = self.lane_for(topic)
         assert self._period is not None
         self._period.has_named = True
@@ -247,7 +247,7 @@ class UnaddressedMessages:
 
     def _end_if_in_touch(self) -> None:
         period, directory, gaps = self._period, self._known.directory, self._context.gaps
-        if period is None or not self._touch.is_complete:
+        if period is None or not self._discovery.is_complete:
             return
         self._known.review_all()
         for member in directory.within(period.scope):

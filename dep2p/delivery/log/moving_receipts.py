@@ -1,7 +1,7 @@
 """Receipts for messages that may move to other lanes: the publisher holds one that ends as the moved messages do.
 
-Invariant: a stand-in ends at most once, and its state is final. `_end` checks that, and empties `parts`, so the later
-results of those parts are ignored.
+Invariant: a moving receipt ends at most once, and its state is final. `_end` checks that, and empties `parts`, so the
+later results of those parts are ignored.
 """
 
 from collections.abc import Container, Sequence
@@ -13,7 +13,7 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
 
-class StandInReceipt(Receipt, eq=False, kw_only=True):
+class MovingReceipt(Receipt, eq=False, kw_only=True):
     """It ends when its parts decide the outcome."""
 
     needs_all: bool
@@ -55,18 +55,18 @@ class StandInReceipt(Receipt, eq=False, kw_only=True):
             self.ended()
 
 
-class StandIns:
-    """Finds the stand-in of a message for as long as a program holds it."""
+class MovingReceipts:
+    """Finds the moving receipt of a message for as long as a program holds it."""
 
     def __init__(self) -> None:
-        self._by_part: WeakValueDictionary[str, StandInReceipt] = WeakValueDictionary()
+        self._by_part: WeakValueDictionary[str, MovingReceipt] = WeakValueDictionary()
         self._copies: WeakValueDictionary[str, MessageCopies] = WeakValueDictionary()
         """By the id of a message from which a backfill may make more."""
         self._following: WeakSet[Receipt] = WeakSet()
 
-    def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> StandInReceipt:
+    def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> MovingReceipt:
         """Return the receipt to give out in place of a message's own."""
-        made = self._by_part[part.id] = StandInReceipt(
+        made = self._by_part[part.id] = MovingReceipt(
             part.head,
             part.flags,
             part.body,
@@ -84,14 +84,14 @@ class StandIns:
         return made
 
     def copied(self, original: Receipt, copy: Receipt) -> None:
-        """Have a message's stand-in wait for a copy too."""
+        """Have a message's moving receipt wait for a copy too."""
         self.handed_over(original, copy)
         if self._by_part and (found := self._by_part.get(original.id)) is not None and not found.has_ended:
             self._by_part[copy.id] = found
             found.follow(copy)
 
     def moved(self, original: Receipt, copy: Receipt) -> None:
-        """Do `copied`, and have the stand-in name the new receiver."""
+        """Do `copied`, and have the moving receipt name the new receiver."""
         if (found := self._by_part.get(original.id)) is not None and found.id == original.id and not found.has_ended:
             found.peer, found.lane, found.number = copy.peer, copy.lane, copy.number
         self.copied(original, copy)

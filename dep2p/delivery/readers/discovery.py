@@ -21,8 +21,8 @@ _STARTING_S: Final = 3.0
 _LOOK_S: Final = 0.05
 
 
-class RealmTouch:
-    """Its waits only make receipts and errors exact. A message that outlasts them goes to `UnaddressedMessages`."""
+class ReaderDiscovery:
+    """Its waits only make receipts and errors exact. A message that outlasts them goes to `OfflinePublishes`."""
 
     def __init__(self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks) -> None:
         self.version: int = 0

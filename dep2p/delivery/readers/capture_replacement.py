@@ -21,8 +21,8 @@ from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.log.record_entry import MovedEntry
 from dep2p.delivery.readers.audience import ReaderLanes
 from dep2p.delivery.readers.backfill import Backfill, waiting_record
-from dep2p.delivery.readers.inheritance import HeirClaim, Inheritance
 from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.readers.member_replacement import HeirClaim, MemberReplacement
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR, TTL_MAX_S
@@ -50,12 +50,12 @@ class _EndedCaptures(Struct, array_like=True):
     """If the member captures again: the number below which it has been given what it had refused."""
 
 
-def _stands_in(row: ReaderRow, kind: ReaderKind) -> bool:
+def _can_replace(row: ReaderRow, kind: ReaderKind) -> bool:
     return row.kind in (ReaderKind.CAPTURE, kind)
 
 
-class CaptureSuccession:
-    """Sets itself as `MessageLog.succession`. ``kept_since_s``: see `UnaddressedMessages.whole_since_s`."""
+class CaptureReplacement:
+    """Sets itself as `MessageLog.capture_replacement`. ``kept_since_s``: see `OfflinePublishes.whole_since_s`."""
 
     def __init__(
         self,
@@ -63,10 +63,10 @@ class CaptureSuccession:
         known: KnownReaders,
         lanes: ReaderLanes,
         backfill: Backfill,
-        inheritance: Inheritance,
+        member_replacement: MemberReplacement,
         kept_since_s: Callable[[], float],
     ) -> None:
-        self.inheritance = inheritance
+        self.member_replacement = member_replacement
         self._log = log
         self._context = log.context
         self._known = known
@@ -76,11 +76,11 @@ class CaptureSuccession:
         self._kept_since_s = kept_since_s
         self._ended: dict[PeerId, _EndedCaptures] = {}
         self._has_work = trio.Event()
-        log.succession = self
+        log.capture_replacement = self
 
     def restore(self) -> None:
         """Load the captures that have ended."""
-        self.inheritance.restore()
+        self.member_replacement.restore()
         self._ended = msgpack.decode(self._context.notes.get(_NOTE, b"\x80"), type=dict[PeerId, _EndedCaptures])
 
     def _save(self) -> None:
@@ -94,7 +94,7 @@ class CaptureSuccession:
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         """Give a new capture what is due at the others, and remember one that has ended."""
-        replaced = self.inheritance.on_listing(member, old, new)
+        replaced = self.member_replacement.on_listing(member, old, new)
         if old.captures == new.captures and not replaced:
             return
         for each in replaced:
@@ -139,13 +139,13 @@ class CaptureSuccession:
 
     def _is_replaced(self, ended: ReaderRow) -> bool:
         rows = (row for member in self._directory.capturing for row in self._directory.get(member).captures)
-        return any(_stands_in(row, ended.kind) and includes(row.filter, ended.filter) for row in rows)
+        return any(_can_replace(row, ended.kind) and includes(row.filter, ended.filter) for row in rows)
 
-    def _has_stand_in(self, member: PeerId, topic: str) -> bool:
+    def _has_other_capture(self, member: PeerId, topic: str) -> bool:
         had = rows_of_topic(self._ended.get(member, _EndedCaptures()).rows, topic)
         kind = min((each.kind for each in had), default=ReaderKind.CAPTURE)
         others = (rows for other, rows in self._directory.of_topic(topic).items() if other != member)
-        return any(_stands_in(row, kind) for rows in others for row in rows)
+        return any(_can_replace(row, kind) for rows in others for row in rows)
 
     def is_pending(self, topic: str) -> bool:
         """Whether a new capture of the topic would get a backfill, which no message must overtake."""
@@ -160,7 +160,7 @@ class CaptureSuccession:
         for member, ended in self._ended.items():
             rows = rows_of_topic(ended.vacant, topic)
             is_recent = self._context.ages.now_s() < ended.ended_s + TTL_MAX_S
-            if rows and is_recent and not self._has_stand_in(member, topic):
+            if rows and is_recent and not self._has_other_capture(member, topic):
                 found[member] = rows
         return found
 
@@ -176,8 +176,8 @@ class CaptureSuccession:
         """Return the `OutboxItem.last_error` of a message in an orphaned lane."""
         waiting = waiting_record(self._log, message)
         is_due = waiting.is_due_at_capture(mark_of(lane.peer))
-        lacks_capture = is_due and not self._has_stand_in(lane.peer, message.topic)
-        lacks_heir = self.inheritance.claim(lane.peer, waiting.record) is HeirClaim.AWAITED
+        lacks_capture = is_due and not self._has_other_capture(lane.peer, message.topic)
+        lacks_heir = self.member_replacement.claim(lane.peer, waiting.record) is HeirClaim.AWAITED
         return AWAITS_SUCCESSOR if lacks_heir and not lacks_capture else AWAITS_CAPTURE
 
     def is_orphaned(self, lane: PeerSender) -> bool:
@@ -203,7 +203,7 @@ class CaptureSuccession:
 
     def give_up(self, member: PeerId | None) -> None:
         """Keep no new messages for the readers of a member that has gone, or of any."""
-        self.inheritance.give_up(member)
+        self.member_replacement.give_up(member)
         for each, ended in self._ended.items():
             if member in (None, each):
                 ended.vacant = ()
@@ -216,11 +216,11 @@ class CaptureSuccession:
             for each in self._directory.capturing
             if rows_of_topic(self._directory.get(each).captures, message.topic)
         )
-        return [*captures, *self.inheritance.successors_of(message.peer)]
+        return [*captures, *self.member_replacement.successors_of(message.peer)]
 
     def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None:
         """Take a message that its member no longer captures. ``remove`` is told whether it is safe elsewhere."""
-        if self._has_stand_in(lane.peer, message.topic):
+        if self._has_other_capture(lane.peer, message.topic):
             lane.when_unpinned(partial(remove, True))
             return
         if lane.peer not in self._ended:
@@ -230,7 +230,7 @@ class CaptureSuccession:
 
         def on_stored() -> None:
             if entry.error is None:
-                self._log.stand_ins.handed_over(message, entry.receipts[0])
+                self._log.moving_receipts.handed_over(message, entry.receipts[0])
             remove(entry.error is None)
 
         entry.on_stored = on_stored
@@ -245,7 +245,7 @@ class CaptureSuccession:
             for member in list(self._ended):
                 for lane in filter(self.is_orphaned, self._lanes_of(member)):
                     await self._log.sweep(lane, lane.core.next_number, partial(self._taken_over, lane))
-                gets_new_messages = bool(self._ended[member].vacant) or self.inheritance.is_open(member)
+                gets_new_messages = bool(self._ended[member].vacant) or self.member_replacement.is_open(member)
                 if not (gets_new_messages or self._lanes_of(member)):
                     del self._ended[member]
                     self._save()
@@ -257,7 +257,7 @@ class CaptureSuccession:
         removal, own_rows = self._context.gate.rights.removal(member), self._directory.get(member).captures
         for each in page if self.is_orphaned(lane) else ():
             waiting = waiting_record(self._log, each)
-            claim = self.inheritance.claim(member, waiting.record)
+            claim = self.member_replacement.claim(member, waiting.record)
             if claim is HeirClaim.AWAITED:
                 continue
             if not waiting.is_due_at_capture(mark_of(member)):
@@ -265,7 +265,7 @@ class CaptureSuccession:
                     found.append(each)
                 elif removal is not None or lane.lane in CLIENT_LANES:
                     lane.drop_read(each, removal or "the receiver has left the realm")
-            elif self._has_stand_in(member, each.topic):
+            elif self._has_other_capture(member, each.topic):
                 found.append(each)
             elif each.number < self._ended[member].handed_back_until and rows_of_topic(own_rows, each.topic):
                 found.append(each)

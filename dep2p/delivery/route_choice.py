@@ -16,7 +16,7 @@ from dep2p.protocols.delivery.lanes import is_of_subscribers
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
-    from dep2p.delivery.forwarding.handover import Handover
+    from dep2p.delivery.forwarding.holder_choice import Handover
     from dep2p.delivery.mesh.author import MeshAuthor
 
 
@@ -111,7 +111,7 @@ class MemberRoutes:
 
     def recall(self, lane: PeerSender) -> None:
         """See `LaneUploads`."""
-        from dep2p.delivery.forwarding.handover import HOLDER_NOTE
+        from dep2p.delivery.forwarding.holder_choice import HOLDER_NOTE
 
         if HOLDER_NOTE in self._context.notes:
             self._handover_of(lane).parcels.recall(lane)
@@ -164,11 +164,11 @@ class MemberRoutes:
 
     def _may_hand_on(self, lane: PeerSender) -> bool:
         """A job moves to another worker instead."""
-        return self._is_durable and is_of_subscribers(lane.lane) and not self._log.succession.is_orphaned(lane)
+        return self._is_durable and is_of_subscribers(lane.lane) and not self._log.capture_replacement.is_orphaned(lane)
 
     def _handover_of(self, lane: PeerSender) -> "Handover":
         if self._handover is None:
-            from dep2p.delivery.forwarding.handover import Handover
+            from dep2p.delivery.forwarding.holder_choice import Handover
 
             self._handover = Handover(self._log, self._seen, self._needs_holder)
         self._handover.want(lane)

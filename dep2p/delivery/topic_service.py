@@ -18,15 +18,15 @@ from dep2p.delivery.accepting.audience_finder import BrokerShares, ProgramPublis
 from dep2p.delivery.accepting.topic_entry import PublisherParts, TopicEntry
 from dep2p.delivery.jobs.feed import JobFeed
 from dep2p.delivery.log.entry import AppendedPublishes, TopicDraft
-from dep2p.delivery.member_routes import MemberRoutes
 from dep2p.delivery.programs.feed import ProgramFeed
 from dep2p.delivery.programs.filters import ProgramFilters
 from dep2p.delivery.readers.audience import Audience
+from dep2p.delivery.readers.discovery import ReaderDiscovery
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
-from dep2p.delivery.readers.touch import RealmTouch
 from dep2p.delivery.realm_readers import RealmReaders
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.delivery.route_choice import MemberRoutes
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
 from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, NotCapturedError
@@ -45,10 +45,10 @@ from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
-    from dep2p.delivery.forwarding.hub import ParcelKeeper
+    from dep2p.delivery.forwarding.holder import ParcelKeeper
     from dep2p.delivery.mesh.author import MeshAuthor
     from dep2p.delivery.mesh.relay import MeshRelay
-    from dep2p.delivery.readers.spare_copies import SpareCopies
+    from dep2p.delivery.readers.absent_captures import SpareCopies
 
 _OWN_HEADERS_BYTES: Final = 32
 """Bytes that the single form adds to an app's headers, without the topic's name."""
@@ -99,7 +99,7 @@ class DeliveryTopics:
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
         self.readers: RealmReaders = RealmReaders(log, delivery.host, pubsub, membership, subscribers, captures)
         self.seen: SeenSubscribers = self.readers.seen
-        self.touch: RealmTouch = self.readers.touch
+        self.discovery: ReaderDiscovery = self.readers.discovery
         self._known = self.readers.known
         self._lanes = self.readers.lanes
         self._finder = self.readers.finder
@@ -141,13 +141,13 @@ class DeliveryTopics:
 
     @cached_property
     def _parcels(self) -> "ParcelKeeper":
-        from dep2p.delivery.forwarding.hub import ParcelKeeper
+        from dep2p.delivery.forwarding.holder import ParcelKeeper
 
         return ParcelKeeper(self._log, self._membership)
 
     @cached_property
     def _spare(self) -> "SpareCopies":
-        from dep2p.delivery.readers.spare_copies import SpareCopies
+        from dep2p.delivery.readers.absent_captures import SpareCopies
 
         return SpareCopies(self._log, self._captures.can_fetch, self._known)
 
@@ -260,7 +260,7 @@ class DeliveryTopics:
         from dep2p.delivery.accepting.topic_batches import append_batch
 
         ttl_s, appended = _checked_options(by), list[AppendedPublishes]()
-        if self._calls or by.critical_peers is not None or not self.touch.is_complete:
+        if self._calls or by.critical_peers is not None or not self.discovery.is_complete:
             return appended
         self._review_recent()
 
@@ -286,7 +286,7 @@ class DeliveryTopics:
                 self._pubsub.logged.check(topic, 0)
                 check_topic_length(topic, self._pubsub.params.topic_bytes_max)
                 may_have_viewers = self._finder.viewing(topic) or self._membership.announced(VIEWER_NAME)
-                if may_have_viewers or self._must_look_up_captures(publish) or not self.touch.knows(topic):
+                if may_have_viewers or self._must_look_up_captures(publish) or not self.discovery.knows(topic):
                     return None
                 audience = self._recent_audience(publish)
             self._check(audience, publish)
@@ -316,12 +316,12 @@ class DeliveryTopics:
             named = tuple(dict.fromkeys([await self._find_peer(each) for each in by.critical_peers]))
             if self._subscribers.must_connect:  # for the subscribers that only gossip reaches
                 await self._subscribers.connect(topic)
-        if not self.touch.knows(topic):
+        if not self.discovery.knows(topic):
             if hubs.is_starting:
                 await hubs.wait_while_starting()
             wants_copies = isinstance(by.wait_for, int)
             timeout_s = self._membership.topology.timeout_s(_ASK_S * (5 if wants_copies else 1), 6)
-            await self.touch.learn(topic, timeout_s, waits_again=wants_copies)
+            await self.discovery.learn(topic, timeout_s, waits_again=wants_copies)
         publish = ProgramPublish(topic, ttl_s, by.wait_for, self._is_read_here(topic, origin), named)
         if self._is_recent(publish):
             return publish
@@ -423,15 +423,15 @@ class DeliveryTopics:
         has_equals = len(audience.capturing) > 1 and not audience.named and not isinstance(audience.wait_for, int)
         if has_equals or audience.is_provisional:
             equals = [by_peer[peer] for peer in audience.capturing] if has_equals else []
-            self._log.stand_ins.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
+            self._log.moving_receipts.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
         if audience.groups and not isinstance(audience.wait_for, int):
             jobs = of_lanes[len(audience.readers) :][: len(audience.groups)]
-            receipts += map(self._log.stand_ins.make, jobs)
+            receipts += map(self._log.moving_receipts.make, jobs)
         if audience.is_provisional and (audience.wait_for == "all" or not receipts):
             unaddressed, needs_all = of_lanes[-1], audience.wait_for == "all"
             if unaddressed.lane == UNASKED_LANE:
                 receipts.append(
-                    self._log.stand_ins.make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
+                    self._log.moving_receipts.make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
                 )
         return receipts
 
@@ -440,7 +440,7 @@ class DeliveryTopics:
     async def prepare_for_client(self, topic: str) -> None:
         """On a leaf, wait a moment for the readers of a new topic, so that no later message overtakes its first."""
         if self._pubsub.hubs.is_leaf:
-            await self.touch.learn(topic, _CLIENT_ASK_S)
+            await self.discovery.learn(topic, _CLIENT_ASK_S)
 
     def audience_of_client(
         self,
