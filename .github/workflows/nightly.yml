@@ -1,0 +1,30 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-long, simulate]
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    container:
+      image: debian:12
+      options: --privileged --init --shm-size 4g  # the tests make network namespaces, and simulate disks in memory
+    steps:
+      - run: apt-get update && apt-get install -y ca-certificates git make procps python3
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # the tests run earlier releases
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$PWD"
+      # The date gives each night's sweep its own seeds.
+      - run: make ${{ matrix.target }} SEED="$(date -u +%y%m%d)000" SEEDS=500
