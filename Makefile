@@ -7,6 +7,8 @@ LOCK = .venv/bin/uv pip compile pyproject.toml --universal --python-version 3.11
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder
 # Collecting all other tests takes longer than looking for these.
 SPARK_TESTS = tests/spark $(shell grep -rl --include='*.py' --exclude-dir=spark 'mark\.spark' tests)
+# One process finds the files with such tests and compiles them, so that each worker collects only those.
+REAL := "(real or interop or fuzz) and not spark and not long"
 FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -25,15 +27,16 @@ setup-node:
 run:  ## set up, start a node and say what to type next
 	@exec $(ANY_PYTHON) packaging/run.py
 
-# The real tests wait for processes and timers, so they begin when `check` ends, while the others keep the cores busy.
+# The real tests wait for processes and timers, so they begin first. The fast ones keep all cores busy, and come last.
 test: test-tools  ## set up, then everything that CI runs
-	@$(MAKE) -j3 --output-sync --no-print-directory -o setup -o spark -o test-tools check quick test-spark test-real
+	@$(MAKE) -j3 --output-sync --no-print-directory -o setup -o spark -o test-tools test-real test-spark check quick
 
 test-changed: setup  ## a minute of checkers and tests for what is uncommitted, the last commit, or all since BASE
 	@$(PY) -m tests.changed $(if $(BASE),--base $(BASE)) $(if $(TEST_S),--seconds $(TEST_S))
 
 test-real: test-tools  ## the tests with sockets, processes and other implementations
-	$(PYTEST) -n 3 -m "(real or interop or fuzz) and not spark and not long"
+	found=$$($(PYTEST) -q --collect-only -m $(REAL)) || { echo "$$found"; exit 1; }; \
+	    $(PYTEST) -n 3 -m $(REAL) $$(echo "$$found" | sed -n 's/^\(tests.*\.py\): [0-9]*$$/\1/p')
 
 test-spark: spark  ## the tests of trace analysis, which share one Spark session
 	$(PYTEST) -m "spark and not long" $(SPARK_TESTS)

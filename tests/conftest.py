@@ -47,7 +47,7 @@ def pytest_collection() -> Generator[None, object, object]:
     """Collection makes millions of objects that last. The garbage collector would walk them all again and again."""
     with lasting_objects():
         collected = yield
-    gc.set_threshold(10_000)
+    gc.set_threshold(100_000)
     return collected
 
 

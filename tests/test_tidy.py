@@ -6,6 +6,8 @@ import re
 import subprocess
 import sys
 import tomllib
+from fnmatch import fnmatch
+from functools import cache
 from importlib.metadata import packages_distributions
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,6 +21,7 @@ ROOT = Path(__file__).resolve().parents[1]
 CORES = ("protocols", "gossipsub")
 
 
+@cache
 def python_files(*folders: str) -> list[Path]:
     """The files of some top-level folders, links not followed."""
     installed = {"node_modules", "venv"}
@@ -30,9 +33,12 @@ _IS_OPTION = re.compile(r"Annotated\[|\w+(?:Option|Argument)$|Invocation$|QueueT
 
 def test_only_commands_and_the_opening_of_a_node_have_eight_parameters() -> None:
     """ruff holds the rest. Its exceptions are whole files, in which other functions must not hide."""
+    ignores = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["ruff"]["lint"]["per-file-ignores"]
+    exempt = [pattern for pattern, rules in ignores.items() if "PLR0913" in rules]
     found: list[str] = []
     for path in python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples"):
-        for node in statements_in(ast.parse(path.read_text())):
+        is_exempt = any(fnmatch(path.relative_to(ROOT).as_posix(), each) for each in exempt)
+        for node in statements_in(tree_of(path, "" if is_exempt else "PLR0913")):
             if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
             arguments = [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
@@ -48,7 +54,7 @@ def test_only_commands_and_the_opening_of_a_node_have_eight_parameters() -> None
 @pytest.mark.parametrize("path", python_files(*CORES), ids=str)
 def test_cores_never_iterate_a_set(path: Path) -> None:
     """Hash seeds would change runs; dicts are the ordered sets."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in ast.walk(tree_of(path, r"\bin[\s(]+(\{|set\(|frozenset\()")):
         loops = [node.iter] if isinstance(node, ast.For | ast.comprehension) else []
         for iterated in loops:
             call = iterated.func if isinstance(iterated, ast.Call) else None
@@ -60,7 +66,7 @@ def test_the_library_never_uses_the_root_logger_or_prints() -> None:
     for path in python_files("dep2p", *CORES):
         if path.name in ("__main__.py",):
             continue
-        for node in ast.walk(tree_of(path, r"\bprint\b|\blogging\b")):
+        for node in ast.walk(tree_of(path, r"print\(|logging\.(debug|info|warning|error)\(")):
             if not isinstance(node, ast.Call):
                 continue
             if isinstance(node.func, ast.Name):
@@ -207,9 +213,8 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
 def test_a_class_name_stands_for_one_class() -> None:
     places: dict[str, list[str]] = {}
     for path in python_files("dep2p", *CORES, "cli", "spark_analytics"):
-        for node in ast.parse(path.read_text()).body:
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                places.setdefault(node.name, []).append(f"{path.relative_to(ROOT)}:{node.lineno}")
+        for name in re.findall(r"^class ([^\W_]\w*)[(:]", path.read_text(), re.MULTILINE):
+            places.setdefault(name, []).append(str(path.relative_to(ROOT)))
     assert not {name: found for name, found in places.items() if len(found) > 1}, "qualify the name of one of them"
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from bench.harness.processes import WorkerError
 from bench.upgrade.releases import PREVIOUS_RELEASE, export_commit
+from tests.once import made_once
 
 COMMITS = {"0.2.0": "9748b4f", "0.3.0": "acfc474e", "0.4.0": "b3a55692", "0.5.0": "861a32a0", "0.6.0": PREVIOUS_RELEASE}
 """The releases whose clients and files the tests use. Only nodes of the last one can share a realm with this tree."""
@@ -13,10 +14,9 @@ COMMITS = {"0.2.0": "9748b4f", "0.3.0": "acfc474e", "0.4.0": "b3a55692", "0.5.0"
 def tree_of(tmp_path_factory):
     """Exports a release, once. Without the git history, as in a source archive, the test is skipped."""
 
-    @functools.cache
     def export(version):
         try:
-            return export_commit(COMMITS[version], tmp_path_factory.mktemp("release"))
+            return made_once(tmp_path_factory, f"release-{version}", functools.partial(export_commit, COMMITS[version]))
         except WorkerError as error:
             pytest.skip(str(error))
 

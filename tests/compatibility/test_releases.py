@@ -78,7 +78,6 @@ def test_the_program_of_a_release_runs_unchanged(release: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.long_except("0.1.0", "0.6.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @each_release

@@ -1,25 +1,25 @@
 """The site has every page in its menu, draws its diagrams, links only to what exists, and needs no other host."""
 
 import functools
+import io
 import posixpath
 import re
-import subprocess
-import sys
 import zipfile
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
-pytestmark = [pytest.mark.real, pytest.mark.long]
+from tests.packaging.built_wheel import ROOT, SITE, built_wheel
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """The content of each file, by its name."""
-    archive = tmp_path_factory.mktemp("site") / "site.zip"
-    subprocess.run([sys.executable, ROOT / "packaging/docs_site.py", archive, "--strict"], check=True)
-    with zipfile.ZipFile(archive) as files:
+    with (
+        zipfile.ZipFile(built_wheel(tmp_path_factory)) as wheel,
+        zipfile.ZipFile(io.BytesIO(wheel.read(SITE))) as files,
+    ):
         return {name: files.read(name).decode(errors="replace") for name in files.namelist()}
 
 
