@@ -14,6 +14,7 @@ from dep2p.base.handler_path import Opening, handler_path
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import QueueInfo
+from dep2p.protocols.queues.clients.prefetch import Prefetch
 from dep2p.protocols.queues.clients.push_consumer import HandlerFailure, PushCore, failure_of
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
 
@@ -94,6 +95,11 @@ class BasePushConsumer:
             # A crash would use up the only attempt of each prefetched message.
             self.settings = replace(self.settings, cache_items=self.settings.concurrency)
         settings = self.settings
+        prefetch = None
+        # A FIFO consumer's partitions are its own anyway, and keys that wait for a retry need room in its window.
+        if settings.mode == "normal" and not settings.cache_items:
+            # Shards divide the window, and the whole backlog may be in one of them.
+            prefetch = Prefetch(settings.concurrency * max(1, len(info.shards)), settings.items_max)
         self._core = PushCore(
             settings.mode,
             concurrency=settings.concurrency,
@@ -101,6 +107,7 @@ class BasePushConsumer:
             bytes_max=settings.cache_bytes,
             attempts_max=info.max_attempts_of(self.channel) if settings.max_attempts is None else settings.max_attempts,
             backoff=settings.retry,
+            prefetch=prefetch,
         )
         return self._core
 

@@ -201,8 +201,8 @@ class ClientPushConsumer(BasePushConsumer):
         self._results_max = _RESULTS_MAX
         """The size limit of the next batch of results. It shrinks after a refusal, to isolate the malformed result."""
         self._is_sending = False
-        self._takes_no_more = False
-        """Whether the daemon must be told to stop delivering."""
+        self._told_window = 0
+        """The core's window, as the daemon knows it."""
         self._has_reports = ANYIO.waiting_tasks()
 
     # Life
@@ -212,7 +212,7 @@ class ClientPushConsumer(BasePushConsumer):
         """Consume while the block runs. When it is left, handlers that run may finish (`drain_timeout_s`) and what was
         not begun goes back at once; when the block is cancelled, so are they."""
         core = self._new_core(await self._calls.ask(QueueInfo, "GET", queue_path(self.queue)))
-        async with opened_feed(self._calls.transport, self._feed_call()) as feed, tasks() as block:
+        async with opened_feed(self._calls.transport, self._feed_call(core)) as feed, tasks() as block:
             await block.start(self._run, core, feed, block.cancel_scope)
             try:
                 yield self
@@ -272,10 +272,10 @@ class ClientPushConsumer(BasePushConsumer):
             with anyio.move_on_after(_CANCELLED_RESULTS_S, shield=True):  # it needs the link to give messages back
                 await self._ended.wait()
 
-    def _feed_call(self) -> FeedCall:
+    def _feed_call(self, core: PushCore) -> FeedCall:
         settings = self.settings
         params = {
-            "max_in_flight": str(settings.items_max),
+            "max_in_flight": str(core.window),
             "bytes_max": str(settings.cache_bytes),
             "losses": "1",
             "receipts": "1",
@@ -292,9 +292,7 @@ class ClientPushConsumer(BasePushConsumer):
         )
 
     def _stop(self, core: PushCore) -> None:
-        self._takes_no_more = True  # otherwise released messages come again at once
         self._do(core, core.stop(anyio.current_time()))
-        self._has_reports.unpark_all()
 
     async def _drain(self, core: PushCore) -> None:
         self._stop(core)
@@ -334,6 +332,8 @@ class ClientPushConsumer(BasePushConsumer):
             else:
                 for entry in effect.entries:
                     self._report(_touch(entry))
+        if self._told_window != core.window:
+            self._has_reports.unpark_all()
         if core.is_idle:
             self._quiet.unpark_all()
         at = core.next_deadline()
@@ -385,7 +385,7 @@ class ClientPushConsumer(BasePushConsumer):
             self._opened = convert(line, ConsumerOpened)
             keep_partitions(feed, self._opened)
             self._receipts = Settling(self._calls.transport, self._opened)
-            self._takes_no_more = core.is_stopping
+            self._told_window = int(feed.call.params["max_in_flight"])
             self._has_reports.unpark_all()
         elif "loss" in line:
             loss = convert(line, ConsumerLoss)
@@ -470,7 +470,7 @@ class ClientPushConsumer(BasePushConsumer):
     async def _send_all(self, core: PushCore) -> None:
         """Send results in order. Those that arrive meanwhile go into the next call."""
         while True:
-            while self._opened is None or not (self._reports or self._takes_no_more):
+            while self._opened is None or not (self._reports or self._told_window != core.window):
                 await self._has_reports.park()
             opened = self._opened
             taken = [self._reports.popleft() for _ in range(min(len(self._reports), self._results_max))]
@@ -483,12 +483,12 @@ class ClientPushConsumer(BasePushConsumer):
                 self._quiet.unpark_all()
 
     async def _send(self, core: PushCore, opened: ConsumerOpened, reports: list[_Report]) -> None:
-        if not (reports or self._takes_no_more):
+        if not reports and self._told_window == core.window:
             return
         given = SettleMessages(
             results=tuple(each.result for each in reports),
             durable=any(each.is_confirmed for each in reports),
-            max_in_flight=0 if self._takes_no_more else None,
+            max_in_flight=None if self._told_window == core.window else core.window,
             read=self._receipts.read if self._receipts is not None and opened.takes_receipts else None,
         )
         path = f"/v1/queue-consumers/{quote(opened.consumer, safe='')}/results"
@@ -501,8 +501,8 @@ class ClientPushConsumer(BasePushConsumer):
             else:
                 await self._not_sent(core, opened, reports, error)
             return
-        if given.max_in_flight == 0:  # the stop may have come during this call
-            self._takes_no_more = False
+        if given.max_in_flight is not None and self._opened is opened:
+            self._told_window = given.max_in_flight
         self._results_max = min(2 * self._results_max, _RESULTS_MAX)
         now = anyio.current_time()
         for report in reports:

@@ -129,7 +129,7 @@ class PushConsumer(BasePushConsumer):
         """Consume while the block runs. When it is left, handlers that run may finish (`drain_timeout_s`) and what was
         not begun goes back at once; when the block is cancelled, so are they."""
         core = self._new_core(await self._broker.ask(DescribeQueue(queue=self.queue)))
-        consumer = await self._open()
+        consumer = await self._open(core.window)
         failed: BaseException | None = None
         try:
             async with consumer:
@@ -147,7 +147,6 @@ class PushConsumer(BasePushConsumer):
                         yield self
                     except (Exception, KeyboardInterrupt, SystemExit) as error:  # re-raised, not in a group
                         failed = error
-                    consumer.set_ready(0)  # otherwise released messages come again at once
                     self._do(core.stop(trio.current_time()))
                     await self._wait_for_handlers(core)
                     nursery.cancel_scope.cancel()
@@ -162,13 +161,13 @@ class PushConsumer(BasePushConsumer):
         if self.error is not None:
             raise self.error
 
-    async def _open(self) -> Consumer:
+    async def _open(self, window: int) -> Consumer:
         settings = self.settings
         consumer = await self._broker.open_consumer(
             self.queue,
             self.channel,
             SubscribeOptions(
-                max_in_flight=settings.items_max,
+                max_in_flight=window,
                 from_start=settings.from_start,
                 bytes_max=settings.cache_bytes,
                 filter=settings.filter,
@@ -184,6 +183,10 @@ class PushConsumer(BasePushConsumer):
     # Effects
 
     def _do(self, effects: Iterable[Effect]) -> None:
+        core = self._core
+        assert core is not None
+        if self._consumer is not None and self._consumer.max_in_flight != core.window:
+            self._consumer.set_ready(core.window)
         given_back: list[DeliveryResult] = []
         for effect in effects:
             if isinstance(effect, StartHandler):
@@ -203,8 +206,6 @@ class PushConsumer(BasePushConsumer):
                 self._renewing.unpark()
         if given_back and self._consumer is not None:
             self._consumer.settle(given_back)
-        core = self._core
-        assert core is not None
         if core.room_items:
             self._room.unpark()
         if core.is_idle:

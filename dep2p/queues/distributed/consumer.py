@@ -83,6 +83,8 @@ class _ShardSubscription:
                 failures = 0
                 async with consumer:
                     self.consumer = consumer
+                    if consumer.max_in_flight != self._owner.ready_each():  # it has changed during the opening
+                        consumer.set_ready(self._owner.ready_each())
                     consumer.on_revoke = self._on_revoke
                     if isinstance(consumer, ExclusiveConsumer):
                         consumer.on_assigned = self._on_assigned

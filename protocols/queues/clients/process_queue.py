@@ -30,6 +30,7 @@ class ProcessQueueEntry:
     """A message that the consumer holds."""
 
     __slots__ = (
+        "arrived_at",
         "attempts",
         "check_at",
         "deadline",
@@ -46,6 +47,7 @@ class ProcessQueueEntry:
         "settle_tries",
         "size",
         "span_s",
+        "started_at",
     )
 
     def __init__(
@@ -57,6 +59,7 @@ class ProcessQueueEntry:
         """Bytes that it counts for."""
         self.attempts: int = attempts
         """This try's number: that of its delivery, and one more with each try here."""
+        self.arrived_at: float = now
         self.deadline: float = deadline
         """From then on it is another consumer's, unless it was renewed."""
         self.span_s: float = deadline - now
@@ -75,6 +78,8 @@ class ProcessQueueEntry:
         self.check_at: float = 0.0
         """The next time to look at its lease."""
         self.retry_at: float = 0.0
+        self.started_at: float = 0.0
+        """When its handler began."""
 
     def __repr__(self) -> str:
         return f"<{self.partition}/{self.seq} {self.phase.value} try {self.attempts}>"

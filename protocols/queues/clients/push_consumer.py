@@ -21,6 +21,7 @@ from itertools import count
 from typing import Final, Literal, NamedTuple
 
 from dep2p.errors import RejectMessage, RetryMessage
+from dep2p.protocols.queues.clients.prefetch import STALL_S, Prefetch
 from dep2p.protocols.queues.clients.process_queue import KeyQueue, Phase, ProcessQueue, ProcessQueueEntry
 from dep2p.protocols.queues.wire.frames import REASON_BYTES_MAX, Settle
 from dep2p.protocols.timing.backoff import Backoff
@@ -136,7 +137,7 @@ class PushCore:
     """Events in, effects out; ``now`` is monotonic seconds.
 
     ``concurrency``: handlers at once. ``items_max`` and ``bytes_max``: of what is held here. ``attempts_max``: tries of
-    a message in FIFO mode before it becomes a dead letter; 0: no limit.
+    a message in FIFO mode before it becomes a dead letter; 0: no limit. ``prefetch``: sizes the `window`.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class PushCore:
         bytes_max: int,
         attempts_max: int,
         backoff: Backoff,
+        prefetch: Prefetch | None = None,
     ) -> None:
         if concurrency < 1 or items_max < 1 or bytes_max < 1 or attempts_max < 0:
             raise ValueError("concurrency, items_max and bytes_max must be at least 1, and attempts_max at least 0")
@@ -158,6 +160,9 @@ class PushCore:
         self.bytes_max = bytes_max
         self.attempts_max = attempts_max
         self.backoff = backoff
+        self._prefetch = prefetch
+        self._review_at: float | None = None
+        """When to check how long the prefetched messages have waited."""
         self.counts: Counter[str] = Counter()
         self.queues: dict[int, ProcessQueue] = {}
         self.items: int = 0
@@ -173,6 +178,14 @@ class PushCore:
         self._owed: OrderedDict[tuple[int, int], tuple[Settle, str]] = OrderedDict()
 
     # For the shell
+
+    @property
+    def window(self) -> int:
+        """The number of messages that the queue may let it hold. Tell the queue of a change before further results, or
+        released messages come again at once."""
+        if self.is_stopping:
+            return 0
+        return self.items_max if self._prefetch is None else self._prefetch.window
 
     @property
     def room_items(self) -> int:
@@ -194,7 +207,9 @@ class PushCore:
         timers = self._timers
         while timers and not self._is_valid(timers[0]):
             heapq.heappop(timers)
-        return timers[0][0] if timers else None
+        if not timers:
+            return None
+        return timers[0][0] if self._review_at is None else min(timers[0][0], self._review_at)
 
     # Deliveries
 
@@ -219,6 +234,8 @@ class PushCore:
             self._watch(entry, now + entry.span_s * RENEW_SHARE)
             self._offer(key_queue)
             self.counts["arrived"] += 1
+        if self._prefetch is not None and self.items > self.concurrency and self._review_at is None:
+            self._review_at = now + STALL_S
         return self._go_on(now, effects)
 
     # Handlers
@@ -232,6 +249,8 @@ class PushCore:
         self.running -= 1
         key_queue.queue.running -= 1
         self.counts[outcome.value] += 1
+        if self._prefetch is not None and outcome is not Outcome.CANCELLED:
+            self._prefetch.handled(now - entry.started_at)
         if entry.phase is Phase.GONE:  # lost while it ran
             key_queue.strays -= 1
             if outcome is Outcome.DONE:
@@ -427,7 +446,22 @@ class PushCore:
                 self._offer(key_queue)
         if renew:
             effects.append(Renew(renew))
+        if self._prefetch is not None and self._review_at is not None and self._review_at <= now:
+            self._review_reserve(self._prefetch, now, effects)
         return self._go_on(now, effects)
+
+    def _review_reserve(self, prefetch: Prefetch, now: float, effects: list[Effect]) -> None:
+        """Shrink the window if handlers have become slow. At the next review, give back what exceeds it: by then, no
+        later message is on its way here that would overtake those."""
+        waiting = [entry for key_queue in self._ready if (entry := key_queue.next) is not None]
+        self._review_at = now + STALL_S if waiting else None
+        if not waiting or now < waiting[0].arrived_at + STALL_S:
+            return
+        prefetch.stalled()
+        surplus = self.items - prefetch.window
+        if surplus > 0 and now >= waiting[0].arrived_at + 2 * STALL_S:
+            self.counts["released_waiting"] += len(waiting[-surplus:])
+            self._release(waiting[-surplus:], effects)
 
     def _look_at_lease(
         self, entry: ProcessQueueEntry, now: float, renew: list[ProcessQueueEntry], effects: list[Effect]
@@ -484,6 +518,7 @@ class PushCore:
                 self._settle(entry, owed[0], effects, owed[1])
                 continue
             entry.phase = Phase.RUNNING
+            entry.started_at = now
             self.running += 1
             key_queue.queue.running += 1
             effects.append(StartHandler(entry))

@@ -288,7 +288,7 @@ def test_the_end_of_the_block_lets_handlers_finish_and_gives_the_rest_back_witho
 
         await _publish(queue, 10, 0)
         async with anyio.create_task_group() as tasks:
-            async with queue.consumer("work", handle, concurrency=1) as consumer:
+            async with queue.consumer("work", handle, concurrency=1, cache_items=10) as consumer:
                 await began.wait()
                 await until(lambda: consumer.cached == 10)
 
