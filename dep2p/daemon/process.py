@@ -273,7 +273,9 @@ class _Daemon:
             notify(config.notify_socket, "STOPPING=1\nSTATUS=draining")
             for broker in brokers:
                 await broker.stop()
-            await control.lifecycle.drain()
+            async with trio.open_nursery() as draining:
+                draining.start_soon(control.queue_consumers.wind_down, config.limits.drain_timeout_s)
+                await control.lifecycle.drain()
             control.lifecycle.stop()
             control.subscriptions.end_all()
             for each in servers:

@@ -44,6 +44,8 @@ class Consumer(ABC):
     on_revoke: Callable[[int], None] | None = None
     """Called by an exclusive consumer with a partition that it has to hand over or has lost. Start nothing more of that
     partition, and release messages that were received and not started."""
+    on_recall: Callable[[], None] | None = None
+    """Called when the broker begins to stop. Release the messages that were not started, or they lose an attempt."""
     sealing: QueueSealing | None = None
     """Opens sealed payloads for `receive_opened`; None outside of a realm."""
     is_exclusive = False

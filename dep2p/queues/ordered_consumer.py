@@ -280,6 +280,13 @@ class ExclusiveConsumer(Consumer):
     def _send_ready(self) -> None:
         self._port.ready(0 if self._liveness.is_stalled else self.max_in_flight)
 
+    def recalled(self) -> None:
+        """Give back what was not started, because the broker is stopping."""
+        self._release_unread()
+        self._flush()
+        if self.on_recall is not None:
+            self.on_recall()
+
     def _release_unread(self) -> None:
         for delivery in reversed(self._inbox):
             open_ = self._open.get((delivery.partition, delivery.seq))

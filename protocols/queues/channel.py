@@ -185,6 +185,20 @@ class Channel:
         self.queue.registry.active[self] = None
         self.wake()
 
+    def restore_hold(self, consumer: ChannelConsumer, partition: int, held: HeldMessage, deadline: float) -> bool:
+        """Before the first `pump`, let a consumer keep a message of the run before. Return whether it still could."""
+        seq = held.message.seq
+        if not self._is_open(partition, seq):
+            return False
+        position = self._positions[partition]
+        state = position.states.get(seq)
+        attempts = int(seq <= position.cursor.delivered_up_to) if state is None else state.attempts
+        if attempts != held.attempts or seq in position.restored:
+            return False
+        position.restored[seq] = None
+        consumer.restore((partition, seq), held, deadline)
+        return True
+
     def set_ready(self, consumer: ChannelConsumer, max_in_flight: int) -> None:
         """Set the number of messages that a consumer may hold; 0 pauses it."""
         consumer.max_in_flight = max_in_flight
@@ -325,6 +339,9 @@ class Channel:
 
     def _look_at(self, position: PartitionCursor, message: QueuedMessage, now: float, wall_us: int) -> bool:
         seq = message.seq
+        if seq in position.restored:
+            del position.restored[seq]
+            return False
         if 0 < message.expires_us <= wall_us and self.queue.expiry.has_expired(message.expires_us, wall_us):
             self.counts["expired"] += 1
             if self.queue.registry.trace is not None:

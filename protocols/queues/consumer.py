@@ -162,6 +162,12 @@ class ChannelConsumer:
         self.delivered += len(run.messages)
         self.staged.append(run)
 
+    def restore(self, key: tuple[int, int], held: HeldMessage, deadline: float) -> None:
+        """Hold a message that an earlier run of the broker has delivered."""
+        self.held[key] = HeldRun(key[0], {key: held.message}, held.attempts, held.first, deadline)
+        self.held_bytes += len(held.message.body)
+        self.hold_until(key, deadline)
+
     def holds(self, run: HeldRun) -> bool:
         """Whether it holds a message by just this delivery: it was not taken back, nor passed to a newer link."""
         return next(iter(run.messages), None) in self.held

@@ -10,7 +10,7 @@ from dep2p.protocols.queues.records import Cursor, CursorChange, StateRow
 class PartitionCursor:
     """The position of a channel in one partition."""
 
-    __slots__ = ("_reported", "change", "cursor", "done", "log", "read", "states", "undelivered")
+    __slots__ = ("_reported", "change", "cursor", "done", "log", "read", "restored", "states", "undelivered")
 
     def __init__(self, log: PartitionLog, cursor: Cursor) -> None:
         self.log: PartitionLog = log
@@ -22,6 +22,8 @@ class PartitionCursor:
         self.states: dict[int, StateRow] = {}
         self.undelivered: dict[int, None] = {}
         """Ready messages that were never delivered; in rising order."""
+        self.restored: dict[int, None] = {}
+        """Messages from `read` on that a consumer has kept through a restart. The reading passes over them."""
         self.change: CursorChange | None = None
         self._reported = cursor.ack_floor
         """The ack floor at the last `take_finished`."""
@@ -111,6 +113,7 @@ class PartitionCursor:
         self.done.clear()
         self.states.clear()
         self.undelivered.clear()
+        self.restored.clear()
         self.cursor.ack_floor = self.cursor.delivered_up_to = ack_floor
         self._reported = min(self._reported, ack_floor)
         self.read = ack_floor + 1

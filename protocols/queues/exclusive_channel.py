@@ -150,6 +150,14 @@ class ExclusiveChannel(Channel):
         super().attach(consumer)
         self._receivers[consumer] = None
 
+    def restore_hold(self, consumer: ChannelConsumer, partition: int, held: HeldMessage, deadline: float) -> bool:
+        if not super().restore_hold(consumer, partition, held, deadline):
+            return False
+        # A best-effort queue can have several messages of a key in flight. The later ones wait for one of them.
+        if key_of(held.message.attributes) not in self._key_queues[partition]:
+            self._takes_turn(self._positions[partition], held.message, None)
+        return True
+
     def heartbeat(
         self, consumer: ExclusiveChannelConsumer, beat: int, seen: int, held: dict[int, int], now: float
     ) -> None:

@@ -242,7 +242,8 @@ class ConsumerLoss(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A line of a consumer that asked for losses: it has lost, or is about to lose, messages that it received."""
 
     loss: Literal["revoked", "connection"]
-    """``revoked``: the partition goes to another consumer, or has gone there; begin nothing more of it.
+    """``revoked``: the partition goes to another consumer, or its broker or the daemon is stopping; release those of
+    its messages that have not begun.
     ``connection``: the connection to the queue was lost with all messages before this line; they come again."""
     partition: int | None = None
     """The partition that is revoked."""

@@ -92,7 +92,9 @@ class Settling:
         """Whether a message that was read just now is this consumer's. After a silence it asks the daemon: the program
         may have been stopped for longer than the message's time."""
         if self._takes_receipts and self.time() - self._called_s >= grace_s(timeout_s):
-            await self._report()
+            error = await self._report()
+            if isinstance(error, DaemonUnreachableError) and not error.was_sent:
+                return False  # a daemon that has stopped has given the message back
         return not (self.is_lost or self._is_stopped)
 
     async def report_read(self) -> None:
@@ -107,14 +109,15 @@ class Settling:
         self._is_stopping = True
         await self._report()
 
-    async def _report(self) -> None:
+    async def _report(self) -> Dep2pError | None:
         if self._takes_receipts and not (self.is_lost or self._is_stopped):
             try:
                 await self._call(_Round())
             except QueueConsumerClosedError:
                 self.is_lost = True
-            except Dep2pError:
-                return  # the feed reports a daemon that is gone, and the next call has the receipt
+            except Dep2pError as error:
+                return error  # the feed reports a daemon that is gone, and the next call has the receipt
+        return None
 
     async def _call(self, current: _Round) -> SettledMessages:
         read, began_s = self.read, self.time()

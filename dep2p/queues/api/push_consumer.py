@@ -175,6 +175,7 @@ class PushConsumer(BasePushConsumer):
             ),
         )
         consumer.on_lost = self._lost_all
+        consumer.on_recall = self._recalled
         if consumer.is_exclusive:
             consumer.on_revoke = self._revoked
         self._consumer = consumer
@@ -331,6 +332,11 @@ class PushConsumer(BasePushConsumer):
         core = self._core
         if core is not None and self._group is not None:
             self._do(core.stop_partition(partition, trio.current_time()))
+
+    def _recalled(self) -> None:
+        assert self._core is not None
+        for partition in list(self._core.queues):
+            self._revoked(partition)
 
     def _lost_all(self) -> None:
         core = self._core

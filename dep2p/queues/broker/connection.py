@@ -133,11 +133,12 @@ class ServedQueueLink(Link):
         return len(self._subscriptions)
 
     def drain(self) -> None:
-        """Deliver nothing more; results still count."""
+        """Deliver nothing more, and ask for prefetched messages back; results still count."""
         self._is_draining = True
-        for subscription in self._subscriptions.values():
+        for req_id, subscription in self._subscriptions.items():
             if subscription.consumer is not None:
                 subscription.consumer.set_ready(0)
+                self._put(wire.encode_settled(req_id, wire.RECALL))
 
     @property
     def is_holding(self) -> bool:
@@ -337,6 +338,8 @@ class ServedQueueLink(Link):
             for (_partition, epoch), group in by_lock.items():
                 await self._deliver(req_id, consumer, epoch, group)
             self.counters["messages_delivered"] += len(deliveries)
+            if self._is_draining:  # these were waiting for their commit
+                self._put(wire.encode_settled(req_id, wire.RECALL))
 
     async def _deliver(
         self, req_id: int, consumer: LocalConsumer, epoch: int, deliveries: list[MessageDelivery]

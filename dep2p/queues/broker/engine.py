@@ -200,6 +200,8 @@ class QueueEngine:
 
     async def aclose(self) -> None:
         """After `run`: write what was taken, close the store, and end the consumers that are left. Idempotent."""
+        if self.lost is None:
+            self.simple.store_holds()
         await self._loop.aclose()
         for consumer in list(self._consumers.values()):
             consumer.stop_because("this node is closed")
@@ -352,8 +354,10 @@ class QueueEngine:
                 records = {each: await self.call(self.store.load_partition, each) for each in queue.partition_ids}
                 with_dead = {id_: None for each in records.values() for id_, last in each.last_dead_id.items() if last}
                 dead_items = {each: await self.call(self.store.count_dead_letters, each) for each in with_dead}
+                held = await self.simple.read_held(queue)
                 self.registry.at(self.wall_us())
                 self.registry.load(queue, records)
+                self.simple.restore_holds(queue, held)
                 for channel in queue.channels.values():
                     channel.dead_items = dead_items.get(channel.id, 0)
                 self.changed()

@@ -1,11 +1,12 @@
 """The broker's side of simple consumers: receive, ack and change_invisible as calls of their own.
 
 Received messages belong to their requester (a member, or this node's programs) for their invisible duration, even if
-its connection is lost. Afterwards they are redelivered. RocketMQ calls this a simple consumer; nothing here is retried.
+its connection is lost or the broker restarts cleanly. Afterwards they are redelivered. RocketMQ calls this a simple
+consumer; nothing here is retried.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import trio
@@ -16,7 +17,17 @@ from dep2p.protocols.queues import consumer as core
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.consumer import HeldRun
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
+from dep2p.protocols.queues.message import QueuedMessage, is_damaged
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
+from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.stored_holds import (
+    HOLDS_NOTE,
+    StoredHold,
+    StoredReceiver,
+    decode_receivers,
+    encode_receivers,
+)
+from dep2p.queues.broker.inspector import readable
 from dep2p.queues.broker.interfaces import EngineCore, ReceivingEngine
 
 WAIT_MAX_S: Final = 20.0
@@ -28,6 +39,7 @@ HELD_ITEMS_MAX: Final = 16_384
 HELD_BYTES_MAX: Final = 67_108_864
 """Bytes that one receiver may hold of a channel without an acknowledgement: all of them are in memory."""
 _ATTEMPTS_REMEMBERED: Final = 512
+_READ_ITEMS: Final = 512
 
 Key = tuple[int, int]
 
@@ -249,6 +261,31 @@ class Receiver:
         self._engine.changed()
         return 0.0
 
+    def for_storing(self) -> list[StoredHold]:
+        """Describe the messages that receives have returned."""
+        now = self._engine.now()
+        attempt_ids = {each: attempt_id for attempt_id, got in self._attempts.items() for each in got}
+        return [
+            StoredHold(
+                *key, run.attempts, now - run.first, run.deadline - now, attempt_ids.get((key, run.attempts), "")
+            )
+            for key, run in self.core.held.items()
+            if run.is_out and key not in self._spare
+        ]
+
+    def restore(self, stored: StoredReceiver, messages: Mapping[Key, QueuedMessage]) -> None:
+        """Hold those messages again whose time is not over."""
+        away_s = max(0.0, (self._engine.wall_us() - stored.stopped_us) / 1e6)
+        stopped_at = self._engine.now() - away_s
+        for hold in stored.holds:
+            key = (hold.partition, hold.seq)
+            if hold.left_s <= away_s or key not in messages:
+                continue
+            held = core.HeldMessage(messages[key], hold.attempts, stopped_at - hold.age_s, is_out=True)
+            is_held = self.channel.restore_hold(self.core, hold.partition, held, stopped_at + hold.left_s)
+            if is_held and hold.attempt_id:
+                self._attempts.setdefault(hold.attempt_id, []).append((key, hold.attempts))
+
 
 class SimpleReceivers:
     """All receivers of an engine, by channel and requester."""
@@ -296,9 +333,14 @@ class SimpleReceivers:
             self._forget_idle()
             if len(self._receivers) >= self._engine.consumers_max:
                 raise QueueFullError(f"too many simple consumers (limit {len(self._receivers)}): close one")
-            self._number += 1
-            known = self._receivers[found.id, owner] = Receiver(self._engine, found, f"{owner} simple {self._number}")
+            known = self._add(found, owner)
         return known
+
+    def _add(self, channel: Channel, owner: str) -> Receiver:
+        self._number += 1
+        receiver = Receiver(self._engine, channel, f"{owner} simple {self._number}")
+        self._receivers[channel.id, owner] = receiver
+        return receiver
 
     async def known(self, namespace: str, name: str, channel: str, owner: str) -> Receiver | None:
         """Return the receiver of a channel and a requester, if it has received anything."""
@@ -312,6 +354,42 @@ class SimpleReceivers:
                 del self._receivers[key]
                 if not receiver.closed:
                     receiver.channel.detach(receiver.core, now)
+
+    # Restarts
+
+    def store_holds(self) -> None:
+        """Put what the receivers hold into the engine's last commit."""
+        by_queue: dict[tuple[str, str], list[StoredReceiver]] = {}
+        for (channel_id, owner), receiver in self._receivers.items():
+            if not receiver.closed and (holds := receiver.for_storing()):
+                queue = receiver.channel.queue
+                stored = StoredReceiver(channel_id, owner, self._engine.wall_us(), holds)
+                by_queue.setdefault((queue.namespace, queue.name), []).append(stored)
+        for name, receivers in by_queue.items():
+            self._engine.registry.queues[name].set_note(HOLDS_NOTE, encode_receivers(receivers))
+
+    async def read_held(self, queue: Queue) -> dict[Key, QueuedMessage]:
+        """Read the messages for `restore_holds`. Raises StoreError."""
+        if HOLDS_NOTE not in queue.notes:
+            return {}
+        holds = [hold for each in decode_receivers(queue.notes[HOLDS_NOTE]) for hold in each.holds]
+        found: dict[Key, QueuedMessage] = {}
+        for partition in queue.partition_ids:
+            seqs = sorted({hold.seq for hold in holds if hold.partition == partition})
+            for start in range(0, len(seqs), _READ_ITEMS):
+                rows = await self._engine.call(self._engine.store.get, partition, seqs[start : start + _READ_ITEMS])
+                found |= {(partition, each.seq): each for each in map(readable, rows) if not is_damaged(each)}
+        return found
+
+    def restore_holds(self, queue: Queue, messages: Mapping[Key, QueuedMessage]) -> None:
+        """Bring back the receivers of a queue, in the same step that loads it."""
+        if HOLDS_NOTE not in queue.notes:
+            return
+        channels = {each.id: each for each in queue.channels.values()}
+        for stored in decode_receivers(queue.notes[HOLDS_NOTE]):
+            if stored.channel_id in channels:
+                self._add(channels[stored.channel_id], stored.owner).restore(stored, messages)
+        queue.set_note(HOLDS_NOTE, None)
 
 
 def _require_strategy(channel: Channel, *, exclusive: bool) -> None:

@@ -86,6 +86,7 @@ class _ShardSubscription:
                     if consumer.max_in_flight != self._owner.ready_each():  # it has changed during the opening
                         consumer.set_ready(self._owner.ready_each())
                     consumer.on_revoke = self._on_revoke
+                    consumer.on_recall = self._on_recall
                     if isinstance(consumer, ExclusiveConsumer):
                         consumer.on_assigned = self._on_assigned
                         self._on_assigned()
@@ -119,6 +120,11 @@ class _ShardSubscription:
 
     def _on_revoke(self, _partition: int) -> None:
         self._owner.revoked(self, notified=True)
+
+    def _on_recall(self) -> None:
+        self._owner.revoked(self, notified=False)
+        if self._owner.on_recall is not None:
+            self._owner.on_recall()
 
     def _on_assigned(self) -> None:
         consumer = self.consumer

@@ -347,6 +347,10 @@ class RemoteConsumer(Consumer):
 
     def settled(self, settled: Settled) -> None:
         """Take the answer to results: taken, or some of them refused."""
+        if settled == wire.RECALL:
+            self._release_unread()
+            if self.on_recall is not None:
+                self.on_recall()
         confirmation = self._tickets.pop(settled.ticket, None)
         if confirmation is not None:
             confirmation.settled = settled

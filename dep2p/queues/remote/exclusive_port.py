@@ -11,7 +11,7 @@ from dep2p.errors import Dep2pError, QueueConsumerClosedError, StreamClosedError
 from dep2p.protocols.queues.ordering.consumer_group import Lease
 from dep2p.protocols.queues.ordering.group_member import Heartbeat
 from dep2p.protocols.queues.wire import exclusive as fenced
-from dep2p.protocols.queues.wire.frames import Delivered, DeliveryResult, Settled
+from dep2p.protocols.queues.wire.frames import RECALL, Delivered, DeliveryResult, Settled
 from dep2p.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.queues.remote.broker_directory import BrokerRoute
 from dep2p.queues.remote.consumer import RemoteConsumer
@@ -103,6 +103,8 @@ class RemotePort(RemoteConsumer):
         )
 
     def settled(self, settled: Settled) -> None:
+        if settled == RECALL:
+            self.consumer.recalled()
         on_settled = self._waiting.pop(settled.ticket, None)
         if on_settled is not None:
             on_settled(settled)

@@ -78,6 +78,10 @@ class ReadReceipts:
         """List the deliveries without a receipt, oldest first."""
         return [each.key for each in self._unread]
 
+    def unsettled(self) -> list[Key]:
+        """List the deliveries without a result, read or not."""
+        return [*self._in_hand, *self.unread()]
+
     def unread_at_timeout(self) -> list[Key]:
         """List the deliveries that cost no attempt when the client lets them time out.
 
@@ -88,6 +92,11 @@ class ReadReceipts:
         first = self._unread[0]
         was_left = first.at < self._heard_at and bool(self._in_hand)
         return self.unread()[0 if was_left or self._is_surely_unread(first) else 1 :]
+
+    def unread_at_stop(self) -> list[Key]:
+        """List the deliveries that cost no attempt when the daemon stops. A client without receipts may have begun
+        any."""
+        return self.unread_at_timeout() if self._asks_first else []
 
     def unread_at_loss(self) -> list[Key]:
         """List the deliveries that cost no attempt when the client dies: any other one may have killed it."""

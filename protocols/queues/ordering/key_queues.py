@@ -26,6 +26,9 @@ class KeyQueues:
         """The number of keys that have a queue."""
         return len(self._key_queues)
 
+    def __contains__(self, key: str) -> bool:
+        return key in self._key_queues
+
     def join(self, seq: int, key: str) -> bool:
         """Put a message at the end of its key's queue; return whether it is the head."""
         key_queue = self._key_queues.get(key)

@@ -337,6 +337,10 @@ def encode_settled(req_id: int, settled: Settled) -> bytes:
     return encode_frame(SETTLED, b"".join(parts), req_id=req_id)
 
 
+RECALL: Final = Settled(0, [], [])
+"""Says that the broker is stopping. It answers no result, so dep2p 0.6 ignores it."""
+
+
 def decode_settled(payload: bytes) -> Settled:
     """Decode the payload of a SETTLED frame."""
     if len(payload) < 8:

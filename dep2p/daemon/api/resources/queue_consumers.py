@@ -28,6 +28,8 @@ from dep2p.queues.types import MessageDelivery, SubscribeOptions
 _logger = logging.getLogger("dep2p.queues")
 _LAST_LINES_S: Final = 5.0
 """How long a closing consumer waits for its client to read the lines in flight."""
+_WIND_DOWN_S: Final = 5.0
+"""How long a stopping daemon waits for the jobs that its programs have begun. `docker stop` allows 10 s in all."""
 _BATCH_ITEMS: Final = 256
 _WITHOUT_TIMEOUT_S: Final = 1e9
 """The lease, in seconds, reported for a queue without timeouts, because JSON has no infinity."""
@@ -76,8 +78,8 @@ class ConsumerTable:
         watched.heard(call.read, results)
         if call.stop:
             watched.stop(watched.receipts.unread())
-        elif call.max_in_flight is not None and not watched.is_stopped:
-            consumer.set_ready(call.max_in_flight)
+        elif call.max_in_flight is not None:
+            watched.set_ready(call.max_in_flight)
         if not results:
             return SettledMessages(refused={}, timeouts_s={}, is_stopped=watched.is_stopped)
         # The reply to a touch has the time that is left, which only the queue knows.
@@ -107,6 +109,12 @@ class ConsumerTable:
         if refused:
             self._counts["queue_results_refused"] += len(refused)
             raise _not_held(*refused[0])
+
+    async def wind_down(self, drain_timeout_s: float) -> None:
+        """Before the daemon stops, let programs finish the jobs that they have begun, and give back the others."""
+        async with trio.open_nursery() as nursery:
+            for watched in self._consumers.values():
+                nursery.start_soon(watched.wind_down, min(drain_timeout_s, _WIND_DOWN_S))
 
     def lines(self, consuming: Consuming) -> "ConsumerLines":
         """Return the answer of a consumer."""
@@ -174,7 +182,7 @@ class ConsumerLines:
                     await self._send_all(watched, consumer_id, ending, receive, send)
                 finally:
                     self._table.remove(consumer_id)
-                    watched.release(watched.receipts.unread_at_loss())
+                    watched.disconnected()
             # The consumer is closed first: a client that does not read must not keep its partitions.
             await send({"type": "http.response.body", "body": self._last, "more_body": False})
         finally:
@@ -203,6 +211,7 @@ class ConsumerLines:
             if self._consuming.gives_losses:
                 consumer.on_lost = lambda: self._report_loss(ConsumerLoss(loss="connection"))
                 consumer.on_revoke = lambda each: self._report_loss(ConsumerLoss(loss="revoked", partition=each))
+                consumer.on_recall = lambda: self._recall(watched)
             left = self._consuming.count or sys.maxsize
             try:
                 while True:
@@ -224,6 +233,10 @@ class ConsumerLines:
                         await trio.sleep_forever()
             except Dep2pError as error:
                 await self._end(self._encode({"error": problem_of(error)}), nursery.cancel_scope)
+
+    def _recall(self, watched: WatchedConsumer) -> None:
+        for partition in dict.fromkeys(key[0] for key in watched.receipts.unsettled()):
+            self._report_loss(ConsumerLoss(loss="revoked", partition=partition))
 
     def _report_loss(self, loss: ConsumerLoss) -> None:
         """Queue a loss report, unless the same one is already queued after the last message."""

@@ -20,12 +20,19 @@ class WatchedConsumer:
         self.receipts: ReadReceipts = ReadReceipts(asks_first=asks_first)
         self.is_stopped: bool = False
         """Whether the client gets nothing more, and its unread messages went to other consumers."""
+        self._is_winding_down = False
         self._sent = trio.Event()
         self._heard = trio.Event()
+        self._wound_down = trio.Event()
+
+    def set_ready(self, max_in_flight: int) -> None:
+        """Set the client's window, unless it gets nothing more."""
+        if not (self.is_stopped or self._is_winding_down):
+            self.consumer.set_ready(max_in_flight)
 
     def send(self, deliveries: Sequence[MessageDelivery]) -> bool:
         """Note deliveries for the client. Returns False when it takes no more: they are released then."""
-        if self.is_stopped:
+        if self.is_stopped or self._is_winding_down:
             self.release([(each.partition, each.seq) for each in deliveries])
             return False
         self.receipts.sent([((each.partition, each.seq), each.deadline_s) for each in deliveries], trio.current_time())
@@ -40,6 +47,29 @@ class WatchedConsumer:
     def answered(self) -> None:
         """Note that the results of a call are applied: the consumer may end behind them."""
         self._heard.set()
+        if self._is_winding_down and not self._holds_any():
+            self._wound_down.set()
+
+    def _holds_any(self) -> bool:
+        now = trio.current_time()
+        return self.receipts.first_unread() is not None or self.receipts.busy_until(now) > now
+
+    async def wind_down(self, timeout_s: float) -> None:
+        """Deliver nothing more, ask for prefetched messages back, and wait for the results of the others."""
+        self.set_ready(0)
+        self._is_winding_down = True
+        if self.consumer.on_recall is not None:
+            self.consumer.on_recall()
+        with trio.move_on_after(timeout_s if self._holds_any() else 0):
+            await self._wound_down.wait()
+        if not self._wound_down.is_set() and (unread := self.receipts.unread_at_stop()):
+            self.stop(unread)
+            self.consumer.write_results()
+
+    def disconnected(self) -> None:
+        """Release the messages that cannot have ended the client."""
+        self.release(self.receipts.unread_at_loss())
+        self._wound_down.set()
 
     def stop(self, unread: Sequence[Key]) -> None:
         """Deliver nothing more, and release these messages."""
