@@ -34,6 +34,8 @@ _OWNER_NOTE: Final = "name-owner"
 _ROOM_WAIT_S: Final = 600.0
 """How long a publish from an outbox waits for a full queue or a failing store. A full disk has no such limit."""
 _RETRY_S: Final = 1.0
+_RIVAL_S: Final = 2.0
+"""How long the creation of a queue waits to hear of another with its name. Then the records here decide."""
 
 
 class QueueNames:
@@ -61,6 +63,7 @@ class QueueNames:
         self._changed = trio.Event()
         self._counts: Counter[str] = Counter()
         queues.on_changed = self._note_change
+        queues.find_rival = self._rival
 
     def _note_change(self) -> None:
         self._changed.set()
@@ -155,6 +158,18 @@ class QueueNames:
             _logger.info("this node now owns the name of the queue %r", name)
         else:
             _logger.info("%s owns the name of the queue %r: members reach the one here only with --peer", owner, name)
+
+    async def _rival(self, name: str) -> PeerId | None:
+        """Return another member that owns or contests the name of a queue here."""
+        if not self._is_judged(name):
+            with trio.move_on_after(_RIVAL_S):
+                return await self._owners.other_owner(name, None)
+        engine = self._store.engine
+        queue = None if engine is None else engine.registry.queues.get((self._realm_id, name))
+        if queue is not None and (owner := _other_owner(queue)):
+            return owner
+        claims = self._owners.listing(())
+        return next((each.host for each in claims if each.name == name and each.claim != "second"), None)
 
     # Finding
 

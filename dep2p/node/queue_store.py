@@ -5,7 +5,7 @@ them at once. Why: docs/design/daemon.md.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -224,6 +224,8 @@ class QueueServiceOnDemand:
         self._service: QueueService | None = None
         self._nursery: trio.Nursery | None = None
         self._serving = ExitStack()
+        self.find_rival: Callable[[str], Awaitable[PeerId | None]] | None = None
+        """See `QueueService.find_rival`."""
         self.on_changed: Callable[[], None] = lambda: None
         """Called when the service starts, and when a queue was created or deleted."""
         self._is_draining = False
@@ -238,6 +240,7 @@ class QueueServiceOnDemand:
             self._service = QueueService(
                 self._host, self._gate, self._realm_id, self._limits, ownership, rights, rng=self._rng
             )
+            self._service.find_rival = self.find_rival
             self._service.on_changed = self.on_changed
             self.on_changed()
             if self._nursery is not None:

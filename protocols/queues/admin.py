@@ -177,6 +177,8 @@ class QueueInfo(QueueSummary, frozen=True, kw_only=True):
     history_fits_s: float | None = None
     """For a capture in SQLite: the seconds of history that its disk and its bounds have room for, at the rate of the
     last hour. None if nothing has arrived in that time, or since its node started."""
+    name_owner: str = ""
+    """Only in the reply to a node's own program that creates the queue: another member that claims its name."""
 
     def max_attempts_of(self, channel: str) -> int:
         """Return the limit on deliveries of a message in that channel, which need not exist yet; 0: no limit."""

@@ -41,6 +41,14 @@ class HostedQueues(Struct, frozen=True):
     queues: tuple[HostedQueue, ...]
 
 
+def second_queue_warning(name: str, owner: str) -> str:
+    """Return what a program is told when it creates a queue whose name another member has."""
+    return (
+        f"the member {owner} also hosts a queue {name!r}. The one on this node is separate, and gets none of its "
+        f"messages. To share one queue, delete this one, and call queues.find({name!r}) instead of create"
+    )
+
+
 def chosen_host(name: str, found: Sequence[HostedQueue]) -> HostedQueue:
     """Return the queue that a name means: this node's own, else the owner's. In a failover group, a node that is up.
 
@@ -51,7 +59,8 @@ def chosen_host(name: str, found: Sequence[HostedQueue]) -> HostedQueue:
     best = [each for each in found if each.is_here] or running or claiming
     if not best:
         raise QueueNotFoundError(
-            f"no member of the realm is known to host a queue {name[:80]!r}: create it on one member, or name its host"
+            f"no member of the realm is known to host a queue {name[:80]!r}: create it on one member, or name its "
+            "host. A client with startup_wait_s waits for it"
         )
     if len(best) > 1:
         hosts = ", ".join(each.host for each in best[:8])

@@ -209,6 +209,9 @@ def create(
         owners = [each for each in await at.hosts(client) if not each.is_here]
         queues = await at.named_queues(client)
         nodes = await nodes_of(run, client, node)
+        import logging
+
+        logging.getLogger("dep2p.client").addHandler(logging.NullHandler())  # the advice below replaces its warning
         info = await (await queues.create(queue, options, access=access or None, nodes=nodes)).info()
         if owners and capture is None:
             run.advise(

@@ -11,7 +11,7 @@ QUEUE_ROWS: Final = (
         "The node has no queue of that name. Local queues and the queues of each realm and member have separate "
         "namespaces.",
         "List the queues with `dep2p queue ls` (with --realm and --peer as needed); create one with `dep2p queue "
-        "create`.",
+        "create`. Only one member creates a shared queue; programs on the others call `queues.find`.",
         404,
         EXIT_NOT_FOUND,
     ),

@@ -9,6 +9,7 @@ from typing import Final, cast
 
 import trio
 from cachetools import FIFOCache
+from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.limits import Limits
@@ -30,6 +31,7 @@ from dep2p.protocols.queues.admin import (
     CreateQueue,
     DeleteQueue,
     MayCreate,
+    QueueInfo,
     QueueRequest,
     R,
     ReadFailoverGroup,
@@ -119,6 +121,8 @@ class QueueService:
         self._consumers: dict[RemoteConsumer, None] = {}
         self._nursery: trio.Nursery | None = None
         self._is_draining = False
+        self.find_rival: Callable[[str], Awaitable[PeerId | None]] | None = None
+        """Returns another member that claims the name of one of this node's queues."""
         self.on_changed: Callable[[], None] = lambda: None
         """Called when a queue may have been created or deleted."""
         self.controller: QueueController = QueueController(
@@ -386,11 +390,20 @@ class QueueService:
         local = BrokerAdmin(self._engine, self._rights, self._realm_id, owner)
         try:
             if self.controller.handles(request):
-                return await self.controller.perform(request, local.perform, requester)
-            return await local.perform(request)
+                reply = await self.controller.perform(request, local.perform, requester)
+            else:
+                reply = await local.perform(request)
         finally:
             if isinstance(request, CreateQueue | DeleteQueue):
                 self.on_changed()
+        if isinstance(request, CreateQueue) and requester is None:
+            return cast(R, await self._with_name_owner(cast(QueueInfo, reply)))
+        return reply
+
+    async def _with_name_owner(self, created: QueueInfo) -> QueueInfo:
+        if self.find_rival is None or created.options.capture:  # the copies of a capture share their name
+            return created
+        return replace(created, name_owner=await self.find_rival(created.name) or "")
 
     # Requests to others
 

@@ -155,10 +155,12 @@ async def test_a_queue_is_created_and_consumed(ann, _bob):
 
 
 @with_clients
-async def test_consumers_and_producers(ann, _bob):
+async def test_consumers_and_producers(ann, bob):
     queues = ann.queues.of("team")
     charge, charged = recorder()
-    async with running("consumers", "concurrency=8", client=ann, charge=charge):
+    await run("consumers", ").create(", client=ann)
+    await until(lambda: bob.queues.find("orders"))
+    async with running("consumers", "concurrency=8", client=bob, charge=charge):
         await until(lambda: queues.publish("orders", b"17"))
         assert await charged.get() == b"17"
     orders = await queues.create("polled")
