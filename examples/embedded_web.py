@@ -8,6 +8,7 @@
 It needs `pip install fastapi uvicorn`. Run one worker process: a data directory belongs to one node at a time.
 """
 
+import signal
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -50,7 +51,11 @@ def make_app(data_dir: Path, realm: Realm, bootstrap: list[str]) -> FastAPI:
                 return await entries(client)
 
             await client.handlers_ready()
-            yield {"client": client}
+            try:
+                yield {"client": client}
+            except BaseException:
+                signal.raise_signal(signal.SIGTERM)  # the node has failed, and uvicorn would go on without it
+                raise
 
     app = FastAPI(title="Guest book", lifespan=lifespan)
     app.post("/entries", status_code=status.HTTP_201_CREATED)(add_entry)

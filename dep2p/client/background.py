@@ -88,15 +88,24 @@ class Background:
     keep running until the block ends, since the handlers may need them.
     """
 
-    def __init__(self, group: anyio.abc.TaskGroup | None, drain_timeout_s: float = DRAIN_TIMEOUT_S) -> None:
-        """``group``: None for a client without an event loop, which can have no handlers."""
+    def __init__(
+        self,
+        group: anyio.abc.TaskGroup | None,
+        drain_timeout_s: float = DRAIN_TIMEOUT_S,
+        *,
+        has_slow_starts: bool = False,
+    ) -> None:
+        """``group``: None for a client without an event loop, which can have no handlers. ``has_slow_starts``: whether
+        a handler may wait for long before it starts, so that a drain cancels it instead."""
+        self._has_slow_starts = has_slow_starts
         self._group = group
         self.drain_timeout_s = drain_timeout_s
         self.consumer_timeout_s: float = drain_timeout_s
         """The ``drain_timeout_s`` of consumers that are given none."""
         self.is_terminating: bool = False
         """Whether SIGTERM will kill the process after the drain."""
-        self._starting: dict[anyio.Event, None] = {}
+        self._starting: dict[anyio.Event, anyio.CancelScope | None] = {}
+        """The works that have not started, each with the scope that a drain cancels."""
         self._draining: dict[anyio.Event, tuple[anyio.CancelScope, float | None]] = {}
         self._stopping: anyio.Event | None = None
         self._stopped_at: float | None = None
@@ -143,7 +152,7 @@ class Background:
                 self._draining.pop(ended, None)
                 ended.set()
 
-        self._starting[started] = None
+        self._starting[started] = scope if drains and self._has_slow_starts else None
         if drains:
             self._draining[ended] = scope, limit_s
         group.start_soon(run)
@@ -169,6 +178,8 @@ class Background:
         """Take no new work, finish what is in hand, and send what is buffered. The time limit counts from the first
         call. Cancelling a call cancels the work in hand."""
         self.stopping.set()
+        for unstarted in filter(None, self._starting.values()):
+            unstarted.cancel()
         if self._stopped_at is None:
             self._stopped_at = anyio.current_time()
         try:

@@ -194,6 +194,9 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
         safe: those that the daemon certainly did not carry out, and those that only read. If no daemon has been reached
         at the address yet, a call fails at once. See docs/howto/restarts.md for details.
 
+        With ``startup_wait_s``, such as ``math.inf``, machines may boot in any order: ``queues.find``, and each
+        subscription, handler and consumer that starts, wait that long for their daemon, queue or capture, and log why.
+
         When the block is left, also by Ctrl-C or ``sys.exit``, handlers take no new work and get ``drain_timeout_s``
         seconds to finish; see :meth:`serve`. Cancelling the block cancels them. Under asyncio, the block may be entered
         in one task and left in another.
@@ -225,7 +228,7 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
     ) -> AsyncGenerator["Client", None]:
         """Open a client of a node that runs inside this program, on its event loop. It needs no daemon.
 
-        ``options`` are those of `Node.open`, such as ``data_dir``, ``listen`` and ``bootstrap``, and the three time
+        ``options`` are those of `Node.open`, such as ``data_dir``, ``listen`` and ``bootstrap``, and the time
         limits of :meth:`open`. The node reads no environment, and writes no file without a ``data_dir``. With one, it
         also joins the realms that a daemon or :meth:`join_realm` has stored there.
 
@@ -259,7 +262,7 @@ class Client(BaseNode[ClientReceipt, ClientStream, ClientSubscription, ClientGat
         if not drain_timeout_s >= 0:
             raise ValueError(f"drain_timeout_s must be 0 or more seconds, not {drain_timeout_s!r}")
         async with AsyncExitStack() as last, aclosing(transport), tasks() as group:
-            background = Background(group, drain_timeout_s)
+            background = Background(group, drain_timeout_s, has_slow_starts=bool(transport.watch.bounds.startup_s))
             last.callback(background.close)
             client = cls(transport, background)
             background.flushes.append(client._buffer.sent)

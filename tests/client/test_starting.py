@@ -1,8 +1,11 @@
 """Programs on several members start in any order."""
 
+import math
+
 import pytest
 import trio
 
+from dep2p.client import Client, NotCapturedError, QueueAccessError, QueueNotFoundError
 from tests.pubsub.capture.test_clients import two_clients
 
 
@@ -15,3 +18,73 @@ async def test_a_second_queue_warns_at_each_start_unless_it_is_a_copy(autojump_c
             is_warned = f"{await owner.peer_id()} also hosts a queue 'orders'" in caplog.text
             assert is_warned == ("also hosts" in caplog.text) == (client is other and not options)
             await trio.sleep(6)
+
+
+async def found(client, _queues):
+    return (await (await client.queues.find("orders")).simple_consumer("orders", "work").receive())[0]
+
+
+async def polled(_client, queues):
+    return (await queues.simple_consumer("orders", "work").receive())[0]
+
+
+async def looped(_client, queues):
+    async with queues.consume("orders", "work") as messages:
+        return await anext(messages)
+
+
+async def pushed(_client, queues):
+    sender, receiver = trio.open_memory_channel(1)
+
+    async def handle(message):
+        await sender.send(message)
+
+    async with queues.consumer("orders", "work", handle):
+        return await receiver.receive()
+
+
+async def durable(client, _queues):
+    async with client.subscribe("shop.>", durable="audit") as messages:
+        return await anext(messages)
+
+
+@pytest.mark.parametrize("read", [found, polled, looped, pushed, durable])
+async def test_a_reader_waits_for_its_queue_as_long_as_it_is_told(autojump_clock, caplog, read):
+    async def start_late(broker):
+        await trio.sleep(30)
+        await broker.queues.of("team").create("orders", {"capture": "shop.>"})
+        await broker.queues.of("team").create_channel("orders", "work")
+        await broker.publish_reliably("shop.placed", b"17")
+
+    async with two_clients(startup_wait_s=20) as (broker, worker), trio.open_nursery() as nursery:
+        queues = worker.queues.at(await broker.peer_id())
+        nursery.start_soon(start_late, broker)
+        with pytest.raises((QueueNotFoundError, NotCapturedError)):
+            await read(worker, queues)
+        assert caplog.text.count(" waits: ") == 1
+        assert (await read(worker, queues)).body == b"17"
+
+
+async def test_a_refused_right_is_not_waited_for(autojump_clock):
+    async with two_clients(startup_wait_s=math.inf) as (broker, worker):
+        await broker.queues.of("team").create("orders", {"capture": "shop.>"}, access={"consume": "owner"})
+        for read in (polled, looped, pushed, durable):
+            with trio.fail_after(30), pytest.raises(QueueAccessError):
+                await read(worker, worker.queues.at(await broker.peer_id()))
+
+
+async def test_a_handler_that_still_waits_does_not_delay_the_end(autojump_clock, caplog):
+    async with two_clients(startup_wait_s=math.inf) as (client, _other):
+
+        @client.on_message("shop.>", durable="audit")
+        async def audit(message): ...
+
+        await trio.sleep(5)
+    assert " waits: " in caplog.text and "did not finish" not in caplog.text
+
+
+@pytest.mark.parametrize("wait_s", [-1, math.nan])
+async def test_a_wrong_wait_is_refused(wait_s, tmp_path):
+    with pytest.raises(ValueError, match="startup_wait_s"):
+        async with Client.open(data_dir=tmp_path, startup_wait_s=wait_s):
+            pass

@@ -38,6 +38,7 @@ from dep2p.client.queues.anyio_library import ANYIO
 from dep2p.client.queues.calls import BrokerCalls, channel_path, is_malformed, queue_path
 from dep2p.client.queues.consumer import ClientQueueMessage, Settling, keep_partitions
 from dep2p.client.reconnection.feeds import Feed, FeedCall, opened_feed
+from dep2p.client.reconnection.outages import repeated_at_startup
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.topic_types import Lagged
@@ -211,7 +212,9 @@ class ClientPushConsumer(BasePushConsumer):
     async def working(self) -> AsyncGenerator["ClientPushConsumer", None]:
         """Consume while the block runs. When it is left, handlers that run may finish (`drain_timeout_s`) and what was
         not begun goes back at once; when the block is cancelled, so are they."""
-        core = self._new_core(await self._calls.ask(QueueInfo, "GET", queue_path(self.queue)))
+        describe = partial(self._calls.ask, QueueInfo, "GET", queue_path(self.queue))
+        what = f"the consumer of queue {self.queue!r}"
+        core = self._new_core(await repeated_at_startup(self._calls.transport.watch, what, describe))
         async with opened_feed(self._calls.transport, self._feed_call(core)) as feed, tasks() as block:
             await block.start(self._run, core, feed, block.cancel_scope)
             try:

@@ -4,11 +4,12 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, Protocol
 
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.client.models import FeedInterrupted, FeedResumed
-from dep2p.client.reconnection.outages import DaemonWatch, Outages, repeated
+from dep2p.client.reconnection.outages import DaemonWatch, Outages, repeated, repeated_at_startup
 from dep2p.client.reconnection.recovery import RecoveryTask
 from dep2p.errors import Dep2pError
 
@@ -203,7 +204,8 @@ class Feed:
 async def opened_feed(transport: FeedTransport, call: FeedCall) -> AsyncGenerator[Feed, None]:
     """Open a feed for the block. Raises what the call raises."""
     feed = Feed(transport, call)
-    await repeated(transport.watch, feed.open, lambda _error: True)
+    opening = partial(repeated, transport.watch, feed.open, lambda _error: True)
+    await repeated_at_startup(transport.watch, call.name, opening)
     try:
         feed.watch_connection()
         yield feed

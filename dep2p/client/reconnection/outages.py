@@ -49,6 +49,9 @@ NOT_NOW: Final = frozenset(
 )
 """Error codes after which an established feed retries. Any other code ends it: the call would fail again."""
 
+_NOT_YET: Final = (NOT_NOW - {"D5012"}) | {"D5009", "D5019", "D5201"}
+"""Codes after which a starting reader may wait: also for a member that is still starting, a capture, or a queue."""
+
 _PEER_RESTARTS: Final = frozenset({"D4001", "D4002", "D5003", "D5009", "D5017", "D5018", "D6001"})
 """Codes of the errors that a request gets while the daemon that serves it stops, is down, or waits for its programs."""
 
@@ -60,8 +63,12 @@ class ReconnectBounds(Struct, frozen=True):
     """Seconds for which a subscription, handler, consumer or session waits; 0: it ends at once."""
     call_s: float = 0.0
     """Seconds for which a call that is safe to repeat is made again; 0: it fails at once."""
+    startup_s: float = 0.0
+    """Seconds for which a reader that starts waits for what it reads; 0: it fails at once."""
 
     def __post_init__(self) -> None:
+        if not self.startup_s >= 0:
+            raise ValueError(f"startup_wait_s must be 0 or more seconds, not {self.startup_s}")
         if not (self.feed_s >= 0 and self.call_s >= 0):
             raise ValueError(f"seconds to reconnect must be 0 or more, not {self.feed_s} and {self.call_s}")
 
@@ -73,6 +80,8 @@ class ReconnectOptions(TypedDict, total=False):
     """As `ReconnectBounds.feed_s`."""
     call_reconnect_s: float
     """As `ReconnectBounds.call_s`."""
+    startup_wait_s: float
+    """How long ``queues.find`` and a reader that starts wait for their daemon, queue or capture; 0 by default."""
     drain_timeout_s: float
     """How long handlers get to finish when the client ends; 10 by default."""
 
@@ -82,7 +91,9 @@ def reconnect_bounds(**options: Unpack[ReconnectOptions]) -> ReconnectBounds:
     if unknown := options.keys() - ReconnectOptions.__annotations__.keys():
         known = ", ".join(ReconnectOptions.__annotations__)
         raise TypeError(f"Client.open() does not accept {', '.join(sorted(unknown))}: its other options are {known}")
-    return ReconnectBounds(options.get("reconnect_s", math.inf), options.get("call_reconnect_s", 0.0))
+    return ReconnectBounds(
+        options.get("reconnect_s", math.inf), options.get("call_reconnect_s", 0.0), options.get("startup_wait_s", 0.0)
+    )
 
 
 class DaemonWatch:
@@ -235,6 +246,31 @@ class Outages:
             _logger.warning("%s has resumed", one_line(self.feed))
         self._watch.report(change)
         return change
+
+
+async def repeated_at_startup(watch: DaemonWatch, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
+    """Make a call, and make it again for ``startup_s`` while something that it needs is not there. Log each reason."""
+    if not watch.bounds.startup_s:  # a call without an event loop has no clock
+        return await attempt()
+    until_s = anyio.current_time() + watch.bounds.startup_s
+    logged: set[str] = set()
+    tries = 0
+    while True:
+        try:
+            result = await attempt()
+        except Dep2pError as error:
+            code = code_of(error)
+            if code not in _NOT_YET or watch.is_closed or anyio.current_time() >= until_s:
+                raise
+            if code not in logged:
+                logged.add(code)
+                _logger.warning("%s waits: %s (%s)", one_line(what), one_line(str(error)), code)
+        else:
+            if logged:
+                _logger.warning("%s has resumed", one_line(what))
+            return result
+        tries += 1
+        await anyio.sleep_until(min(until_s, anyio.current_time() + _BACKOFF.jittered(tries, entropy.rng())))
 
 
 async def repeated_while_peer_restarts(

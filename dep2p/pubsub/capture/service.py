@@ -157,11 +157,13 @@ class Captures:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""
-        unregister = self._messaging.on_request(HISTORY_REQUEST, self._answer, concurrency=_REQUESTS_MAX)
+        serving = ExitStack()
         self._store.captures[self._realm_id] = self
         try:
             async with shared_nursery(self._serve_in):
                 await self.review()
+                # Not earlier: a reader would take a capture that is still loading for a refusal, and give up.
+                serving.callback(self._messaging.on_request(HISTORY_REQUEST, self._answer, concurrency=_REQUESTS_MAX))
                 task_status.started()
                 while True:
                     self._needs_review = trio.Event()
@@ -172,7 +174,7 @@ class Captures:
                     self._compare_clocks()
         finally:
             del self._store.captures[self._realm_id]
-            unregister()
+            serving.close()
 
     def _compare_clocks(self) -> None:
         """Let the members confirm a leap of this node's clock, for which expiry waits."""

@@ -4,7 +4,7 @@ import asyncio
 import re
 import signal
 import sqlite3
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -297,3 +297,35 @@ async def test_a_subscriber_sees_its_daemon_stop(daemon):
         await until(client.topics)
         await client.admin.shutdown()
         assert (await printed.receive())[0] == "the daemon is down:"
+
+
+@with_clients
+async def test_a_web_application_ends_with_its_subscriber(_ann, _bob):
+    import uvicorn
+    from fastapi import FastAPI
+
+    clients = asyncio.Queue()
+    handle, handled = recorder()
+
+    @asynccontextmanager
+    async def opened(**options):
+        async with embedded(MemoryNetwork(), Realm.generate("team"), **options) as client:
+            clients.put_nowait(client)
+            yield client
+
+    page = await run("handlers", "def lifespan", Client=SimpleNamespace(open=opened), handle=handle)
+    server = uvicorn.Server(uvicorn.Config(FastAPI(lifespan=page.lifespan), port=0, log_config=None, ws="none"))
+    signals = []
+    before = signal.signal(signal.SIGTERM, lambda number, _frame: signals.append(number))
+    try:
+        serving = asyncio.create_task(server.serve())
+        client = await clients.get()
+        await client.queues.of("team").create("events", {"capture": "shop.>"})
+        await client.publish_reliably("shop.placed", b"17")
+        await handled.get()
+        with suppress(dep2p.Dep2pError):
+            await client.leave_realm("team")
+        await serving
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert signals == [signal.SIGTERM]
