@@ -51,6 +51,23 @@ groups:
         annotations:
           summary: "A message of {{ $labels.queue }}/{{ $labels.channel }} has been due for more than 15 minutes."
           description: "`dep2p queue consumers {{ $labels.queue }} {{ $labels.channel }}` shows who holds messages. Add consumers, or raise the channel's rate."
+      - alert: Dep2pDurableNameFallsBehind
+        expr: max by (realm, queue, reader, id) (dep2p_durable_oldest_seconds) > 900
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A message of {{ $labels.queue }} has waited for {{ $labels.reader }} for more than 15 minutes."
+          description: "Start its program, or delete the name with `dep2p queue durable rm`."
+      - alert: Dep2pMqttSessionFallsBehind
+        # Devices may sleep with a few commands waiting.
+        expr: dep2p_mqtt_session_lag > 100
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages pile up for the MQTT client {{ $labels.client }}."
+          description: "Start the client, or end its session if it will not return."
       - alert: Dep2pChannelRedelivers
         expr: rate(dep2p_channel_redelivered_total[10m]) > 0.2 * rate(dep2p_channel_delivered_total[10m])
         for: 15m

@@ -1,5 +1,5 @@
 # For `promtool test rules`: each alert fires for the instance `bad`, and none for `good`.
-rule_files: [../../packaging/prometheus/node.rules.yml]
+rule_files: [../../packaging/prometheus/node.rules.yml, ../../packaging/prometheus/queues.rules.yml]
 tests:
   - interval: 1m
     input_series:
@@ -73,3 +73,15 @@ tests:
           - { labels: '{alertname="Dep2pFinding",kind="disk",severity="warning"}', value: 1 }
           - { labels: '{alertname="Dep2pMemberFinding",member="north",kind="store",severity="critical"}', value: 1 }
       - { expr: ALERTS, eval_time: 8m, exp_samples: [] }
+  - interval: 1m
+    input_series:
+      - { series: 'dep2p_durable_oldest_seconds{reader="bad"}', values: '0+60x70' }
+      - { series: 'dep2p_durable_oldest_seconds{reader="good"}', values: '5x70' }
+      - { series: 'dep2p_mqtt_session_lag{client="bad"}', values: '200x70' }
+      - { series: 'dep2p_mqtt_session_lag{client="good"}', values: '3x70' }
+    promql_expr_test:
+      - expr: count by (alertname, reader, client) (ALERTS{alertstate="firing"})
+        eval_time: 65m
+        exp_samples:
+          - { labels: '{alertname="Dep2pDurableNameFallsBehind",reader="bad"}', value: 1 }
+          - { labels: '{alertname="Dep2pMqttSessionFallsBehind",client="bad"}', value: 1 }

@@ -4,13 +4,14 @@ A reset or deletion is a save under a higher epoch. It therefore ends a subscrip
 the earlier positions at other capturing members.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
 from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import ProtocolError, QueueMessageNotFoundError
 from dep2p.protocols.capture.position import Position, Step
+from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.capture.wire import SavedPosition, decode, encode
 from dep2p.protocols.queues.operations.durables import DurableInfo, DurablePage
 from dep2p.protocols.queues.queue import Queue
@@ -29,6 +30,14 @@ _Tail = dict[str, list[tuple[Step, float]]]
 """The latest messages by topic, each with the time at which it was stored."""
 
 
+class NameBacklog(NamedTuple):
+    """A name, and where its unread messages begin."""
+
+    info: DurableInfo
+    search_after: list[int]
+    """Rising numbers, behind each of which the next message of its topics is unread."""
+
+
 class DurableNames:
     """The durable names of one loaded queue. Its calls raise StoreError."""
 
@@ -41,22 +50,45 @@ class DurableNames:
         self._log = queue.logs[queue.partition_ids[0]]
         self._positions = positions
         self._log_id = log_id
+        self.messages_read: int = 0
+        """The messages that were read in order to count lags."""
+
+    def state(self) -> object:
+        """Return a value that changes whenever a lag may have."""
+        return self._log.trimmed, self._log.visible, summary(self._positions.keys)
 
     async def page(self, after: str) -> DurablePage:
         """Describe the names whose ids follow ``after``."""
         ids = sorted(each for each in self._positions.ids() if each > after)
-        notes = {each: note for each in ids[:_PAGE_NAMES] if (note := self._positions.by_id(each))}
-        tail: _Tail | None = None
+        found = tuple(each.info for each in await self._backlogs(ids[:_PAGE_NAMES]))
+        return DurablePage(durables=found, after=ids[_PAGE_NAMES - 1] if len(ids) > _PAGE_NAMES else "")
+
+    async def backlogs(self) -> list[NameBacklog]:
+        """Describe all names."""
+        return await self._backlogs(self._positions.ids())
+
+    async def _backlogs(self, ids: list[str]) -> list[NameBacklog]:
+        notes = {each: note for each in ids if (note := self._positions.by_id(each))}
+        tail: _Tail = {}
         start = self._tail_start()
-        found: list[DurableInfo] = []
+        read_after = self._log.visible
+        found: list[NameBacklog] = []
         for name_id, note in notes.items():
             await trio.lowlevel.checkpoint()
             position, topic = _position_of(note), note.topic or self._queue.options.capture
             cursor = max(position.cursors.get(self._log_id, 0), self._log.trimmed)
             lag, is_partial = sum(high - low + 1 for low, high in self._stored_after(cursor)), False
+            search_after = [cursor] if lag else []
             if lag and (position.log != self._log_id or topic != self._queue.options.capture):
-                tail = await self._tail(start) if tail is None else tail
-                lag, is_partial = self._lag(tail, topic, position, cursor), cursor < start
+                if max(start, cursor) < read_after:  # for a name that is nearly up to date, that is little
+                    await self._extend_tail(tail, max(start, cursor), read_after)
+                    read_after = max(start, cursor)
+                unread = self._unread(tail, topic, position, cursor)
+                lag, is_partial = len(unread), cursor < start
+                # The cursor says nothing about a name that reads another copy.
+                search_after = [cursor] if is_partial and position.log in (0, self._log_id) else []
+                if unread:
+                    search_after.append(min(unread) - 1)
             info = DurableInfo(
                 id=name_id,
                 name=note.name,
@@ -69,8 +101,8 @@ class DurableNames:
                 is_lag_partial=is_partial,
                 is_overtaken=await self._is_overtaken(topic, position),
             )
-            found.append(info)
-        return DurablePage(durables=tuple(found), after=ids[_PAGE_NAMES - 1] if len(ids) > _PAGE_NAMES else "")
+            found.append(NameBacklog(info, search_after))
+        return found
 
     async def _is_overtaken(self, topic: str, position: Position) -> bool:
         log, cursor = self._log_id, position.cursors.get(self._log_id)
@@ -93,27 +125,26 @@ class DurableNames:
             room -= high - low + 1
         return self._log.trimmed
 
-    async def _tail(self, after: int) -> _Tail:
-        tail: _Tail = {}
-        end = self._log.visible
+    async def _extend_tail(self, tail: _Tail, after: int, end: int) -> None:
         while after < end and (
             page := await self._engine.inspector.page(self._log, after + 1, _READ_ITEMS, _READ_BYTES)
         ):
             after = page[-1].seq
+            self.messages_read += len(page)
             for stored in page:
-                if envelope := captured_envelope(stored):
+                if stored.seq <= end and (envelope := captured_envelope(stored)):
                     stream, seqno, topic = identify(envelope)
                     step = Step(self._log_id, stored.seq, stream, seqno)
                     tail.setdefault(topic, []).append((step, first_stored_us(stored) / 1e6))
-        return tail
 
-    def _lag(self, tail: _Tail, topic: str, position: Position, cursor: int) -> int:
+    def _unread(self, tail: _Tail, topic: str, position: Position, cursor: int) -> list[int]:
         since_s = 0.0 if self._log_id in position.cursors else position.since_s
-        return sum(
-            step.seq > cursor and at_s >= since_s and not position.is_repeat(step.log, step.author, step.seqno)
+        return [
+            step.seq
             for name in (filter(matcher(topic), tail) if has_wildcard(topic) else [topic])
             for step, at_s in tail.get(name, ())
-        )
+            if step.seq > cursor and at_s >= since_s and not position.is_repeat(step.log, step.author, step.seqno)
+        ]
 
     async def move(self, durable: str, to: str | float | None) -> None:
         """Move a name to a position of the log, or with None delete it. Raises QueueMessageNotFoundError."""

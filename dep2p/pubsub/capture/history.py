@@ -42,6 +42,7 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import ReadMarks
 from dep2p.protocols.queues.recent import RecentMessages
 from dep2p.pubsub.capture.damage import LogDamage
+from dep2p.pubsub.capture.durable_lags import DurableLags
 from dep2p.pubsub.capture.durable_names import DurableNames
 from dep2p.pubsub.capture.envelope import captured_envelope, describe, first_stored_us, headers_in
 from dep2p.pubsub.capture.index_file import IndexFile, PageKind
@@ -105,6 +106,7 @@ class History:
         queue.on_shown = self._shown
         self._last_saved = 0
         self.names: DurableNames = DurableNames(engine, queue, self.positions, self._id, self.copy)
+        self.lags: DurableLags = DurableLags(queue, self.names, self._search, engine.wall_us)
         self._last = LastValues(CapturedVersion.is_earlier) if queue.options.capture_last else LastOfHistory()
         self._indexing = trio.Lock()
         self._replaced: deque[tuple[float, int, str]] = deque()
@@ -140,6 +142,7 @@ class History:
         """Serve until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow)
+            nursery.start_soon(self.lags.run)
             if self.upkeep is not None:
                 nursery.start_soon(self.upkeep.run)
                 nursery.start_soon(self._keep_last_values)

@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import CopyInfo
     from dep2p.protocols.queues.aging.retention import ShortHistory
     from dep2p.protocols.queues.queue import Queue
+    from dep2p.pubsub.capture.durable_lags import DurableLag
     from dep2p.pubsub.capture.history import History
     from dep2p.pubsub.capture.reader import Reader
     from dep2p.pubsub.capture.recorder import Recorder
@@ -225,6 +226,10 @@ class Captures:
     def conditions(self) -> list[CaptureCondition]:
         """Describe the queues of this node."""
         return [each.history.condition() for each in self._running.values()]
+
+    def durable_lags(self) -> "list[DurableLag]":
+        """Return the lag of each durable name in this node's queues."""
+        return [lag for each in self._running.values() for lag in each.history.lags.latest()]
 
     def durable_waits(self) -> list[tuple[str, float]]:
         """Return the name of each durable subscription here, and the seconds that it has waited for its program."""

@@ -5,6 +5,8 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,13 +14,16 @@ from dep2p.api.control.monitor import Attention
 from dep2p.base.limits import Limits
 from dep2p.config.loader import load_config
 from dep2p.daemon.api.app import all_routes
+from dep2p.daemon.api.metrics import collector
 from dep2p.daemon.api.metrics.catalog import CATALOG
+from dep2p.daemon.api.metrics.readers import reader_metrics
 from dep2p.deprecated.routes import ROUTES as OLD_ROUTES
 from dep2p.errors.codes import ERRORS, error_info, find
 from dep2p.host.certificate_dates import CertificateDates
 from dep2p.protocols.queues.flow.schedule import Timing
 from dep2p.protocols.queues.operations.offsets import FindOffsets
 from dep2p.protocols.queues.options import QueueOptions
+from dep2p.pubsub.capture.durable_lags import DurableLag
 from generators.metrics import reference_markdown as metrics_markdown
 from generators.routes import reference_markdown as routes_markdown
 from generators.settings import reference_markdown
@@ -33,7 +38,20 @@ def test_the_configuration_page_is_made_from_the_code() -> None:
     assert page == reference_markdown(), "run `make generate`"
 
 
-def test_every_metric_is_documented_and_every_documented_one_is_there(served: Served) -> None:
+def _with_lagging_readers():
+    """Return a daemon with one reader of each kind that the fake node lacks."""
+    control = Mock()
+    control.node.realms.return_value = [SimpleNamespace(name="team", realm_id="team")]
+    control.node.delivery().oldest.return_value = [SimpleNamespace(peer=ANN, backlog=2)] * 2
+    control.node.services().captures.durable_lags.return_value = [
+        DurableLag("events", SimpleNamespace(name="audit", id="1", lag=3), 1.0, False)
+    ]
+    control.mqtt.clients.return_value = [SimpleNamespace(client_id="lock", persistent=True, backlog=5)]
+    return control
+
+
+def test_every_metric_is_documented_and_every_documented_one_is_there(served: Served, monkeypatch) -> None:
+    monkeypatch.setattr(collector, "reader_metrics", lambda _control: reader_metrics(_with_lagging_readers()))
     served.control.certificate_dates = lambda: CertificateDates(ROOT / "control.crt", 0, 1)
     served.control.findings = (Attention(kind="disk", level="warn", text="", todo="", table="log"),)
     served.node.membership(None).announced = lambda _kind: {"0.6.0 1 914 480 delays": [ANN]}
@@ -48,6 +66,8 @@ def test_every_metric_is_documented_and_every_documented_one_is_there(served: Se
         text = served.http.get("/metrics").text
     there = {name: kind for name, kind in re.findall(r"^# TYPE (dep2p_\w+) (\w+)$", text, re.M)}
     assert set(re.findall(r"dep2p_\w+", (ROOT / "packaging/prometheus/queues.rules.yml").read_text())) <= set(there)
+    assert f'dep2p_outbox_lag{{peer="{ANN}",realm="team"}} 4.0' in text
+    assert 'dep2p_mqtt_session_lag{client="lock"} 5.0' in text
     page = (ROOT / "docs/reference/metrics.md").read_text()
     assert page == metrics_markdown(), "run `make generate`"
     rows = re.findall(r"^\| `(dep2p_\w+)` \| (\w+) \| ([^|]*)\|", page, re.M)

@@ -26,6 +26,9 @@ CATALOG: Final = {
     "dep2p_connections": MetricInfo("Open connections to peers.", ("direction",)),
     "dep2p_peers": MetricInfo("Connected peers."),
     "dep2p_peer_paths": MetricInfo("Connected peers by their best path: `direct` or `relayed`.", ("path",)),
+    "dep2p_outbox_lag": MetricInfo(
+        "Reliable messages that a member, such as a capturing one, has not confirmed, if any.", ("realm", "peer")
+    ),
     "dep2p_outbox_messages": MetricInfo(
         "Reliable messages that are `waiting`, or have `failed` and are kept.", ("realm", "state")
     ),
@@ -78,6 +81,10 @@ CATALOG: Final = {
         "Runs of schedules: `published` or `missed`.", ("realm", "queue", "result")
     ),
     "dep2p_queue_schedule_late_seconds": MetricInfo("How long a run has been overdue.", _QUEUE),
+    "dep2p_durable_lag": MetricInfo(
+        "Captured messages that a durable name has not handled, as in `dep2p queue durable ls`.", (*_JOB, "id")
+    ),
+    "dep2p_durable_oldest_seconds": MetricInfo("The age of the oldest of them; 0 without any.", (*_JOB, "id")),
     "dep2p_queue_job_lag": MetricInfo("Stored messages that a named Spark job has not read.", _JOB),
     "dep2p_queue_job_stalled_seconds": MetricInfo("How long a job that is behind has made no progress.", _JOB),
     "dep2p_queue_job_overtaken": MetricInfo("1 if messages were removed before the job read them.", _JOB),
@@ -152,6 +159,9 @@ CATALOG: Final = {
     "dep2p_queue_placed": MetricInfo("Deprecated: the same values as `dep2p_queue_distributed`.", ("realm", "name")),
     "dep2p_mqtt_connections": MetricInfo("Open connections of MQTT clients."),
     "dep2p_mqtt_sessions": MetricInfo("MQTT sessions, with or without a connection."),
+    "dep2p_mqtt_session_lag": MetricInfo(
+        "Messages that a persistent MQTT session has not acknowledged, if any.", ("client",)
+    ),
     "dep2p_mqtt_backlog_messages": MetricInfo(
         "Unacknowledged MQTT messages that wait for this daemon's `clients` or for other `sites`.", ("receiver",)
     ),

@@ -17,6 +17,7 @@ from dep2p.daemon.api.metrics.health import health_metrics
 from dep2p.daemon.api.metrics.mqtt import mqtt_metrics
 from dep2p.daemon.api.metrics.nsq import nsq_metrics
 from dep2p.daemon.api.metrics.queues import queue_metrics
+from dep2p.daemon.api.metrics.readers import reader_metrics
 from dep2p.errors import NotInRealmError
 
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
@@ -77,6 +78,7 @@ class _NodeCollector(Collector):
         yield from health_metrics(self._control.findings, self._members)
         yield from self._topics()
         yield from queue_metrics(self._control)
+        yield from reader_metrics(self._control)
         yield from mqtt_metrics(self._control)
         yield from nsq_metrics(self._control)
         counts = self._control.node.counters()

@@ -1,4 +1,4 @@
-"""Metrics of MQTT clients. Client ids are not labels, because clients choose them."""
+"""Metrics of MQTT clients. Clients choose their ids, so only a bounded lag has them as labels."""
 
 from collections.abc import Iterator
 

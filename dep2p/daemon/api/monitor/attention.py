@@ -15,6 +15,7 @@ from dep2p.protocols.queues.hosts import HostedQueue
 if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import CopyInfo, ReaderLag
     from dep2p.protocols.queues.aging.retention import ShortHistory
+    from dep2p.pubsub.capture.durable_lags import DurableLag
 
 _BEHIND_S: Final = 300.0
 """A reader whose oldest message has waited longer needs attention."""
@@ -48,6 +49,8 @@ class NodeCondition:
     histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
+    lags: Sequence["DurableLag"] = ()
+    """The durable names of this node's captures, whether their programs run or not."""
     jobs: Sequence[tuple[str, "ReaderLag"]] = ()
     """The Spark jobs, each with the name of its queue."""
     readers: Sequence[OutboxItem] = ()
@@ -185,6 +188,16 @@ def _capture(capture: CaptureCondition) -> Iterator[Attention]:
         yield _warn("delays", text, "It records meanwhile. If the log reports damage, check the disk.", "queues")
 
 
+def _unread(node: NodeCondition) -> Iterator[Attention]:
+    if names := [f"{each.info.name or each.info.id!r} on {each.queue}" for each in node.lags if each.is_at_risk]:
+        text = f"Retention is about to remove messages that a durable name has not read: {_some(names)}"
+        todo = (
+            "Start its program, or keep messages longer with `dep2p queue retain`. If it has ended for good, run "
+            "`dep2p queue durable rm`."
+        )
+        yield _warn("delays", text, todo, "queues")
+
+
 def _jobs(node: NodeCondition) -> Iterator[Attention]:
     retire = "If it has ended for good, run `dep2p queue forget-job`."
     if names := [f"{job.name} on {queue}" for queue, job in node.jobs if job.is_overtaken]:
@@ -220,6 +233,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
     for capture in node.captures:
         yield from _capture(capture)
     yield from _jobs(node)
+    yield from _unread(node)
     for name, copy in node.copies:
         how = f"is {_counted(copy.behind, 'message', 'messages')} behind" if copy.behind else "cannot be compared with"
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"

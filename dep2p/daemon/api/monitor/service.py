@@ -345,6 +345,7 @@ class NodeMonitor:
             copies=[each for realm in realms for each in node.services(realm.realm_id).captures.lagging()],
             captures=[each for realm in realms for each in node.services(realm.realm_id).captures.conditions()],
             histories=[each for realm in realms for each in node.services(realm.realm_id).captures.short_histories()],
+            lags=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_lags()],
             durables=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_waits()],
             readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],
             jobs=list(queue_jobs(control)),

@@ -1,0 +1,121 @@
+"""How far the durable names of a capturing queue are behind, for the metrics and `dep2p check`.
+
+The figures come from the saved positions, so they do not depend on a running program. Counting may read the log, so it
+happens in the background, and less often the more there is to count.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from dep2p.base.topic_patterns import matcher
+from dep2p.errors import StoreError
+from dep2p.protocols.queues.aging.retention import DISK, kept_bounds
+from dep2p.protocols.queues.message import QueuedMessage
+from dep2p.protocols.queues.operations.durables import DurableInfo
+from dep2p.protocols.queues.queue import Queue
+from dep2p.pubsub.capture.durable_names import DurableNames, NameBacklog
+from dep2p.pubsub.capture.envelope import captured_envelope, describe
+
+_PAUSE_S: Final = 5.0
+_PAUSE_MAX_S: Final = 120.0
+_MESSAGES_PER_S: Final = 200
+_NAMES_PER_S: Final = 20
+"""The pause grows by a second for so many messages read, and for so many names."""
+_SEARCH_PAGES: Final = 16
+_NEARLY: Final = 0.8
+"""A message is at risk when it has used this share of any bound of the retention."""
+
+Search = Callable[[str, int], Awaitable[tuple[list[QueuedMessage], int]]]
+"""Returns a page with the next messages of a topic behind a number, and the number up to which it has searched."""
+
+
+class DurableLag(NamedTuple):
+    """The lag of one name."""
+
+    queue: str
+    info: DurableInfo
+    oldest_s: float
+    """The age of its oldest unread message; 0 without one."""
+    is_at_risk: bool
+    """Whether retention is about to remove that message."""
+
+
+class _Unread(NamedTuple):
+    seq: int
+    stored_us: int
+    log_end: int
+    """The last number at the count. The name may have read what came later."""
+
+
+class DurableLags:
+    """The lags of one loaded queue."""
+
+    def __init__(self, queue: Queue, names: DurableNames, search: Search, wall_us: Callable[[], int]) -> None:
+        self._queue = queue
+        self._log = queue.logs[queue.partition_ids[0]]
+        self._names = names
+        self._search = search
+        self._wall_us = wall_us
+        self._counted: list[tuple[DurableInfo, _Unread | None]] = []
+        self._counted_us = 0
+
+    async def run(self) -> None:
+        """Count after changes, until cancelled."""
+        counted_state: object = None
+        while True:
+            await trio.sleep(_PAUSE_S)
+            state = self._names.state()
+            if state == counted_state:
+                self._counted_us = self._wall_us()
+                continue
+            read_before = self._names.messages_read
+            with suppress(StoreError):  # the engine reports a store that fails
+                await self._count()
+                counted_state = state
+            rest_s = (self._names.messages_read - read_before) / _MESSAGES_PER_S + len(self._counted) / _NAMES_PER_S
+            await trio.sleep(min(rest_s, _PAUSE_MAX_S))
+
+    async def _count(self) -> None:
+        began_us = self._wall_us()
+        self._counted = [(each.info, await self._oldest(each)) for each in await self._names.backlogs()]
+        self._counted_us = began_us
+
+    async def _oldest(self, backlog: NameBacklog) -> _Unread | None:
+        topic = backlog.info.topic or self._queue.options.capture
+        is_wanted = matcher(topic)
+        for start in backlog.search_after:
+            after = start
+            for _ in range(_SEARCH_PAGES):
+                messages, after = await self._search(topic, after)
+                for message in messages:
+                    envelope = captured_envelope(message)
+                    if envelope and is_wanted(describe(envelope)[0]):
+                        return _Unread(message.seq, message.published_us, self._log.visible)
+                if after >= self._log.visible:
+                    return None
+        return None
+
+    def latest(self) -> list[DurableLag]:
+        """Return the lags as of the last count."""
+        return [self._lag(info, oldest) for info, oldest in self._counted]
+
+    def _lag(self, info: DurableInfo, oldest: _Unread | None) -> DurableLag:
+        if oldest is None:
+            return DurableLag(self._queue.name, info, 0.0, is_at_risk=False)
+        age_s = max(0.0, (self._counted_us - oldest.stored_us) / 1e6)
+        return DurableLag(self._queue.name, info, age_s, self._is_at_risk(oldest, age_s))
+
+    def _is_at_risk(self, oldest: _Unread, age_s: float) -> bool:
+        queue, log = self._queue, self._log
+        if queue.options.capture_last:  # it is meant to replace unread values
+            return False
+        if queue.options.retention_s and age_s >= _NEARLY * queue.options.retention_s:
+            return True
+        items_max, bytes_max = kept_bounds(queue.options, has_blocks=queue.has_blocks)
+        if queue.retention.cut_by == DISK:
+            items_max = log.kept.items
+        size_bytes = sum(log.size_of(*each) for each in log.stored(oldest.seq, oldest.log_end))
+        return log.count(oldest.seq, oldest.log_end) >= _NEARLY * items_max or size_bytes >= _NEARLY * bytes_max
