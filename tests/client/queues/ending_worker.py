@@ -44,7 +44,9 @@ async def push(client, how):
 
     async with (
         client.queues.producer("results") as producer,
-        client.queues.consumer("jobs", "work", handle, concurrency=2 + (how == "handler exits")) as consumer,
+        client.queues.consumer(
+            "jobs", "work", handle, concurrency=2 + (how == "handler exits"), cache_items=10
+        ) as consumer,
     ):
         await until(lambda: consumer.cached == 10)
         is_full.set()

@@ -232,7 +232,7 @@ def test_ctrl_c_lets_the_handler_of_an_embedded_client_finish():
 
         async with in_memory() as client:
             jobs = await client.queues.create("jobs")
-            async with jobs.consumer("work", handle, concurrency=1) as consumer:
+            async with jobs.consumer("work", handle, concurrency=1, cache_items=2) as consumer:
                 await jobs.publish_many([b"begun", b"untouched"])
                 await anyio.sleep_forever()
 
