@@ -7,7 +7,6 @@ from msgspec import Meta, Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.capture.reconcile import Ranges, RangeSummary
-from dep2p.protocols.queues.job_positions import JobReport
 
 HISTORY_REQUEST: Final = "$dep2p/history"
 WAIT_MAX_S: Final = 10.0
@@ -24,6 +23,8 @@ Place = tuple[Number, Annotated[bytes, Meta(min_length=16, max_length=16)], Seqn
 Keys = Annotated[list[Annotated[bytes, Meta(max_length=32)]], Meta(max_length=LISTED_MAX)]
 
 Name = Annotated[str, Meta(max_length=64)]
+JobRow = tuple[Name, Number, Number, Number, Number, bool]
+"""The fields of a `JobReport`."""
 
 S = TypeVar("S", bound=Struct)
 
@@ -223,7 +224,7 @@ class Compared(Struct, frozen=True, omit_defaults=True):
     now_us: Number
     listed: dict[bytes, Number] | None = None
     """The keys and numbers of all messages from ``listed_after`` to ``end``."""
-    jobs: Annotated[list[JobReport], Meta(max_length=LISTED_MAX)] = []
+    jobs: Annotated[list[JobRow], Meta(max_length=LISTED_MAX)] = []
     """The named Spark jobs that read any copy."""
 
 

@@ -4,16 +4,16 @@ They only serve monitoring: a job resumes from its own checkpoint.
 """
 
 import struct
-from typing import Annotated, Final
+from typing import Final, NamedTuple
 
-from msgspec import DecodeError, Meta, Struct, msgpack
+from msgspec import DecodeError, Struct, msgpack
 
 JOB_TIMEOUT_MS: Final = 300_000
 REPORTED_MAX: Final = 2**62
+"""The highest number that copies accept from each other."""
 _JOBS_MAX: Final = 16
 _OLD_ENTRY: Final = struct.Struct(">65pQ")
 """Release 0.5 stored a name and an offset. The first byte is at most 64, so it is never that of a MessagePack map."""
-_Amount = Annotated[int, Meta(ge=0, le=REPORTED_MAX)]
 
 
 class JobPosition(Struct, frozen=True, array_like=True):
@@ -31,14 +31,14 @@ class JobPosition(Struct, frozen=True, array_like=True):
     """Such an entry only keeps other copies from bringing the job back."""
 
 
-class JobReport(Struct, frozen=True, array_like=True):
+class JobReport(NamedTuple):
     """A `JobPosition` for another copy of a capture, which has other offsets and another clock."""
 
-    name: Annotated[str, Meta(max_length=64)]
-    version: _Amount
-    lag: _Amount
-    idle_us: _Amount
-    timeout_ms: _Amount
+    name: str
+    version: int
+    lag: int
+    idle_us: int
+    timeout_ms: int
     is_forgotten: bool
 
 

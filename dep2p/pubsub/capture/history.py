@@ -24,6 +24,7 @@ from dep2p.protocols.capture.wire import (
     CopyRequest,
     FetchPositions,
     FoundSeqs,
+    JobRow,
     Locate,
     Open,
     Opened,
@@ -209,11 +210,11 @@ class History:
             listed = await copy.keys_at(range(after + 1, end + 1))
         now_us = self._engine.wall_us()
         jobs = ReadMarks(self._queue, self._log).reports(now_us)
-        return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, jobs)
+        return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, list(jobs))
 
-    async def merge_jobs(self, reports: list[JobReport]) -> None:
+    async def merge_jobs(self, rows: list[JobRow]) -> None:
         """Watch the jobs of another copy too, so that one which stops is noticed after that copy has gone."""
-        if reports and ReadMarks(self._queue, self._log).merge(reports, self._engine.wall_us()):
+        if rows and ReadMarks(self._queue, self._log).merge(map(JobReport._make, rows), self._engine.wall_us()):
             await self._engine.flush()
 
     async def merge_positions(self, notes: Iterable[tuple[bytes, bytes]]) -> None:
