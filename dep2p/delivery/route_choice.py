@@ -11,8 +11,9 @@ from weakref import WeakSet
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.realm_readers import RealmReaders
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.sending.sender import RESTART_S, PeerSender
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import is_of_subscribers
+from dep2p.protocols.delivery.presence import RESTART_S
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
@@ -152,12 +153,12 @@ class MemberRoutes:
                 await self._handover.parcels.until_direct(lane)
             elif self._known.is_up(lane.peer) and lane.peer not in self._own_leaves:
                 await self._handover.until_delivered(lane)
-        lane.is_forwarded = False
+        lane.receiver.is_forwarded = False
 
     def _is_away(self, lane: PeerSender) -> bool:
         if self._gate.verified_connection(lane.peer) is not None:
             return False
-        return lane.is_unreachable or (self._known.away_s(lane.peer) or 0) >= RESTART_S
+        return lane.receiver.is_unreachable or (self._known.away_s(lane.peer) or 0) >= RESTART_S
 
     def _needs_holder(self, lane: PeerSender) -> bool:
         return lane in self._through_hub or lane in self._offered_at_stop or self._is_away(lane)

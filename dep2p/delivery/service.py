@@ -266,7 +266,7 @@ class ReliableDelivery:
             await trio.sleep(idle_s)
             self._review_clock()
             for sending in self._sending.values():
-                sending.close_if_idle()
+                sending.writer.close_if_idle()
 
     async def drain(self) -> None:
         """Take no new messages, from apps or peers, and wait for those that a durable outbox would not keep."""
@@ -308,7 +308,7 @@ class ReliableDelivery:
         self._log.unconfirmed.pursue(peer)
         for sending in self._log.lanes_of(peer):
             if sending.link is None:
-                sending.peer_came()
+                sending.dialer.peer_came()
         self.context.admission.admit()
 
     def _on_verified(self, connection: Connection) -> None:
@@ -320,7 +320,7 @@ class ReliableDelivery:
             if link is not None and link.connection.is_superseded and link.connection.id != connection.id:
                 # It may have died silently. Unsettled messages are resent on the new one, and deduplicated.
                 link.end(StreamClosedError("the peer has a newer connection"), abort=True)
-            sending.peer_came()
+            sending.dialer.peer_came()
         self.context.admission.admit()  # a publish may now do without another receiver
 
     # Sending
@@ -386,7 +386,7 @@ class ReliableDelivery:
         self.counts["messages_accepted"] += 1
         if self._watchers:
             self._log.notify_watchers(receipt, DeliveryState.CREATED)
-        if len(core.unsent) >= sending.unsent_for_added:
+        if len(core.unsent) >= sending.writer.unsent_for_added:
             sending.added()
         since_yield = self._since_yield = self._since_yield + 1
         if since_yield >= _YIELD_ITEMS:
@@ -534,7 +534,7 @@ class ReliableDelivery:
     def retry_now(self) -> None:
         """Try again now to reach every peer with waiting messages."""
         for sending in self._sending.values():
-            sending.peer_came()
+            sending.dialer.peer_came()
 
     def statuses(self) -> Statuses:
         """Return all changes of state from now on, in one ordered stream: ``async with … as statuses``."""

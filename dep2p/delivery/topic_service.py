@@ -205,7 +205,7 @@ class DeliveryTopics:
     def _is_sending(self, lane: PeerSender) -> bool:
         if self._log.uploads is not None and (is_sending := self._log.uploads.is_sending(lane)) is not None:
             return is_sending
-        has_work = lane.backlog > lane.waiting_for_programs and not lane.is_unreachable
+        has_work = lane.backlog > lane.receiver.waiting_for_programs and not lane.receiver.is_unreachable
         return has_work and self._membership.topology.may_answer(lane.peer)
 
     def counters(self) -> dict[str, int]:

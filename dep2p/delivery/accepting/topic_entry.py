@@ -119,7 +119,7 @@ class TopicEntry(LogEntry):
         )
 
     def may_skip(self, lane: PeerSender) -> bool:
-        has_left = lane.is_waiting_for_program(self.name) and not self._is_still_read_by(lane.peer)
+        has_left = lane.receiver.is_waiting_for_program(self.name) and not self._is_still_read_by(lane.peer)
         return self._parts.lanes.may_skip(self.audience, lane, self.name if has_left else "")
 
     def _is_still_read_by(self, peer: PeerId) -> bool:

@@ -74,7 +74,7 @@ class UploadedLane:
             elif reason is not None:
                 handled.append(each)
         if handled or rejected:
-            self.progress_s, lane.is_forwarded = trio.current_time(), True
+            self.progress_s, lane.receiver.is_forwarded = trio.current_time(), True
             for number, reason in rejected:
                 lane.core.drop(number, f"rejected: {reason}", is_refused=True)
             lane.finish(handled)

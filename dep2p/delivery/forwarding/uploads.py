@@ -110,7 +110,7 @@ class ParcelUploads:
         if lane.link is not None:
             state = self.state(lane)
             has_stalled = trio.current_time() < state.stalled_s + _DIRECT_S
-            if has_stalled or lane.waiting_for_programs or self._is_direct(state):
+            if has_stalled or lane.receiver.waiting_for_programs or self._is_direct(state):
                 return
             lane.link.end(StreamClosedError("the holder forwards this lane"))
         self.offer(lane)
@@ -137,7 +137,7 @@ class ParcelUploads:
         """See `LaneUploads`."""
         state = self.state(lane)
         state.progress_s = trio.current_time()
-        lane.is_forwarded = not (state.is_absent or self._is_direct(state))
+        lane.receiver.is_forwarded = not (state.is_absent or self._is_direct(state))
         while (first := state.first) is not None and not self._is_direct(state):
             is_held, now = first.number <= (state.held or 0), trio.current_time()
             stall_s = state.progress_s + self._topology.timeout_s(STALL_S, 8)
@@ -150,7 +150,7 @@ class ParcelUploads:
                 self.offer(lane)  # the message before it may have been one that the holder does not take
             with trio.move_on_at(stall_s if is_held else now + _RETRY_S):
                 await state.sleeper.wait()
-        lane.is_forwarded &= first is None
+        lane.receiver.is_forwarded &= first is None
 
     def _is_direct(self, state: UploadedLane) -> bool:
         first, holder = state.first, self._choice.holder()
@@ -307,7 +307,7 @@ class ParcelUploads:
                 held = last[state] if state in last else await state.checked(*report.held or (b"", 0))
                 is_valid = link.link.error is None and (state in asked or state.held is not None)
                 state.held, state.is_absent = held if is_valid else None, report.is_absent
-                state.lane.is_forwarded &= not report.is_absent
+                state.lane.receiver.is_forwarded &= not report.is_absent
             state.sleeper.wake()
 
     async def _open(self, holder: Connection) -> UploadLink:

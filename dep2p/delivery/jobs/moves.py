@@ -101,7 +101,7 @@ class JobMoves:
             idle_s=now - noticed.ended_at_s,
             down_s=None if noticed.down_at_s is None else now - noticed.down_at_s,
             is_gone=is_removed or (known.away_s(lane.peer) or 0) >= SITE_GONE_S,
-            has_reported=lane.idle_at_s > noticed.ended_at_s,
+            has_reported=lane.receiver.idle_at_s > noticed.ended_at_s,
         )
 
     def _heirs(self, lane: PeerSender, member: IdleMember, topic: str, key: bytes) -> list[PeerId]:

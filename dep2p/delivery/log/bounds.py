@@ -123,7 +123,7 @@ class LogBounds:
     def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
         """An empty lane of a connected member always takes a message, so a full log only slows those that read."""
         if lane.backlog:
-            return part <= 1 and lane.is_present(name)
+            return part <= 1 and lane.receiver.is_present(name)
         return part <= 1 or self._is_connected(lane.peer)
 
     def _is_out_of_numbers(self, lane: PeerSender) -> bool:
@@ -139,7 +139,7 @@ class LogBounds:
         if not is_of_author(lane.lane) and self._is_durable:  # these limits are for what this node sends
             return False
         # Messages for a missing program leave as much room again for the member's other programs.
-        times = 2 if lane.waiting_for_programs and not lane.is_waiting_for_program(name) else 1
+        times = 2 if lane.receiver.waiting_for_programs and not lane.receiver.is_waiting_for_program(name) else 1
         return self._exceeds_limits(lane, 1, size_bytes, ttl_s, times)
 
     def _exceeds_limits(self, lane: PeerSender, items: int, size_bytes: int, ttl_s: float, times: int = 1) -> bool:

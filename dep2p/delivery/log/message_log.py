@@ -28,8 +28,10 @@ from dep2p.delivery.losses.gaps import makes_gap
 from dep2p.delivery.losses.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH, stored_receipts
+from dep2p.delivery.sending.lane_owner import HeldParcels, LaneUploads
 from dep2p.delivery.sending.late_acknowledgements import UnconfirmedLosses
-from dep2p.delivery.sending.sender import HeldParcels, LaneUploads, PeerSender, window_items
+from dep2p.delivery.sending.pager import window_items
+from dep2p.delivery.sending.sender import PeerSender
 from dep2p.errors import (
     DeliveryQueueFullError,
     Dep2pError,
@@ -188,7 +190,7 @@ class MessageLog:
             target = self.lane(*split_key(plan.target))
             target.tail.await_filling(range(plan.target_next, plan.target_end))
             target.last_topic_number = target.core.next_number - 1
-            self.lane(*split_key(plan.source)).pins += 1
+            self.lane(*split_key(plan.source)).pins.add()
         self.lost.restore(stored.lost, stored.shelved)
         if count := sum(each.backlog for each in self.listed_lanes()):
             self._counts["messages_restored"] += count
@@ -288,7 +290,7 @@ class MessageLog:
         peer, host = lane.peer, self._host
         has_way = bool(lane.backlog) and (bool(host.addrs(peer)) or self.context.gate.topology.may_answer(peer))
         is_known_down = not self.is_connected(peer) and (host.dial_failure(peer) is not None or not has_way)
-        return lane.is_gone(handler, is_known_down=is_known_down)
+        return lane.receiver.is_gone(handler, trio.current_time(), is_known_down=is_known_down)
 
     # Appending
 
@@ -302,7 +304,7 @@ class MessageLog:
             raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
         self.forget_idle()
         if (full := self.attempt(entry, None)) is not None:
-            full.write_now()
+            full.writer.write_now()
             if not wait:
                 raise self._refusal(full)
             await self.context.admission.wait(full, partial(self.attempt, entry))

@@ -49,7 +49,7 @@ class RecordEntry(LogEntry):
         return self._lanes_of(self.name)
 
     def may_skip(self, lane: PeerSender) -> bool:
-        return bool(lane.backlog) and lane.is_gone(self.name, is_known_down=False)
+        return bool(lane.backlog) and lane.receiver.is_gone(self.name, trio.current_time(), is_known_down=False)
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
         self._record.run = b""

@@ -140,7 +140,7 @@ class MeshAuthor:
         if (state := self._state(lane)) is None:
             return
         while (first := state.first) is not None and first.number in state.numbers:
-            lane.is_forwarded, now = True, trio.current_time()
+            lane.receiver.is_forwarded, now = True, trio.current_time()
             patience_s = self._context.gate.topology.timeout_s(_STALL_S, 16) + len(first.body) / _BYTES_PER_S
             if now >= state.progress_s + patience_s:
                 self._leave(state)

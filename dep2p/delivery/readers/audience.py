@@ -186,7 +186,7 @@ class ReaderLanes:
         def waits_for_log(lane: PeerSender) -> bool:
             if self._was_reached(lane.peer):
                 return True
-            has_only_gossip = lane.is_unreachable and lane.peer in present and self._lacks_way(lane.peer)
+            has_only_gossip = lane.receiver.is_unreachable and lane.peer in present and self._lacks_way(lane.peer)
             return lane.backlog > 0 and not has_only_gossip
 
         waiting = filter(waits_for_log, lanes)

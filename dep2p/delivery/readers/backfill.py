@@ -124,7 +124,7 @@ class Backfill:
         target.last_topic_number = places[-1]
         self._clients.note_backfill(target)
         plan = BackfillPlan(source.key, numbers.start, numbers.stop, target.key, places.start, places.stop, rule)
-        source.pins += 1
+        source.pins.add()
         self._context.note(PLAN_NOTE + plan.name, msgpack.encode(plan))
         self._context.start(partial(self._carry_out, plan))
 
@@ -145,7 +145,7 @@ class Backfill:
         target.tail.end_filling(plan.target_end)
         target.came.wake_all()
         target.go_on()
-        source.unpin()
+        source.pins.remove()
 
     async def _copy_page(self, plan: BackfillPlan, target: PeerSender, copied: SeqnoSet) -> BackfillPlan | None:
         """Return the plan for the rest, or None if the store has failed."""

@@ -221,7 +221,7 @@ class CaptureReplacement:
     def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None:
         """Take a message that its member no longer captures. ``remove`` is told whether it is safe elsewhere."""
         if self._has_other_capture(lane.peer, message.topic):
-            lane.when_unpinned(partial(remove, True))
+            lane.pins.when_free(partial(remove, True))
             return
         if lane.peer not in self._ended:
             self._ended[lane.peer] = _EndedCaptures()

@@ -1,0 +1,96 @@
+"""How many of a lane's messages are in memory, and when the next page comes from disk.
+
+Invariant: at most one task pages in, because `_is_paging` is set in the step that starts it.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH
+from dep2p.delivery.sending.lane_owner import LaneOwner
+from dep2p.errors import StoreError
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, TOPIC_LANES
+from dep2p.protocols.delivery.presence import WAITING_ITEMS_MAX
+
+if TYPE_CHECKING:
+    from dep2p.delivery.sending.sender import PeerSender
+
+_WINDOW_BYTES: Final = 1 << 20
+"""The memory that a lane with a link may always use."""
+_PASSED_OVER: Final = f"no program there accepted it, while {REACH:,} later messages were sent"
+_READ_RETRY_S: Final = 30.0
+
+
+def window_items(context: DeliveryContext) -> int:
+    """Return how many messages of a lane are in memory, and so may be unacknowledged."""
+    return max(2 * PAGE_ITEMS, min(REACH // 2, context.limits.delivery_queue_items_max))
+
+
+class LanePager:
+    """Keeps the window of one lane filled."""
+
+    def __init__(self, context: DeliveryContext, owner: LaneOwner, lane: "PeerSender") -> None:
+        self._context = context
+        self._owner = owner
+        self._lane = lane
+        self._window_items = window_items(context)
+        self._is_paging = False
+        self._reach = 0
+
+    def renew(self) -> None:
+        """Note that the lane counts from 1 again."""
+        self._reach = 0
+
+    def has_room(self, items: int, number: int) -> bool:
+        """Whether the window takes so many more messages, from this number on."""
+        lane = self._lane
+        context, unsettled = self._context, lane.core.unsettled
+        if number >= self._reach:
+            self._reach = lane.core.settled + REACH
+            if number > self._reach:
+                return False
+        if len(unsettled) + items > self._window_items + lane.receiver.waiting_for_programs:
+            if len(unsettled) + items > self._window_items + WAITING_ITEMS_MAX or not self._may_pass_program():
+                return False
+        is_served = lane.link is not None or lane.receiver.is_forwarded
+        has_own = not unsettled or (is_served and lane.size_bytes < _WINDOW_BYTES)
+        return has_own or context.resident_bytes <= context.limits.delivery_queue_bytes_max
+
+    def _may_pass_program(self) -> bool:
+        """Whether the window may be full of one slow program's messages, while other readers wait for theirs."""
+        lane = self._lane
+        first = next(iter(lane.core.unsettled.values()), None)
+        waits_for_programs = lane.lane in TOPIC_LANES or lane.lane in PROGRAM_LANES or lane.lane == PARCEL_LANES[0]
+        if first is None or not (waits_for_programs and lane.receiver.has_answered):
+            return False
+        return self._owner.serves_several(lane.peer, first.topic)
+
+    def page_if_needed(self) -> None:
+        """Start to read the next page, if the window has room for it."""
+        lane = self._lane
+        core = lane.core
+        if not lane.tail.is_readable or self._is_paging:
+            return
+        if lane.lane and lane.receiver.has_answered and core.paged_from > core.settled + REACH:
+            for each in [each for each in core.unsettled.values() if each.number + REACH <= core.paged_from]:
+                if lane.receiver.is_waiting_for_program(each.name):
+                    core.drop(each.number, _PASSED_OVER)
+        if self.has_room(min(PAGE_ITEMS, lane.tail.items), core.paged_from):
+            self._is_paging = self._context.start(self._page_in)
+
+    async def _page_in(self) -> None:
+        lane = self._lane
+        assert self._is_paging
+        try:
+            page = await lane.tail.read(_WINDOW_BYTES if lane.link is not None else _WINDOW_BYTES // 16)
+        except StoreError as error:
+            lane.last_error = str(error)
+            self._context.counts["reads_failed"] += 1
+            await trio.sleep(_READ_RETRY_S)
+        else:
+            lane.add_page(page)
+        self._is_paging = False
+        lane.came.wake_all()
+        lane.go_on()

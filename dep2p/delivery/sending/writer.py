@@ -1,0 +1,204 @@
+"""Writes a lane's messages to its link in batches, and reads the acknowledgements."""
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sending.frames import FrameWriter
+from dep2p.delivery.sending.lane_owner import LaneOwner
+from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
+from dep2p.host.interface import ByteStream, Connection
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES
+from dep2p.protocols.delivery.records import RECORDS_MAX
+from dep2p.protocols.delivery.wire import Hello, decode_ack, encode_hello
+from dep2p.protocols.rights.right_set import RightKind, denial_text
+from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
+from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.realm.links.pull_link import LinkCalls, SessionLink
+
+if TYPE_CHECKING:
+    from dep2p.delivery.sending.sender import PeerSender
+
+_ACK: Final = int(FrameType.ACK)
+_BATCH_ITEMS: Final = 64
+"""The most messages in one write."""
+_MOMENT_S: Final = 0.005
+"""The batching delay: how long a blocked app may wait for more room, and its messages for more messages."""
+
+
+class LaneWriter:
+    """Serves each link of one lane in turn, and sets `PeerSender.link`."""
+
+    def __init__(self, context: DeliveryContext, owner: LaneOwner, lane: "PeerSender") -> None:
+        self.unsent_for_added: int = 0
+        """`added` has work to do only when at least this many messages are unsent."""
+        self.held_until: float = 0.0
+        """Until when the app is expected to fill its outbox again, and to write itself; 0 if it is not."""
+        self._context = context
+        self._owner = owner
+        self._lane = lane
+        self._frames: FrameWriter
+        batch_items = RECORDS_MAX if lane.lane == CLIENT_LANE else _BATCH_ITEMS
+        self._write_items = max(1, min(batch_items, context.limits.delivery_queue_items_max // 2))
+        self._used_until = 0
+        self._freed = 0
+
+    def start(self, connection: Connection, stream: ByteStream) -> SessionLink:
+        """Begin a link with all unsettled messages. The caller runs it."""
+        context, lane = self._context, self._lane
+        assert lane.link is None
+        self._frames = FrameWriter(context, connection)
+        link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))
+        lane.core.link_up(trio.current_time())
+        lane.link, lane.receiver.is_unreachable = link, False
+        context.counts["links_opened"] += 1
+        link.start()
+        link.pulled.wake()
+        context.due.schedule(lane)
+        lane.go_on()
+        return link
+
+    def added(self, link: SessionLink) -> None:
+        """Send new messages, unless they wait for a full batch."""
+        if not self.held_until:
+            link.pulled.wake()
+        elif len(self._lane.core.unsent) >= self._write_items:
+            link.pulled.write_now()
+
+    def on_deadline(self, now: float) -> None:
+        """End the batching delay if it is over."""
+        if self.held_until <= now:
+            self._hold(0.0)
+        self._note_flow(now)
+
+    def write_now(self) -> None:
+        """Send waiting messages before the app waits for room."""
+        lane = self._lane
+        self._hold(0.0)
+        if lane.link is not None and lane.core.has_unsent:
+            lane.link.pulled.write_now()
+
+    def _hold(self, until: float) -> None:
+        self.held_until = until
+        self.unsent_for_added = self._write_items if until else 0
+
+    def _note_flow(self, now: float) -> None:
+        lane = self._lane
+        if lane.link is not None and lane.link.flows():
+            lane.core.note_flow(now)
+
+    def close_if_idle(self) -> None:
+        """End the link if it has had no message since the last call: the next message opens another."""
+        lane = self._lane
+        used_until, self._used_until = self._used_until, lane.core.next_number
+        if lane.link is not None and not lane.backlog and used_until == self._used_until:
+            lane.link.end(StreamClosedError("the link was idle"))
+
+    def _collect(self, bytes_max: int) -> list[bytes]:
+        lane = self._lane
+        core = lane.core
+        if not core.has_unsent:
+            return []
+        now = trio.current_time()
+        hello, messages = core.take(now, bytes_max)
+        pieces = [] if hello is None else [encode_hello(Hello(hello.epoch, hello.settled, lane.lane))]
+        if messages and messages[0].number <= lane.last_topic_number:
+            pieces += self._frames.encode_mixed(self._readable(messages), now)
+        else:
+            pieces += self._frames.encode_direct(messages)
+        self._context.counts["messages_sent"] += len(messages)
+        self._note_flow(now)
+        if lane.lane == CLIENT_LANE:  # nobody waits for these receipts
+            is_small = not core.unsent and sum(map(len, pieces)) < BATCH_BYTES
+            if is_small and (pause_s := linger_s(len(messages))):
+                self._hold(now + pause_s)
+            self._context.due.schedule(lane)
+        elif messages and lane.armed_at > now + self._context.limits.delivery_ack_timeout_s:
+            self._context.due.schedule(lane)
+        return pieces
+
+    def _readable(self, messages: list[Receipt]) -> list[Receipt]:
+        """Fail the messages to whose topics the receiver has lost its right while they waited; return the others."""
+        lane = self._lane
+        lacks, topics = self._context.gate.rights.lacks, {each.topic for each in messages} - {""}
+        if is_held := lane.lane in PARCEL_LANES:
+            topics = {topic for each in messages for topic in self._owner.parcels().topics_of(each.body)}
+        if not (denied := {topic for topic in topics if lacks(lane.peer, RightKind.SUBSCRIBE, topic)}):
+            return messages
+        if is_held:
+            lane.core.unsent.clear()
+            self._owner.parcels().on_failure(lane.peer)
+            return []
+        for each in messages:
+            if each.topic in denied:
+                lane.core.drop(each.number, denial_text(lane.peer, RightKind.SUBSCRIBE, each.topic), is_refused=True)
+        self._hold(trio.current_time() + _MOMENT_S)  # its deadline goes on, even if nothing is left to write
+        self._context.due.schedule(lane)
+        return [each for each in messages if each.topic not in denied]
+
+    def _on_frames(self, link: SessionLink, frames: list[Frame]) -> None:
+        lane = self._lane
+        now = trio.current_time()
+        core = lane.core
+        before = len(core.unsettled)
+        if not lane.receiver.has_answered:
+            lane.receiver.on_first_answer()
+            self._context.admission.admit()
+        for frame in frames:
+            if lane.lane in PARCEL_LANES and frame[0] == FrameType.NOTIFY:
+                self._owner.parcels().on_cursor(lane.peer, frame)
+                continue
+            if frame[0] != _ACK:
+                raise ProtocolError(f"unexpected frame type 0x{frame[0]:02x} from a receiver")
+            core.on_ack(ack := decode_ack(frame), now)
+            if ack.is_idle:
+                waiting = Counter(each.name for each in core.unsettled.values() if each.number <= ack.received)
+                lane.receiver.on_idle(waiting, now)
+                self._context.admission.admit()  # senders also check whether `RESTART_S` is over
+            elif ack.handled:
+                lane.receiver.has_results = True
+        if core.has_unsent and not (self.held_until and lane.lane == CLIENT_LANE):
+            link.pulled.wake()
+        self._admit(before - len(core.unsettled), now)
+        lane.leave_old_epoch()
+        lane.pager.page_if_needed()
+
+    def _admit(self, freed: int, now: float) -> None:
+        """Record freed slots. Wake waiting tasks now if they can fill a write, otherwise after a short delay.
+
+        Otherwise an outbox that is full all the time would send in ever smaller batches: each ACK frees as much as the
+        batch it answers, and a batch that was split stays split.
+        """
+        lane = self._lane
+        context = self._context
+        admission = context.admission
+        if not admission.lines or context.journal.is_durable:
+            admission.admit()
+            return
+        self._freed += freed
+        if self._freed < _BATCH_ITEMS and self._freed * 2 < len(lane.core.unsettled):
+            admission.admit_soon(now + _MOMENT_S)
+            context.due.schedule(admission)
+            return
+        self._freed = 0
+        if not self.held_until:
+            self._hold(now + _MOMENT_S)
+            if self.held_until < lane.armed_at:
+                context.due.schedule(lane)
+        admission.admit()
+
+    def _on_end(self, link: SessionLink, error: Dep2pError) -> None:
+        lane = self._lane
+        if lane.link is link:
+            lane.link = None
+            if lane.receiver.has_answered:
+                lane.receiver.on_left(trio.current_time())
+                self._context.admission.admit()
+            self._hold(0.0)
+            lane.core.link_down()
+            # If resent, the message would break the next link too, and block later messages until it expires.
+            if link.refused_id and lane.core.drop(link.refused_id, f"rejected: {error}", is_refused=True):
+                lane.go_on()
