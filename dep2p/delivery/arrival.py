@@ -126,9 +126,14 @@ class Arrival(Struct, eq=False):
         return is_share_key(self.job_of)
 
     @property
+    def is_open_to_groups(self) -> bool:
+        """Whether its author has left the choice of workers to this node."""
+        return self.record is None or self.record.group is None
+
+    @property
     def groups(self) -> GroupChoice:
         """What it means to the groups here, if it is no job."""
-        return GroupChoice(self.record is None or self.record.group is None, self.sent_to)
+        return GroupChoice(self.is_open_to_groups, self.sent_to)
 
     def may_reach(self, peer: str) -> bool:
         """Whether another member may get the message too."""

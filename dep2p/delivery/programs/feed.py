@@ -22,7 +22,6 @@ from dep2p.delivery.programs.seats import ProgramSeats
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.protocols.delivery.records import CopyPurpose
 from dep2p.pubsub.logged import GroupChoice
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
@@ -155,14 +154,9 @@ class ProgramFeed:
         """Whether no program of this node subscribes, did so lately, or is expected to."""
         return self.filters.is_empty and not (self._awaited or self._table.logs or self._origins)
 
-    def is_awaited(self, arrival: Arrival) -> bool:
-        """Whether a program that is not subscribed now should get the message all the same."""
-        topic, was_returned = arrival.message.topic, arrival.message.id in self._awaited
-        if self.filters.is_returning(topic):
-            return True
-        had_program = arrival.is_for_programs and arrival.purpose is not CopyPurpose.ONLY_SEATS
-        is_owed_to_program = was_returned or had_program or self._context.is_draining
-        return is_owed_to_program and self.filters.was_read(topic)
+    def was_returned(self, arrival: Arrival) -> bool:
+        """Whether a message that no program takes now still lacks the verdict of one that had it."""
+        return arrival.message.id in self._awaited
 
     def wait_for_program(self, arrival: Arrival) -> None:
         """Leave a message that no program takes now to its sender. Empty seats keep its place in their order."""
@@ -175,6 +169,8 @@ class ProgramFeed:
     def settle_without_program(self, arrival: Arrival) -> None:
         """Let the sender forget a message that no program has taken. Empty seats keep it."""
         message_id, verdict = arrival.message.id, _Verdict("kept")
+        if not arrival.refusal and self.may_come_by_gossip(arrival):
+            self._logged.mark_seen(arrival.message)
         if (content := self._for_empty_seats(arrival)) is not None:
             self._seats.add_for_absent(content, arrival.left_s, stays_with_author=False)
             self._table.settle(message_id, "", is_reported=True)
@@ -200,7 +196,7 @@ class ProgramFeed:
             if (has_come := self.has_come(arrival)) or arrival.is_question:
                 return self._await_other_copy(arrival, has_come=has_come)
             origin = self._origins.get(message.id)
-            subscribed = self._logged.programs(message.topic, with_groups=arrival.groups.is_open)
+            subscribed = self._logged.programs(message.topic, with_groups=arrival.is_open_to_groups)
             programs = [one for one in subscribed if one.hears(origin)]
             if not programs or arrival.payload is None:
                 return False

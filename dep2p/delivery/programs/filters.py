@@ -11,7 +11,7 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
-from dep2p.base.topic_patterns import matches
+from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.log.message_log import logger
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
@@ -32,6 +32,7 @@ class ProgramFilters:
         self._open: dict[str, None] = {}
         self._ended: dict[str, float] = {}
         """When each one's last subscription ended, the earliest first."""
+        self._ended_patterns: set[str] = set()
         self._returning: dict[str, None] = {}
         self._overdue: dict[str, None] = {}
         """The subscriptions of the last run that have not come back in time."""
@@ -43,6 +44,7 @@ class ProgramFilters:
         now = trio.current_time()
         if names := msgpack.decode(self._context.notes.get(_NOTE, b"\x90"), type=list[str]):
             self._returning, self._ended = dict.fromkeys(names), dict.fromkeys(names, now)
+            self._ended_patterns = set(filter(has_wildcard, names))
             self._returning_until_s = now + RETURN_S
             self._context.due.schedule(self)
 
@@ -54,6 +56,7 @@ class ProgramFilters:
         if is_open:
             self._open[name] = None
             self._ended.pop(name, None)
+            self._ended_patterns.discard(name)
             self._returning.pop(name, None)
             if name in self._overdue:
                 del self._overdue[name]
@@ -67,6 +70,8 @@ class ProgramFilters:
         else:
             del self._open[name]
             self._ended[name] = now
+            if has_wildcard(name):
+                self._ended_patterns.add(name)
         self._save_at_s = min(self._save_at_s, now if is_open else now + SHUTDOWN_S)
         self._context.due.schedule(self)
 
@@ -96,7 +101,7 @@ class ProgramFilters:
 
     def was_read(self, topic: str) -> bool:
         """Whether a program read the topic within the usual life of a message."""
-        return any(matches(name, topic) for name in self._ended)
+        return topic in self._ended or any(matches(name, topic) for name in self._ended_patterns)
 
     def next_deadline(self) -> float | None:
         """Return when a subscription is stored or forgotten."""
@@ -110,6 +115,7 @@ class ProgramFilters:
         gone = [name for at, (name, at_s) in enumerate(self._ended.items()) if at < excess or at_s + age_max_s <= now]
         for name in gone:
             del self._ended[name]
+            self._ended_patterns.discard(name)
         if now >= self._returning_until_s:
             self._overdue = self._returning
             gone, self._returning, self._returning_until_s = [*gone, *self._returning], {}, math.inf

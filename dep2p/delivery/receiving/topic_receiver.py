@@ -37,6 +37,7 @@ from dep2p.errors import (
 from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
 from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, GapSubject
+from dep2p.protocols.delivery.settlement import MessageFacts, Step, TopicFacts, next_step
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import is_brought_to
@@ -152,30 +153,7 @@ class TopicReceiver:
         new = [each for each in arrivals if not (each.is_for_programs or each.job_of)]
         while not (source.is_over or await self._keep(new)):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
-        later: list[Arrival] = []
-        for each in arrivals:
-            if source.is_over:
-                return
-            if each.place is not None and (outcome := self.forwarded.outcome_of(*each.place)) is not None:
-                # A program has finished the copy from another route during the commit.
-                reason = each.refusal or outcome
-                source.settle(each, "rejected" if reason else "handled", reason)
-            elif each.job_of:
-                await self._jobs.offer(each, each.job_of)
-            elif each.purpose is CopyPurpose.ONLY_CAPTURES:
-                source.settle(each, "kept" if each.is_kept else "rejected", each.refusal)
-            elif (
-                each.is_kept
-                and self._programs.is_unused
-                and not (each.refusal or self._programs.may_come_by_gossip(each))
-            ):
-                source.settle(each, "kept")
-            elif self._is_kept_for_programs(each):
-                later.append(each)
-            elif not await self._programs.offer(each):
-                self._settle_unread(each)
-        while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
-            await trio.sleep(STORE_RETRY_S)
+        await self._settle(arrivals)
 
     def has_handled(self, key: str, run: bytes, number: int) -> bool:
         """See `ArrivalReader`."""
@@ -351,27 +329,98 @@ class TopicReceiver:
             arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"
         return False
 
-    # Programs
+    # Settling
+
+    async def _settle(self, arrivals: list[Arrival]) -> None:
+        """Take the next step for each message, in order."""
+        topics: dict[tuple[str, bool], TopicFacts] = {}
+        later: list[Arrival] = []
+        for each in arrivals:
+            if each.source.is_over:
+                return
+            key = each.message.topic, each.is_open_to_groups
+            if key not in topics:
+                topics[key] = self._topic_facts(each)
+            step = next_step(self._message_facts(each), topics[key])
+            if step is Step.STORE_FOR_PROGRAMS:
+                later.append(each)
+            elif step is Step.OFFER_TO_GROUP:
+                await self._jobs.offer(each, each.job_of)
+            elif step is not Step.OFFER_TO_PROGRAMS:
+                self._answer(each, step)
+            elif not await self._programs.offer(each):  # which may have waited, so the facts are read again
+                self._answer(each, next_step(self._message_facts(each, was_offered=True), self._topic_facts(each)))
+        while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
+            await trio.sleep(STORE_RETRY_S)
+
+    def _message_facts(self, arrival: Arrival, *, was_offered: bool = False) -> MessageFacts:
+        programs, is_from_client = self._programs, arrival.is_from_client
+        return MessageFacts(
+            purpose=arrival.purpose,
+            is_job=bool(arrival.job_of),
+            is_from_client=is_from_client,
+            is_for_programs=arrival.is_for_programs,
+            has_outcome=self._outcome_of(arrival) is not None,
+            is_kept=arrival.is_kept,
+            is_refused=bool(arrival.refusal),
+            is_unreadable=arrival.is_unreadable,
+            has_reader_departed=bool(arrival.departure),
+            may_come_by_gossip=programs.may_come_by_gossip(arrival),
+            # Left with its sender, an unfinished message from gossip would follow later ones if its program crashed.
+            has_reached_programs=is_from_client and programs.has_come(arrival) and not programs.holds_gossiped(arrival),
+            was_offered=was_offered,
+            was_returned=was_offered and programs.was_returned(arrival),
+        )
+
+    def _topic_facts(self, arrival: Arrival) -> TopicFacts:
+        topic, filters = arrival.message.topic, self._programs.filters
+        is_captured = self._captures.captures_here(topic)
+        if self._programs.is_unused:
+            return TopicFacts(is_captured=is_captured)
+        return TopicFacts(
+            knows_programs=True,
+            is_subscribed=bool(self._pubsub.logged.programs(topic, with_groups=arrival.is_open_to_groups)),
+            has_seat=self._programs.has_seat(topic),
+            was_read=filters.was_read(topic),
+            is_returning=filters.is_returning(topic),
+            is_overdue=filters.is_overdue(topic),
+            is_captured=is_captured,
+            is_stopping=self._context.is_draining,
+            can_store=self._context.journal.is_durable or self.broker is not None,
+        )
+
+    def _outcome_of(self, arrival: Arrival) -> str | None:
+        return None if arrival.place is None else self.forwarded.outcome_of(*arrival.place)
+
+    def _answer(self, arrival: Arrival, step: Step) -> None:
+        """Take a step that waits for nothing."""
+        settle = arrival.source.settle
+        match step:
+            case Step.CONFIRM:
+                settle(arrival, "kept")
+            case Step.REJECT:
+                settle(arrival, "rejected", arrival.refusal)
+            case Step.REJECT_FOR_DEPARTURE:
+                settle(arrival, "rejected", arrival.departure)
+            case Step.REPEAT_OUTCOME:
+                reason = arrival.refusal or self._outcome_of(arrival) or ""
+                settle(arrival, "rejected" if reason else "handled", reason)
+            case Step.ASK_AGAIN:
+                settle(arrival, "absent")
+            case Step.WAIT_FOR_PROGRAM:
+                self._programs.wait_for_program(arrival)
+            case Step.RELEASE_AS_LOST:
+                self._context.drops.lose("messages_dropped_program_gone")
+                self._programs.gaps.add(GapSubject(arrival.message.topic), 1)
+                self._programs.settle_without_program(arrival)
+            case _:
+                assert step is Step.RELEASE
+                self._programs.settle_without_program(arrival)
+
+    # This node's lanes to its own programs
 
     def _is_kept_for_programs(self, arrival: Arrival) -> bool:
-        """Whether a message waits for programs in this node's own log, where they delay no session and no capture.
-
-        That is only for what MQTT clients publish: a receipt means that a program has handled the message.
-        """
-        if not arrival.is_from_client or arrival.is_for_programs:
-            return False
-        if not self._context.journal.is_durable and self.broker is None:
-            return False
-        is_wanted = self._programs.has_seat(arrival.message.topic) or self._has_program(arrival)
-        # Left with its sender, an unfinished message would follow later ones if its program crashed.
-        return is_wanted and (self._programs.holds_gossiped(arrival) or not self._programs.has_come(arrival))
-
-    def _has_program(self, arrival: Arrival) -> bool:
-        """Whether a program reads a message's topic, or has ended only with this node."""
-        topic, filters = arrival.message.topic, self._programs.filters
-        if self._pubsub.logged.programs(topic, with_groups=arrival.groups.is_open) or filters.is_returning(topic):
-            return True
-        return (filters.is_overdue(topic) or self._context.is_draining) and filters.was_read(topic)
+        return next_step(self._message_facts(arrival), self._topic_facts(arrival)) is Step.STORE_FOR_PROGRAMS
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Append messages to the lanes of this node's programs; return those that must be tried again."""
@@ -381,7 +430,7 @@ class TopicReceiver:
                 assert each.record is not None
                 is_caught_up = self._log.is_caught_up(self._rights.own)
                 record = structs.replace(each.record, author=each.author)
-                if not self._has_program(each):
+                if not self._topic_facts(each).has_program:
                     record.purpose = CopyPurpose.ONLY_SEATS
                 await self._log.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 if entry.kept and each.payload is not None and not self._programs.has_come(each):
@@ -406,27 +455,6 @@ class TopicReceiver:
 
     def _program_lanes(self, topic: str) -> list[PeerSender]:
         return [self._log.lane_of_topic(self._rights.own, topic, PROGRAM_LANES, self._programs.filters.prefixes())]
-
-    def _settle_unread(self, arrival: Arrival) -> None:
-        """Settle a message that no program has taken."""
-        message, settle = arrival.message, arrival.source.settle
-        if self._programs.is_awaited(arrival) and not arrival.is_unreadable:
-            self._programs.wait_for_program(arrival)
-        elif arrival.refusal:
-            self._programs.settle_without_program(arrival)
-        elif arrival.is_kept or arrival.is_from_client:  # a client's message is only for readers that have not left
-            if not arrival.is_kept and self._programs.filters.is_overdue(message.topic):
-                self._context.drops.lose("messages_dropped_program_gone")
-                self._programs.gaps.add(GapSubject(message.topic), 1)
-            if self._programs.may_come_by_gossip(arrival):
-                self._pubsub.logged.mark_seen(message)
-            self._programs.settle_without_program(arrival)
-        elif self._captures.captures_here(message.topic):
-            settle(arrival, "absent")
-        elif arrival.departure and not self._programs.filters.was_read(message.topic):
-            settle(arrival, "rejected", arrival.departure)
-        else:
-            self._programs.wait_for_program(arrival)
 
 
 def _may_pass(error: Dep2pError, arrival: Arrival) -> bool:
