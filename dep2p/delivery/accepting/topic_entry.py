@@ -134,6 +134,7 @@ class TopicEntry(LogEntry):
         parts, audience = self._parts, self.audience
         run = b"" if parts.log.uploads is None else parts.log.uploads.run_for(lanes)
         copies, now, ttl_s = self._copies(lanes), trio.current_time(), self.ttl_s
+        assert len(copies) == len(lanes)
         # A group that is learnt later gets its jobs by a backfill, so it must not take the readers' copy.
         has_jobs = not (audience.has_undeclared or audience.named) and bool(
             audience.groups or audience.lapsed or audience.is_provisional

@@ -124,6 +124,7 @@ class JobFeed:
             self._groups[key] = _GroupJobs(workers, partial(self._resend_if_served, key))
             self._context.start(partial(self._serve, key))
         group = self._groups[key]
+        assert job.message.id not in group.jobs
         group.workers, group.jobs[job.message.id] = workers, job
         group.size_bytes += job.size_bytes
         group.waiting.append(job)
@@ -137,4 +138,5 @@ class JobFeed:
             with trio.move_on_after(_ROOM_CHECK_S):
                 await group.changed.wait()
             group.hand_out()
+        assert not (group.waiting or group.size_bytes)
         del self._groups[key]

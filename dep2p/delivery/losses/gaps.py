@@ -96,6 +96,7 @@ class GapReports:
 
     def add(self, peer: PeerId, topic: str, count: int = 1) -> None:
         """Count lost messages."""
+        assert count >= 0
         counts = self.counts(peer)
         topic = self._counted_as(peer, topic, counts)
         self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + count}))

@@ -111,6 +111,7 @@ class MeshReader:
                     source.is_over |= idle.cancelled_caught
         finally:
             source.is_over = True
+            assert self._sources[source.peer][lane] is source
             del self._sources[source.peer][lane]
             if not self._sources[source.peer]:
                 del self._sources[source.peer]

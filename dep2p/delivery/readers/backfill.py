@@ -149,6 +149,7 @@ class Backfill:
 
     async def _copy_page(self, plan: BackfillPlan, target: PeerSender, copied: SeqnoSet) -> BackfillPlan | None:
         """Return the plan for the rest, or None if the store has failed."""
+        assert self._log.lane(*split_key(plan.source)).pins
         realm, numbers = self._context.realm_id, range(plan.source_next, plan.source_end)
         try:
             rows = await self._journal.read(realm, plan.source, numbers, PAGE_ITEMS, _PAGE_BYTES)

@@ -162,6 +162,7 @@ class ReaderLinks:
     async def _open(self, connection: Connection) -> None:
         peer = connection.peer
         stream = await connection.open_stream(self._protocol, timeout_s=self._context.limits.stream_open_timeout_s)
+        assert self._opened[peer] is None
         link = self._opened[peer] = self._make_link(stream)
         if self._topology.is_leaf and not self._topology.is_leaf_peer(peer):
             self._uplinks[link] = LeafExchange(self._known, peer, self.scope)

@@ -68,6 +68,7 @@ class DiskTail:
     def add(self, receipt: Receipt) -> None:
         """Count a message that is on disk now."""
         core, number = self._core, receipt.number
+        assert number > next(reversed(core.unsettled), 0)
         core.release(number)
         if number != self._last + 1 and (self.items or number > core.settled + REACH):
             self._context.note(SPARSE_NOTE + self._key, b"")

@@ -234,6 +234,7 @@ class PeerSender:
 
     def add_page(self, page: list[Receipt]) -> None:
         """Send messages that were only on disk."""
+        assert not page or page[0].number > next(reversed(self.core.unsettled), 0)
         self.count(len(page), sum(each.size_bytes for each in page))
         for receipt in page:
             self.core.add_stored(receipt)
