@@ -28,6 +28,8 @@ class ReceiverPresence:
         """When it last said that it has reported all results."""
         self.waiting_for_programs: int = 0
         """How many messages it last reported as waiting for a program."""
+        self.left_with: int = 0
+        """While it is away: how many messages it had received, and not yet settled, when it left."""
         self._unserved: dict[str, float] = {}
         """The names and topics that none of its programs takes, each with the end of `RESTART_S`."""
 
@@ -68,9 +70,10 @@ class ReceiverPresence:
         """Note the first frame of a link."""
         assert not self.has_answered
         self.has_answered, self._unserved, self.waiting_for_programs = True, {}, 0
+        self.left_with = 0
 
-    def on_left(self, now: float) -> None:
-        """Note the end of a link on which it has answered."""
+    def on_left(self, now: float, unsettled: int) -> None:
+        """Note the end of a link on which it has answered. ``unsettled``: see `left_with`."""
         assert self.has_answered
         self.has_answered, self._unserved, self.waiting_for_programs = False, {}, 0
-        self.expected_until_s = now + RESTART_S
+        self.expected_until_s, self.left_with = now + RESTART_S, unsettled

@@ -140,7 +140,8 @@ class LogBounds:
             return False
         # Messages for a missing program leave as much room again for the member's other programs.
         times = 2 if lane.receiver.waiting_for_programs and not lane.receiver.is_waiting_for_program(name) else 1
-        return self._exceeds_limits(lane, 1, size_bytes, ttl_s, times)
+        held = min(lane.held_for_neighbours(name), self._context.limits.delivery_queue_items_max)
+        return self._exceeds_limits(lane, 1 - held, size_bytes, ttl_s, times)
 
     def _exceeds_limits(self, lane: PeerSender, items: int, size_bytes: int, ttl_s: float, times: int = 1) -> bool:
         limits = self._context.limits

@@ -20,7 +20,7 @@ from dep2p.delivery.sending.pager import LanePager
 from dep2p.delivery.sending.pins import LanePins
 from dep2p.delivery.sending.writer import LaneWriter
 from dep2p.errors import StreamClosedError
-from dep2p.protocols.delivery.lanes import PARCEL_LANES, has_link, lane_key
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, TOPIC_LANES, has_link, lane_key
 from dep2p.protocols.delivery.presence import ReceiverPresence
 from dep2p.protocols.delivery.sender import SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -81,6 +81,11 @@ class PeerSender:
     def backlog(self) -> int:
         """The number of all its messages."""
         return self.items + self.tail.items
+
+    def held_for_neighbours(self, topic: str) -> int:
+        """Return how many messages waited only for a slow program, and not for the others, when its member left."""
+        count = self.receiver.left_with
+        return count if count and self.lane in TOPIC_LANES and self._owner.serves_several(self.peer, topic) else 0
 
     def count(self, items: int, size_bytes: int) -> None:
         """Count messages that come into memory, or with negative numbers leave it."""

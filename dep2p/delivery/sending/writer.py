@@ -44,6 +44,7 @@ class LaneWriter:
         batch_items = RECORDS_MAX if lane.lane == CLIENT_LANE else _BATCH_ITEMS
         self._write_items = max(1, min(batch_items, context.limits.delivery_queue_items_max // 2))
         self._used_until = 0
+        self._received = 0
         self._freed = 0
 
     def start(self, connection: Connection, stream: ByteStream) -> SessionLink:
@@ -154,6 +155,7 @@ class LaneWriter:
             if frame[0] != _ACK:
                 raise ProtocolError(f"unexpected frame type 0x{frame[0]:02x} from a receiver")
             core.on_ack(ack := decode_ack(frame), now)
+            self._received = ack.received
             if ack.is_idle:
                 waiting = Counter(each.name for each in core.unsettled.values() if each.number <= ack.received)
                 lane.receiver.on_idle(waiting, now)
@@ -195,7 +197,8 @@ class LaneWriter:
         if lane.link is link:
             lane.link = None
             if lane.receiver.has_answered:
-                lane.receiver.on_left(trio.current_time())
+                received = sum(number <= self._received for number in lane.core.unsettled)
+                lane.receiver.on_left(trio.current_time(), received)
                 self._context.admission.admit()
             self._hold(0.0)
             lane.core.link_down()
