@@ -46,6 +46,8 @@ class LogDamage:
         self._was_skipped = False
         self.findings: int = 0
         """How often new damage was found."""
+        self.has_copies: Callable[[], bool] = lambda: False
+        """Whether repair has caught up with another copy, and so has fetched the damaged messages that have no key."""
         self.is_sought: Callable[[], bool] = lambda: False
         """Whether repair has yet to ask some other copy about the last finding."""
 
@@ -71,7 +73,7 @@ class LogDamage:
         """Return whether a reader must be told of a gap at damaged numbers. Raises StoreError if they may come back."""
         if await self.may_return(seqs):
             raise StoreError(f"a damaged part of the queue {self._queue.name!r} is being repaired from another copy")
-        return await self._is_indexed(seqs)
+        return not self.has_copies() or await self._is_indexed(seqs)
 
     async def may_return(self, seqs: list[int]) -> bool:
         """Return whether a reader should read damaged numbers again. If not, it is taken to skip them."""

@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from dep2p.base.topic_patterns import matcher
-from dep2p.errors import Dep2pError, PeerNotFoundError
+from dep2p.errors import Dep2pError, PeerNotFoundError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.log_index import Floors, key_of
@@ -118,6 +118,7 @@ class Repair:
         self._impatient_until_s = 0.0
         self._damage = history.damage
         self._damage.is_sought = self._seek_damaged
+        self._damage.has_copies = lambda: any(each.aligned_s is not None for each in self._others.values())
 
     def copies(self) -> tuple[CopyInfo, ...]:
         """Say how far this copy is behind each other one."""
@@ -218,7 +219,10 @@ class Repair:
         if other.findings < (findings := self._damage.findings):
             async with self._filling:
                 for part in self._damage.parts():
-                    await self._mend(source, state, part, clock)
+                    try:
+                        await self._mend(source, state, part, clock)
+                    except StoreError as error:  # the loss stays reported, and must not keep new messages away
+                        _logger.warning("cannot store repaired messages of %r: %s", self._capture.pattern, error)
             other.findings = findings
         if state.positions not in (other.taken.get(True), summary(self._positions.keys)):
             await self._fetch_positions(source)

@@ -7,6 +7,7 @@ read here leaves them out.
 import sqlite3
 from collections import deque
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Final
 
@@ -15,6 +16,7 @@ from dep2p.protocols.queues.blocks import BlockPart, MessageBlock
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import MessageRow
 from dep2p.storage.queue_store import GAPS_CHANNEL
+from dep2p.storage.sqlite.integrity import unless_damaged
 from dep2p.storage.sqlite.segments import INSERT, SEQ_BITS, Bodies, Segment, is_block, numbers_around, seqs_of
 
 _TOPICS: Final = BlockPart.LABEL_INDEXES
@@ -29,12 +31,19 @@ def insert_block(db: sqlite3.Connection, row: Segment) -> None:
     db.execute("replace into block_topics values(?,?)", (row.id, row.data[: MessageBlock(row.data).end_of(_TOPICS)]))
 
 
+def data_of(db: sqlite3.Connection, table: str, row_id: int) -> bytes:
+    """Return the data of a row; nothing if its pages are damaged."""
+    found = None
+    with unless_damaged():
+        found = db.execute(f"select cast(data as blob) from {table} where id = ?", (row_id,)).fetchone()
+    return (found and found[0]) or b""
+
+
 def read_block(db: sqlite3.Connection, row: Sequence[int], last: BlockPart) -> MessageBlock | None:
     """Read and check the block of a row up to a part. Return None if it is damaged."""
     table = "block_topics" if last <= _TOPICS else "segments"
-    found = db.execute(f"select cast(data as blob) from {table} where id = ?", (row[0],)).fetchone()
     try:
-        block = MessageBlock((found and found[0]) or b"")
+        block = MessageBlock(data_of(db, table, row[0]))
         block.check(last)
     except ProtocolError:
         return None
@@ -53,11 +62,16 @@ def sum_in_blocks(db: sqlite3.Connection, partition: int, low: int, high: int) -
     return count, size
 
 
+def gaps_in(db: sqlite3.Connection, partition: int, seqs: range) -> Ranges:
+    """Return the gaps that touch a range."""
+    query = "select low, high from done where channel = ? and partition = ? and low < ? and high >= ? order by low"
+    return Ranges(joined(db.execute(query, (GAPS_CHANNEL, partition, seqs.stop, seqs.start))))
+
+
 def outside_gaps(db: sqlite3.Connection, partition: int, seqs: range) -> Iterator[int]:
     """Return the numbers of a range that no gap has removed."""
-    query = "select low, high from done where channel = ? and partition = ? and low < ? and high >= ? order by low"
-    gaps = Ranges(joined(db.execute(query, (GAPS_CHANNEL, partition, seqs.stop, seqs.start))))
-    return chain.from_iterable([range(low, high + 1) for low, high in gaps.outside(seqs.start, seqs.stop - 1)])
+    parts = gaps_in(db, partition, seqs).outside(seqs.start, seqs.stop - 1)
+    return chain.from_iterable([range(low, high + 1) for low, high in parts])
 
 
 class BlockRows:
@@ -81,6 +95,7 @@ class BlockRows:
         if block is None and (block := read_block(db, row, BlockPart.SIGNATURES)):
             self._open.append((row[0], block))
         if block is not None:
-            return block.rows(partition, wanted)
+            with suppress(ProtocolError):
+                return block.rows(partition, wanted)
         lost = {seq: self._bodies.damaged_row(partition, seq) for seq in outside_gaps(db, partition, seqs)}
         return map(lost.__getitem__, wanted)

@@ -18,6 +18,7 @@ from dep2p.storage.sqlite.integrity import (
     damage_of_pages,
     is_damage,
     is_disk_full,
+    malformed,
     refuse_lone_log,
     staged_backup_of,
 )
@@ -120,13 +121,14 @@ def _check(path: Path) -> None:
 
 def _prepare(db: sqlite3.Connection, path: Path, *, is_synced: bool) -> None:
     lock_for_writing(db, is_synced=is_synced)
+    db.execute("pragma max_page_count=4294967294")  # a damaged page number above the limit looks like a full disk
     db.execute("begin immediate")
     try:
         version = checked_version(db, path, QUEUES_SQLITE)
         if version < 1:
             raise damaged(path, "it has no queues' tables: it was emptied, or is another program's")
         if path.stat().st_size <= _QUICK_CHECK_BYTES_MAX and (fault := damage_of_pages(db)):  # before any write
-            raise damaged(path, fault)
+            raise malformed(fault)
         if fault := _damage_of_schema(db, version):
             raise damaged(path, fault)
         if is_synced and (fault := damage_of_log(path)):

@@ -12,14 +12,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from dep2p.base.files.checksums import row_sum
 from dep2p.errors import StoreError
 from dep2p.protocols.queues.blocks import BLOCK_ITEMS, BlockPart, MessageBlock, encode_block
 from dep2p.protocols.queues.message import FIXED_BYTES
 from dep2p.protocols.queues.records import MessageRow
-from dep2p.storage.sqlite.block_rows import insert_block, read_block
+from dep2p.storage.sqlite.block_rows import data_of, insert_block, read_block
+from dep2p.storage.sqlite.integrity import malformed, unless_damaged
 from dep2p.storage.sqlite.schema import add_history, has_history
 from dep2p.storage.sqlite.segments import (
     INSERT,
@@ -40,6 +41,9 @@ from dep2p.storage.sqlite.segments import (
     seqs_of,
     span,
 )
+from dep2p.storage.sqlite.sound_rows import MissingRows, RowWalk, of_partition
+
+T = TypeVar("T")
 
 _BODY_BYTES: Final = 1 << 20
 _ROW_BYTES: Final = 4 << 20
@@ -56,6 +60,10 @@ class HistoryFile(Protocol):
     """The store, as its history uses it."""
 
     path: Path
+
+    def past_damage(self, call: Callable[[], T]) -> T: ...
+
+    def scan(self, partition: int, from_seq: int, *, items_max: int, bytes_max: int) -> list[MessageRow]: ...
 
     def reading_rows(self) -> AbstractContextManager[sqlite3.Connection]: ...
 
@@ -108,6 +116,9 @@ class BlockHistory:
 
     def seal(self, partition: int, after: int, method: str) -> int:
         """Turn the next segments behind a number into a block. Return the number at which to go on."""
+        return self._file.past_damage(lambda: self._seal(partition, after, method))
+
+    def _seal(self, partition: int, after: int, method: str) -> int:
         with self._file.reading_rows() as db:
             run = self._next_run(db, partition, after)
             if not run:
@@ -137,7 +148,7 @@ class BlockHistory:
         run: list[Any] = []
         items = body_bytes = row_bytes = 0
         with closing(db.execute(_SIZED, segment_ids(partition, after + 1, SEQ_MASK))) as rows:
-            for row in rows:
+            for row in of_partition(rows, partition):
                 if is_block(row) or span(*row[:4]) is None or not row[4]:
                     return run or [row]
                 follows = not run or row[0] == run[0][0] + items
@@ -154,14 +165,14 @@ class BlockHistory:
     ) -> tuple[list[int], int]:
         """Return up to ``most`` numbers that may be of wanted topics, and the number up to which that is all.
 
-        It ends at the first row that is no sound block, and may return numbers that a gap has removed.
+        It ends at the first row that is not the next sound block, and may return numbers that a gap has removed.
         """
         found: list[int] = []
         decoded = 0
-        with self._file.reading_rows() as db:
+        with self._file.reading_rows() as db, unless_damaged():
             for row in numbers_around(db, partition, after + 1, SEQ_MASK, _SEARCHED_BLOCKS):
                 block = read_block(db, row, BlockPart.LABEL_INDEXES) if is_block(row) else None
-                if block is None or decoded == _DECODED_BLOCKS:
+                if block is None or after + 1 not in block.seqs or decoded == _DECODED_BLOCKS:
                     break
                 seqs = [seq for seq in block.find(is_wanted) if seq > after]
                 found += seqs
@@ -173,34 +184,31 @@ class BlockHistory:
     def block_after(self, partition: int, after: int, last: BlockPart) -> MessageBlock | None:
         """Return the block of the next message, checked up to a part; None if that is in no sound block."""
         with self._file.reading_rows() as db:
-            rows = numbers_around(db, partition, after + 1, SEQ_MASK, 2)
-            return read_block(db, rows[0], last) if rows and is_block(rows[0]) else None
+            row = RowWalk(db, partition).row_of(after + 1)
+            return read_block(db, row, last) if row is not None and is_block(row) else None
 
     # Damage
 
     def scrub(self, partition: int, after: int) -> int | None:
         """Check the next block, or some segments. Return the number at which to go on; None at the end."""
-        with self._file.reading_rows() as db:
-            rows = numbers_around(db, partition, after + 1, SEQ_MASK, 2)
-            if not rows:
-                return None
-            if is_block(rows[0]) and read_block(db, rows[0], BlockPart.SIGNATURES):
-                return last_of(rows[0])
-            last, size = last_of(rows[0]), 0
-            for message in islice(self._file.messages(db, partition, after + 1, SEQ_MASK), self.block_items):
-                last, size = message.seq, size + len(message.body)
-                if size > _BODY_BYTES:
-                    break
-            return last
+        if block := self.block_after(partition, after, BlockPart.SIGNATURES):
+            return block.seqs[-1]
+        rows = self._file.scan(partition, after + 1, items_max=self.block_items, bytes_max=_BODY_BYTES)
+        return rows[-1].seq if rows else None
 
     def mend(self, partition: int, good: Sequence[MessageRow], method: str) -> None:
         """Put messages in rising order into the places of damaged ones."""
+        self._file.past_damage(lambda: self._mend(partition, good, method))
+
+    def _mend(self, partition: int, good: Sequence[MessageRow], method: str) -> None:
         by_seq = {row.seq: row for row in good}
         with self._file.reading_rows() as db:
             stored = [
                 (row, list(self._file.messages(db, partition, row[0] & SEQ_MASK, row[0] & SEQ_MASK)))
                 for row in numbers_around(db, partition, good[0].seq, good[-1].seq)
             ]
+            if not all(map(RowWalk(db, partition).row_of, by_seq)):
+                raise malformed("some messages have no row")
 
         def write(db: sqlite3.Connection) -> None:
             for row, old in stored:
@@ -226,7 +234,8 @@ class BlockHistory:
     def index_page(self, partition: int, page: int) -> bytes | None:
         """Return a page of a partition's index; None if it is missing or damaged."""
         row_id = segment_id(partition, page)
-        with self._file.reading_rows() as db:
+        row = None
+        with self._file.reading_rows() as db, unless_damaged():
             query = "select sum, cast(data as blob) from index_pages where id = ?"
             row = db.execute(query, (row_id,)).fetchone() if has_history(db) else None
         return bytes(row[1]) if row is not None and row[0] == row_sum((row_id,), row[1]) else None
@@ -243,7 +252,7 @@ class BlockHistory:
             rows = [(at, row_sum((at,), data), data) for at, data in by_id.items() if data is not None]
             db.executemany("replace into index_pages values(?,?,?)", rows)
 
-        self._file.rewrite(partition, write)
+        self._file.past_damage(lambda: self._file.rewrite(partition, write))
 
     # Space
 
@@ -260,7 +269,7 @@ class BlockHistory:
     def bytes_per_message(self, partition: int, seqs: Sequence[int]) -> float:
         """Return what a message takes in the file, as the mean of those with these numbers."""
         sizes: list[float] = []
-        with self._file.reading_rows() as db:
+        with self._file.reading_rows() as db, unless_damaged():
             for seq in seqs:
                 row = db.execute(_SIZED, (first_id(db, partition, seq),) * 2).fetchone()
                 if row is not None and span(*row[:4]):
@@ -271,12 +280,13 @@ class BlockHistory:
         """Return up to which number a range must go to free so many bytes, and the bytes that this frees."""
         until, freed = low - 1, 0
         with self._file.reading_rows() as db:
-            ids = first_id(db, partition, low), segment_id(partition, high)
-            for row in db.execute(f"{_SIZED} limit ?", (*ids, BLOCK_ITEMS)).fetchall():
+            for row in islice(RowWalk(db, partition).rows(low, high), BLOCK_ITEMS):
+                if isinstance(row, MissingRows):
+                    continue
                 if freed >= size_bytes or last_of(row) > high:
                     break
                 if row[0] & SEQ_MASK >= low:
-                    until, freed = last_of(row), freed + (row[4] or 0)
+                    until, freed = last_of(row), freed + len(row[4] or data_of(db, "segments", row[0]))
         return until, freed
 
 

@@ -28,6 +28,23 @@ def is_damage(error: Exception) -> bool:
     return isinstance(error, UnicodeDecodeError) or name.startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB"))
 
 
+def malformed(fault: str) -> sqlite3.DatabaseError:
+    """Return SQLite's error for damage, for a fault that SQLite has not raised itself."""
+    error = sqlite3.DatabaseError(fault)
+    error.sqlite_errorname = "SQLITE_CORRUPT"
+    return error
+
+
+@contextlib.contextmanager
+def unless_damaged() -> Generator[None, None, None]:
+    """End a block early if it meets a damaged page."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        if not is_damage(error):
+            raise
+
+
 def is_disk_full(error: Exception) -> bool:
     """Whether an error of SQLite or of the system means that there is no room."""
     if isinstance(error, OSError):

@@ -39,6 +39,11 @@ UNCOUNT: Final = "update partitions set items = max(0, items - ?), bytes = max(0
 INSERT: Final = "insert into segments values(?,?,?,?,?)"
 NUMBERS_OF: Final = "select id, items, bytes, sum from segments where id between ? and ? order by id limit ?"
 """The query of `span` and `last_of`; it reads no data."""
+ROWS: Final = (
+    "select id, items, bytes, sum, case when sum < 1 << 32 then data end from segments "
+    "where id between ? and ? order by id"
+)
+"""Leaves out the data of blocks, which may be decoded already."""
 
 
 class Segment(NamedTuple):
@@ -88,6 +93,13 @@ def block_row(partition: int, block: MessageBlock, body_bytes: int) -> Segment:
     """Return the row of a block."""
     numbers = segment_id(partition, block.seqs.start), len(block.seqs), body_bytes
     return Segment(*numbers, _sum(*numbers) + _BLOCK_SUM, block.data)
+
+
+def lost_rows(partition: int, seqs: range) -> Iterator[Segment]:
+    """Yield blocks without data. They stand for messages whose rows are gone, which then read as damaged."""
+    for first in seqs[::BLOCK_ITEMS]:
+        numbers = segment_id(partition, first), min(BLOCK_ITEMS, seqs.stop - first), 0
+        yield Segment(*numbers, _sum(*numbers) + _BLOCK_SUM, b"")
 
 
 def seqs_of(row: Sequence[int]) -> range:

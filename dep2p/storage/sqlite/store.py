@@ -8,6 +8,7 @@ import logging
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, groupby, islice
 from operator import attrgetter
 from pathlib import Path
@@ -37,12 +38,14 @@ from dep2p.storage.sqlite.block_rows import BlockRows, sum_in_blocks
 from dep2p.storage.sqlite.deletion import DeletionWatch
 from dep2p.storage.sqlite.file import damaged, explain, open_backup, open_file
 from dep2p.storage.sqlite.history import BlockHistory, remove_index
-from dep2p.storage.sqlite.integrity import copy_in_steps
+from dep2p.storage.sqlite.integrity import copy_in_steps, is_damage, malformed
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
+from dep2p.storage.sqlite.salvage import Salvage, is_of_damage
 from dep2p.storage.sqlite.schema import add_history, has_history
 from dep2p.storage.sqlite.segments import (
     INSERT,
     NUMBERS_OF,
+    ROWS,
     SEQ_BITS,
     SEQ_MASK,
     UNCOUNT,
@@ -51,6 +54,7 @@ from dep2p.storage.sqlite.segments import (
     first_id,
     is_block,
     last_of,
+    lost_rows,
     numbers_around,
     segment_id,
     segment_ids,
@@ -58,6 +62,7 @@ from dep2p.storage.sqlite.segments import (
     span,
     without,
 )
+from dep2p.storage.sqlite.sound_rows import MissingRows, RowWalk, of_partition
 from dep2p.storage.sqlite.tally import Tally
 from dep2p.storage.sqlite.uncounted import COMMITS_MAX, Uncounted, find_uncounted
 from dep2p.storage.sqlite.wal import log_of
@@ -80,11 +85,6 @@ _LAST_MARK: Final = (
     "select max(coalesce((select max(low) from done where channel = ? and partition = ?), 0), "
     "coalesce((select max(seq) from states where channel = ? and partition = ?), 0))"
 )
-_ROWS: Final = (
-    "select id, items, bytes, sum, case when sum < 1 << 32 then data end from segments "
-    "where id between ? and ? order by id"
-)
-"""Leaves out the data of blocks, which may be decoded already."""
 _SPACE_S: Final = 5.0
 """The delay between a trim and the check of the file's free space."""
 _FREE_PAGES_MIN: Final = 2_048
@@ -140,11 +140,24 @@ class SqliteStore:
         """See `Tally.start`."""
         self._is_backup = False
         self._damage = DamageReport(str(self.path), lambda loss: self.on_loss(loss))
+        self._salvage = Salvage(path, lambda loss: self.on_loss(loss))
+        self._is_being_copied = False
+        self._undeletable: dict[int, int] = {}
+        """By partition, the number up to which trimmed rows stay in the file, because their pages are damaged."""
 
     # Life
 
     def open(self) -> None:
         """Create or migrate the file, lock it, check it. Raises StoreError, StoreLockedError."""
+        try:
+            self._open()
+        except StoreError as error:
+            if not (is_of_damage(error) and self._salvage.copy_closed()):
+                raise
+            self._open_salvaged()
+        self._salvage.remove_leftover()
+
+    def _open(self) -> None:
         self._tally = Tally(self.path, self.contents)
         self._db = open_file(self.path, is_synced=self.sync == "always")
         try:
@@ -181,7 +194,11 @@ class SqliteStore:
 
     def copy_to(self, target: Path, pause: Callable[[], None]) -> None:
         """Copy the store into an empty file; other calls may run during each ``pause``. Raises StoreError."""
-        copy_in_steps(self._open_db, target, pause)
+        self._is_being_copied = True
+        try:
+            copy_in_steps(self._open_db, target, pause)
+        finally:
+            self._is_being_copied = False
 
     def _know_partitions(self, db: sqlite3.Connection) -> None:
         for partition, last_seq, trimmed, total in db.execute(
@@ -206,6 +223,36 @@ class SqliteStore:
             self._tally.end(db)
             self._reserve.close()
             self._deletion.close()
+
+    # Damaged pages
+
+    def past_damage(self, call: Callable[[], T]) -> T:
+        """Make a call, and make it again if it fails at damaged pages that can be left behind. Raises StoreError."""
+        while True:
+            passed = self._undeletable
+            try:
+                return call()
+            except StoreError as error:
+                if is_of_damage(error) and self._can_salvage():
+                    break
+                if self._undeletable == passed:
+                    raise
+        if self._salvage.copy(self._open_db, self._last):
+            self.close()
+            self._open_salvaged()
+        return call()
+
+    def _can_salvage(self) -> bool:
+        return not (self._is_backup or self._is_being_copied) and self._salvage.is_possible(self._open_db)
+
+    def _open_salvaged(self) -> None:
+        try:
+            self._salvage.replace()
+        finally:
+            self._undeletable = {}
+            self._open()
+        for row in self._salvage.lost:
+            self._scan(row.id >> SEQ_BITS, row.id & SEQ_MASK, row.items, 0)  # this reports them
 
     # Reading
 
@@ -276,6 +323,9 @@ class SqliteStore:
 
     def load_partition(self, partition: int) -> PartitionRecord:
         """All of a partition but its messages."""
+        return self.past_damage(partial(self._load_partition, partition))
+
+    def _load_partition(self, partition: int) -> PartitionRecord:
         db = self._open_db
         if self._trims.get(partition) == SEQ_MASK:  # the partition was removed, though some of it is still in the file
             return PartitionRecord()
@@ -332,6 +382,9 @@ class SqliteStore:
 
     def scan(self, partition: int, from_seq: int, *, items_max: int, bytes_max: int) -> list[MessageRow]:
         """Messages from ``from_seq`` on."""
+        return self.past_damage(partial(self._scan, partition, from_seq, items_max, bytes_max))
+
+    def _scan(self, partition: int, from_seq: int, items_max: int, bytes_max: int) -> list[MessageRow]:
         from_seq = max(from_seq, self._trimmed.get(partition, 0) + 1)
         found: list[MessageRow] = []
         size = 0
@@ -347,8 +400,22 @@ class SqliteStore:
         self, db: sqlite3.Connection, partition: int, from_seq: int, to_seq: int = SEQ_MASK
     ) -> Iterator[MessageRow]:
         """Return the messages from a number on, of the rows that begin up to another. Raises ``sqlite3.Error``."""
-        rows = db.execute(_ROWS, (first_id(db, partition, from_seq), segment_id(partition, to_seq)))
+        rows: Iterator[Sequence[Any]]
+        if self.history.is_watched(partition):
+            rows = self._rows_of_history(db, partition, from_seq, min(to_seq, self._last.get(partition, 0)))
+        else:
+            ids = first_id(db, partition, from_seq), segment_id(partition, to_seq)
+            rows = db.execute(ROWS, ids)
         return chain.from_iterable(self._unpack(db, partition, row, from_seq) for row in rows)
+
+    def _rows_of_history(self, db: sqlite3.Connection, partition: int, low: int, high: int) -> Iterator[Sequence[Any]]:
+        for row in RowWalk(db, partition).rows(low, high):
+            if not isinstance(row, MissingRows):
+                yield row
+            elif self._can_salvage():
+                raise malformed(f"{len(row.seqs)} messages of partition {partition} are missing")
+            else:
+                yield from lost_rows(partition, row.seqs)
 
     def _unpack(
         self, db: sqlite3.Connection, partition: int, row: Sequence[Any], from_seq: int
@@ -370,6 +437,9 @@ class SqliteStore:
 
     def get(self, partition: int, seqs: list[int]) -> list[MessageRow]:
         """These messages."""
+        return self.past_damage(partial(self._get, partition, seqs))
+
+    def _get(self, partition: int, seqs: list[int]) -> list[MessageRow]:
         trimmed = self._trimmed.get(partition, 0)
         found: list[MessageRow] = []
         rows: Iterator[MessageRow] = iter(())
@@ -434,6 +504,9 @@ class SqliteStore:
 
     def commit(self, batch: StoreBatch) -> None:
         """Write the batch in one transaction."""
+        self.past_damage(partial(self._commit, batch))
+
+    def _commit(self, batch: StoreBatch) -> None:
         last = check_numbers(batch.appends, self._last)
         has_messages = bool(batch.appends or batch.value_keys)
         self._deletion.check(has_messages=bool(batch.appends))
@@ -520,6 +593,9 @@ class SqliteStore:
 
     def tidy(self) -> None:
         """Do one of these: remove some trimmed messages; fsync; give some free space back."""
+        self.past_damage(self._tidy)
+
+    def _tidy(self) -> None:
         now_s = time.monotonic()
         if self._trims:
             self._set_trims(
@@ -718,6 +794,8 @@ class SqliteStore:
         remaining: list[Segment] = []
         count = size = 0
         for row in numbers_around(db, partition, low, high):
+            if is_block(row) and partition in self._undeletable:
+                continue
             if row[0] & SEQ_MASK < low or last_of(row) > high:
                 if is_block(row):  # it stays until all of it is removed
                     continue
@@ -729,7 +807,12 @@ class SqliteStore:
             gone.append((row[0],))
             count += items
             size += of
-        db.executemany("delete from segments where id = ?", gone)
+        try:
+            db.executemany("delete from segments where id = ?", gone)
+        except sqlite3.Error as error:
+            if is_damage(error):  # from now on, its blocks stay until a trim reaches them
+                self._undeletable = {partition: 0, **self._undeletable}
+            raise
         db.executemany(INSERT, remaining)
         count -= sum([each.items for each in remaining])
         size -= sum([each.body_bytes for each in remaining])
@@ -746,13 +829,32 @@ class SqliteStore:
             if left <= 0:
                 unfinished[partition] = up_to
                 continue
-            passed: list[Sequence[int]] = []
-            count = size = 0
-            for row in db.execute(NUMBERS_OF, (*segment_ids(partition, 0, up_to), left + 1)):
+            count, is_complete = self._trim_partition(db, partition, up_to, left)
+            left -= count
+            if not is_complete:
+                unfinished[partition] = up_to
+            if up_to == SEQ_MASK and partition not in unfinished:
+                if remove_index(db, partition):
+                    unfinished[partition] = up_to
+                else:
+                    db.execute("delete from partitions where partition = ?", (partition,))
+        return unfinished
+
+    def _trim_partition(self, db: sqlite3.Connection, partition: int, up_to: int, most: int) -> tuple[int, bool]:
+        """Return how many messages it has removed, and whether that was all."""
+        stuck = self._undeletable.get(partition, -1)
+        passed: list[Sequence[int]] = []
+        count = size = 0
+        is_complete = True
+        try:
+            rows = (
+                db.execute(NUMBERS_OF, (*segment_ids(partition, stuck + 1, up_to), most + 1)) if stuck < up_to else ()
+            )
+            for row in of_partition(rows, partition):
                 if last_of(row) > up_to:
                     break
-                if count >= left:
-                    unfinished[partition] = up_to
+                if count >= most:
+                    is_complete = False
                     break
                 items, of = span(*row) or (0, 0)
                 passed.append(row)
@@ -761,13 +863,12 @@ class SqliteStore:
             if passed:
                 db.execute("delete from segments where id between ? and ?", (passed[0][0], passed[-1][0]))
                 db.execute(UNCOUNT, (count, size, partition))
-                left -= max(count, len(passed))
-            if up_to == SEQ_MASK and partition not in unfinished:
-                if remove_index(db, partition):
-                    unfinished[partition] = up_to
-                else:
-                    db.execute("delete from partitions where partition = ?", (partition,))
-        return unfinished
+        except sqlite3.Error as error:
+            if is_damage(error) and self.history.is_watched(partition):
+                until = max(stuck + 1, last_of(passed[-1])) if passed else up_to
+                self._undeletable = {**self._undeletable, partition: until}
+            raise
+        return max(count, len(passed)), is_complete
 
     # Watching
 

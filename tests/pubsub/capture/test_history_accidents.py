@@ -103,11 +103,41 @@ async def test_retention_empties_an_idle_capture_and_its_readers_go_on_after_a_k
 async def test_a_block_that_has_vanished_fails_verification_and_stalls_no_channel(autojump_clock, hubs):
     async with hubs.run() as hub:
         await fill(hub)
-    hubs.sql("delete from segments where id = (select id from segments limit 1 offset 2)")
+    hubs.sql(VANISHED)
     with pytest.raises(StoreError, match="has 32 messages, and had 40"):
         check_backup(hubs.root / "hub/queues.sqlite")
     async with hubs.run() as hub:
         assert await consumed(hub) == [*numbered(0, 16), *numbered(24, 40)]
+
+
+VANISHED = "delete from segments where id = (select id from segments limit 1 offset 2)"
+
+
+@pytest.mark.parametrize("more", ["select 1", "delete from index_pages"])
+async def test_a_block_that_has_vanished_is_a_gap_and_a_loss(autojump_clock, hubs, more):
+    async with hubs.run() as hub:
+        await add_copy(hub)
+        for body in numbered(0, 40):
+            await hub.publish("sensors.a", body)
+            await trio.sleep(0.1)
+    hubs.sql(VANISHED)
+    hubs.sql(more)
+    async with hubs.run() as hub:
+        await trio.sleep(5)
+        assert [each.count for each in hub.losses.unacknowledged] == [8]
+        assert await read(hub) == await read(hub, "sensors.a") == [*numbered(0, 16), "gap", *numbered(24, 40)]
+
+
+async def test_a_block_that_has_vanished_comes_back_from_another_copy(autojump_clock, hubs):
+    async with hubs.run("other") as other:
+        await add_copy(other)
+        async with hubs.run(beside=other) as hub:
+            await fill(hub)
+        hubs.sql(VANISHED)
+        async with hubs.run(beside=other) as hub:
+            await trio.sleep(15)
+            assert (await stored(hub), hub.losses.unacknowledged) == (numbered(0, 40), ())
+    assert check_backup(hubs.root / "hub/queues.sqlite").messages == 40
 
 
 def test_a_repair_hides_no_other_loss(tmp_path):

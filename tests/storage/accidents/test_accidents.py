@@ -6,6 +6,7 @@ import shutil
 import sqlite3
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from random import Random
 
 import pytest
 
@@ -168,6 +169,24 @@ def flipped_bit(scene):
         scene.expect("early", "late")
 
 
+def bad_sector(scene, kinds):
+    """Overwrite a random sector among the pages of a capture's history. The seed is in the output of a failure."""
+    file, daemon = scene.begin("stopped"), scene.daemon
+    print("DEP2P_TEST_SEED", seed := os.environ.get("DEP2P_TEST_SEED", "0"))
+    with contextlib.closing(connect(file, is_immutable=True)) as db:
+        query = "select pgoffset from dbstat where name = ? and pagetype = ?"
+        (at,) = Random(seed).choice(db.execute(query, kinds).fetchall())
+    with file.open("r+b") as opened:
+        opened.seek(at)
+        opened.write(b"\xff" * 4_096)
+    daemon.start()
+    if kinds[0] == "segments":
+        scene.expect_loss()
+    daemon.ready()
+    scene.put_new()
+    scene.expect("new")
+
+
 def full(scene):
     folder, daemon, taken = scene.folder, scene.daemon, []
     folder.mkdir()
@@ -237,6 +256,17 @@ IN_EVERY_RUN = {("mqtt", missing), ("reliable", rolled_back), ("retained", flipp
 def test_a_store_survives_an_accident(states, monkeypatch, name, accident):
     with two_daemons() as (_root, daemon, _):
         accident(Scene(ROWS[name], daemon, states, monkeypatch))
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    "kinds", [("segments", "overflow"), ("segments", "leaf"), ("block_topics", "leaf"), ("index_pages", "leaf")]
+)
+def test_a_capture_survives_a_bad_sector(states, monkeypatch, kinds):
+    with two_daemons() as (_root, daemon, _):
+        bad_sector(Scene(ROWS["captured"], daemon, states, monkeypatch), kinds)
 
 
 @pytest.mark.real

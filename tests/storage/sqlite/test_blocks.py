@@ -155,7 +155,7 @@ def test_a_damaged_block_is_reported_once_and_mended_in_its_place(tmp_path, dama
         db.execute(f"update segments set {damage} where id = (1 << 40) + 101")
     with contextlib.closing(opened(tmp_path, losses)) as store:
         assert store.history.scrub(1, 100) == 200
-        assert list(store.history.damaged[1]) == [(101, 200)]
+        assert set(store.history.damaged[1]) == {(101, 200)}
         assert [row for row in everything(store) if row.meta] == rows[:100] + rows[200:]
         for part in range(parts):
             store.history.mend(1, rows[100 + part : 200 : parts], "auto")
