@@ -17,7 +17,7 @@ from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
 from bench.hub.growth import long_history
 from bench.hub.hub_process import HubProcess
-from bench.hub.readings import REALM
+from bench.hub.long_jobs import long_jobs
 from bench.log.stage import WORKER as READER
 
 _WRITTEN_BYTES_MAX: Final = 6_000.0
@@ -37,7 +37,11 @@ class _Round(NamedTuple):
 async def hub(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     with tempfile.TemporaryDirectory(prefix="dep2p-bench-") as root:
-        return [*await lone_readings(run, Path(root)), *await long_history(run, Path(root))]
+        return [
+            *await lone_readings(run, Path(root)),
+            *await long_history(run, Path(root)),
+            *await long_jobs(run, Path(root)),
+        ]
 
 
 async def lone_readings(run: Run, root: Path) -> list[Result]:
@@ -48,7 +52,7 @@ async def lone_readings(run: Run, root: Path) -> list[Result]:
         stack.push_async_callback(daemon.stop, kill=True)
         await daemon.found()
         terms = "--leaf", "--uses", str(count), "--rights", "publish:sensors.{name}.>"
-        invite = max((await daemon.command("realm", "invite", REALM, *terms)).split(), key=len)
+        invite = await daemon.invite(*terms)
         url, pid = started_nats(stack)
         ours = await _fleet(crew, "daemon", (str(daemon.folder), invite), count, daemon.pid)
         theirs = await _fleet(crew, "nats", (url, url), count, pid)

@@ -23,7 +23,6 @@ _SHORT_S: Final = 6_000
 """The shorter history lasts this long: in the full run, that is 500 readings a second."""
 _HOUR_S: Final = 3_600
 _READS: Final = 5
-_BUSY_SHARE: Final = 0.05
 _WEEK_S: Final = 7 * 86_400
 
 
@@ -64,22 +63,13 @@ async def _prepare(hub: HubProcess, past: FleetPast) -> float:
     await hub.stop()
     await trio.to_thread.run_sync(write_past, hub.folder, past)
     await hub.start()
-    await _until_idle(hub)
+    await hub.until_idle()
     async with hub.client() as client:
         kept = past.readings - past.readings // 64
         await client.queues.of(REALM).set_retention(QUEUE, retention_s=_WEEK_S, retention_items=kept)
-    await _until_idle(hub)
+    await hub.until_idle()
     await hub.stop()
     return hub.file.stat().st_size / past.readings
-
-
-async def _until_idle(hub: HubProcess) -> None:
-    """Wait until the hub has built or pruned its index."""
-    while True:
-        before_s = process_cpu_s(hub.pid)
-        await trio.sleep(2)
-        if process_cpu_s(hub.pid) - before_s < 2 * _BUSY_SHARE:
-            return
 
 
 async def _restart(hub: HubProcess, past: FleetPast) -> _Restart:

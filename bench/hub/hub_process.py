@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from bench.apps.servers import DAEMON_OPTIONS
+from bench.harness.environment import process_cpu_s
 from bench.harness.processes import WorkerError
 from bench.hub.readings import QUEUE, REALM
 from bench.log.worker import PATTERN
@@ -16,6 +17,7 @@ from dep2p import Dep2pError
 from dep2p.client import Client
 
 _POLL_S: Final = 0.02
+_BUSY_SHARE: Final = 0.05
 
 
 class HubProcess:
@@ -59,14 +61,31 @@ class HubProcess:
             with trio.CancelScope(shield=True):
                 await self._process.wait()
 
-    async def command(self, *words: str) -> str:
+    async def command(self, *words: str, stdin: str = "") -> str:
         """Run a command, and return its output."""
         done = await trio.run_process(
-            [*self._words, *words], env=plain_environment(), capture_stdout=True, capture_stderr=True, check=False
+            [*self._words, *words],
+            stdin=stdin.encode(),
+            env=plain_environment(),
+            capture_stdout=True,
+            capture_stderr=True,
+            check=False,
         )
         if done.returncode:
             raise WorkerError(f"dep2p {words[0]} failed: {done.stderr.decode()}")
         return done.stdout.decode()
+
+    async def invite(self, *terms: str) -> str:
+        """Return a new invite."""
+        return max((await self.command("realm", "invite", REALM, *terms)).split(), key=len)
+
+    async def until_idle(self) -> None:
+        """Wait until the hub has ended its work in the background."""
+        while True:
+            before_s = process_cpu_s(self.pid)
+            await trio.sleep(2)
+            if process_cpu_s(self.pid) - before_s < 2 * _BUSY_SHARE:
+                return
 
     async def found(self) -> None:
         """Start a new hub with its realm and its capture."""

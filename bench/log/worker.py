@@ -41,7 +41,7 @@ class LogProgram:
         self._misplaced += int(message.body) != self._next
         self._next = int(message.body) + 1
 
-    async def serve(self, place: str, is_numbered: bool = False) -> None:
+    async def serve(self, place: str, is_numbered: bool = False, durable: str = "database") -> None:
         """Read the history under a durable name."""
         if self._is_nats:
             stream = await self._jetstream(place)
@@ -49,7 +49,7 @@ class LogProgram:
             await stream.subscribe(PATTERN, durable="database", cb=self._count)
             return
         client = await self._stack.enter_async_context(Client.open(data_dir=place))
-        client.on_message(PATTERN, durable="database", since_s=86_400)(self._check if is_numbered else self._count)
+        client.on_message(PATTERN, durable=durable, since_s=86_400)(self._check if is_numbered else self._count)
         await client.handlers_ready()
 
     async def connect(self, place: str) -> None:
@@ -78,13 +78,13 @@ class LogProgram:
         await asyncio.gather(*[one_after_another(f"sensors.{each}.temp") for each in range(tasks)])
         return {"count": count, "began_s": began_s}
 
-    async def reach(self, count: int) -> dict[str, float]:
+    async def reach(self, count: int, poll_s: float = 0.002) -> dict[str, float]:
         """Wait until so many further messages have been handled, or none comes any more."""
         before, quiet_s = -1, 0.0
         while self._arrived < count and (self._arrived > before or time.monotonic() < quiet_s):
             if self._arrived > before:
                 before, quiet_s = self._arrived, time.monotonic() + 2 * TIMEOUT_S
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(poll_s)
         missing, self._arrived = max(0, count - self._arrived), max(0, self._arrived - count)
         return {"ended_s": time.monotonic(), "missing": missing, "misplaced": self._misplaced}
 

@@ -12,6 +12,7 @@ stored page is current. It holds because each change marks its whole path, and `
 import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import pairwise
 from operator import attrgetter
@@ -39,6 +40,11 @@ _LOW: Final = attrgetter("low")
 
 def _hash(key: bytes) -> int:
     return int.from_bytes(blake2b(key, digest_size=8).digest())
+
+
+@lru_cache(maxsize=8)  # a comparison looks up one key of a leaf after the other
+def _inflated(content: bytes, width: int) -> bytes:
+    return from_planes(zlib.decompress(content, _DEFLATE_BITS), width)
 
 
 class NodeLink(NamedTuple):
@@ -151,20 +157,43 @@ class KeySet:
         """Add a key, and return whether it is new. A known key keeps its value."""
         if len(key) != self.key_bytes:
             raise ValueError(f"a key has {len(key)} bytes instead of {self.key_bytes}")
-        path, entries, at = self._find(key)
-        if entries.startswith(key, at):
-            return False
-        path[-1].content = b"".join((entries[:at], key, value.to_bytes(_VALUE_BYTES), entries[at:]))
-        hashed = _hash(key)
+        before = len(self)
+        self.add_all([key], [value])
+        return len(self) > before
+
+    def add_all(self, keys: Sequence[bytes], values: Sequence[int]) -> None:
+        """Do `add` for rising keys. Those that are neighbours in a leaf cost one descent together."""
+        done = 0
+        while done < len(keys):
+            path, entries, at = self._find(keys[done])
+            if entries.startswith(keys[done], at):
+                done += 1
+                continue
+            end = min(len(keys), done + 1 + max(0, _LEAF_KEYS - path[-1].size))
+            if end > done + 1 and (bound := entries[at : at + self.key_bytes] or self._bound_after(path)):
+                end = bisect_left(keys, bound, done + 1, end)
+            self._insert(path, entries, at, keys[done:end], values[done:end])
+            done = end
+
+    def _bound_after(self, path: list[_Node]) -> bytes:
+        """Return the bound from which keys belong to later leaves; empty for the last leaf."""
+        for child, parent in pairwise(reversed(path)):
+            children = self._children(parent)
+            if child is not children[-1]:
+                return children[children.index(child) + 1].low
+        return b""
+
+    def _insert(self, path: list[_Node], entries: bytes, at: int, keys: Sequence[bytes], values: Sequence[int]) -> None:
+        added = [key + value.to_bytes(_VALUE_BYTES) for key, value in zip(keys, values, strict=True)]
+        path[-1].content = b"".join([entries[:at], *added, entries[at:]])
+        total, least, most = sum(map(_hash, keys)), min(values), max(values)
         for node in path:
-            node.size += 1
-            node.total += hashed
+            node.size += len(keys)
+            node.total += total
             node.changed = self._next_snapshot
-            if not node.least <= value <= node.most:
-                node.least, node.most = min(node.least, value), max(node.most, value)
+            node.least, node.most = min(node.least, least), max(node.most, most)
         if path[-1].size > _LEAF_KEYS:
-            self._split(path, at)
-        return True
+            self._split(path, at + (len(keys) - 1) * self._width)
 
     def _split(self, path: list[_Node], at: int) -> None:
         """Keys mostly come in rising order, and a split at the new key then leaves full nodes behind."""
@@ -320,7 +349,7 @@ class KeySet:
             raise PageNeededError(self, leaf)
         if len(leaf.content) == leaf.size * self._width:
             return leaf.content
-        return from_planes(zlib.decompress(leaf.content, _DEFLATE_BITS), self._width)
+        return _inflated(leaf.content, self._width)
 
     def _deflated(self, entries: bytes) -> bytes:
         return min(entries, zlib.compress(to_planes(entries, self._width), 1, _DEFLATE_BITS), key=len)

@@ -5,8 +5,8 @@ If the index is stored, its methods raise `PageNeededError`, and may then be cal
 """
 
 from array import array
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -88,6 +88,15 @@ class PruneStep(NamedTuple):
     goes_on_at: int | None
 
 
+class StreamRun(Struct):
+    """Messages of one stream with rising seqnos, in the order of the log."""
+
+    stream: bytes
+    is_repaired: bool
+    seqnos: list[int] = []
+    values: list[int] = []
+
+
 class IndexTables(Struct):
     """The parts of an index that grow with its authors and topics, and not with its messages."""
 
@@ -161,20 +170,50 @@ class LogIndex:
         """Return whether an earlier message of a stream is indexed."""
         return next(self._stream(stream, 0), (seqno,))[0] < seqno
 
-    def add(self, place: Place, topic: str, is_repaired: bool) -> None:
-        """Index the next message."""
-        seq, stream, seqno = place
-        key, value = key_of(stream, seqno), seq << _SEQ_SHIFT | self._note_topic(topic, seq)
-        if seqno >= self._highest.get(stream, 0):
-            self.keys.add(key, value)
-            self._highest[stream] = seqno
-            return
-        if is_repaired or stream.endswith(b"r"):
-            for later, its_value in islice(self._stream(stream, seqno), 1):
-                # A much lower seqno that the author brings itself is of a later run with a wrong clock.
-                if later > seqno and (is_repaired or later - seqno < RUN_SEQNOS):
-                    self.overtaking.add(_place_key(its_value >> _SEQ_SHIFT, stream, later))
-        self.keys.add(key, value | _LATE)
+    def had_of(self, stream: bytes, seqnos: Sequence[int]) -> list[int]:
+        """Return the seqnos for which `has_had` holds. New messages take one look for all."""
+        low, high, runs = min(seqnos), max(seqnos), self.removals.runs.get(stream)
+        may_be_indexed = (
+            low <= self._highest.get(stream, -1) and next(self._stream(stream, low), (high + 1,))[0] <= high
+        )
+        if may_be_indexed or (runs and low <= runs[-1][1]):
+            return [seqno for seqno in seqnos if self.has_had(stream, seqno)]
+        return []
+
+    def runs_of(self, messages: Iterable[tuple[int, bytes, int, str, bool]]) -> list[StreamRun]:
+        """Group the next messages for `add`. Each is a number, stream, seqno, topic, and whether it was repaired."""
+        runs: list[StreamRun] = []
+        last_of: dict[bytes, StreamRun] = {}
+        for seq, stream, seqno, topic, is_repaired in messages:
+            run = last_of.get(stream)
+            if run is None or seqno <= run.seqnos[-1] or run.is_repaired != is_repaired:
+                run = last_of[stream] = StreamRun(stream, is_repaired)
+                runs.append(run)
+            run.seqnos.append(seqno)
+            run.values.append(seq << _SEQ_SHIFT | self._note_topic(topic, seq))
+        return runs
+
+    def add(self, run: StreamRun) -> None:
+        """Index the next run."""
+        stream, seqnos = run.stream, run.seqnos
+        late = bisect_left(seqnos, self._highest.get(stream, 0))
+        if late and (run.is_repaired or stream.endswith(b"r")):
+            self._note_overtakers(stream, seqnos[:late], run.is_repaired)
+        values = [value | _LATE for value in run.values[:late]] + run.values[late:]
+        self.keys.add_all([key_of(stream, seqno) for seqno in seqnos], values)
+        if late < len(seqnos):
+            self._highest[stream] = seqnos[-1]
+
+    def _note_overtakers(self, stream: bytes, seqnos: list[int], is_repaired: bool) -> None:
+        """Note the indexed message that follows each of some late ones."""
+        at = 0
+        while at < len(seqnos) and (following := next(self._stream(stream, seqnos[at]), None)):
+            later, its_value = following
+            end = bisect_left(seqnos, later, at)
+            # A much lower seqno that the author brings itself is of a later run with a wrong clock.
+            if end > at and (is_repaired or later - seqnos[end - 1] < RUN_SEQNOS):
+                self.overtaking.add(_place_key(its_value >> _SEQ_SHIFT, stream, later))
+            at = max(end, at + 1)
 
     # Topics
 

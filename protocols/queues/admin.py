@@ -179,6 +179,8 @@ class QueueInfo(QueueSummary, frozen=True, kw_only=True):
     last hour. None if nothing has arrived in that time, or since its node started."""
     name_owner: str = ""
     """Only in the reply to a node's own program that creates the queue: another member that claims its name."""
+    unindexed: Whole = 0
+    """While a capture builds its index: the messages that are left."""
 
     def max_attempts_of(self, channel: str) -> int:
         """Return the limit on deliveries of a message in that channel, which need not exist yet; 0: no limit."""

@@ -21,8 +21,8 @@ from msgspec import DecodeError, msgpack
 from dep2p.base.encoding.cbor import encode_text
 from dep2p.base.encoding.planes import from_planes, to_planes
 from dep2p.errors import ProtocolError
-from dep2p.protocols.queues.attributes import CAPTURED_HEADER, ENVELOPE_FRONT
-from dep2p.protocols.queues.message import TIMES_BYTES
+from dep2p.protocols.queues.attributes import CAPTURED_HEADER, ENVELOPE_FRONT, HEADERS_FIRST
+from dep2p.protocols.queues.message import FIXED_BYTES, TIMES_BYTES
 from dep2p.protocols.queues.records import MessageRow
 
 T = TypeVar("T")
@@ -49,6 +49,7 @@ _START: Final = struct.Struct(">5sQH")
 _ENTRY: Final = struct.Struct(">BII")
 """The method, the stored size and the CRC-32 of a part."""
 _FIRST_TIME: Final = struct.Struct(f">Q{TIMES_BYTES - 8}x")
+_AUTHOR_BYTES: Final = 38
 _SUM_BYTES: Final = 4
 HEAD_BYTES: Final = _START.size + len(BlockPart) * _ENTRY.size + _SUM_BYTES
 _METHODS: Final = ("none", "zstd", "zlib")
@@ -248,6 +249,19 @@ class MessageBlock:
     def published_us(self) -> list[int]:
         """Return the time of each message."""
         return [each for (each,) in _FIRST_TIME.iter_unpack(self.times)]
+
+    def seqnos_by_author(self) -> dict[bytes, list[int]] | None:
+        """Return who has signed which messages; None unless the node itself has captured them all."""
+        found: dict[bytes, list[int]] = {}
+        of_labels: list[list[int]] = []
+        for label in self.labels:
+            if not (label.sizes and label.before.startswith(HEADERS_FIRST, FIXED_BYTES - TIMES_BYTES)):
+                return None
+            of_labels.append(found.setdefault(label.before[-_AUTHOR_BYTES:], []))
+        seqnos = map(int.from_bytes, self.seqnos)
+        for index, seqno in zip(self.label_indexes, seqnos, strict=True):
+            of_labels[index].append(seqno)
+        return found
 
     def find(self, is_wanted: Callable[[bytes], object]) -> list[int]:
         """Return the numbers of the messages whose topics pass a test, or are not known."""

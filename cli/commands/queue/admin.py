@@ -328,6 +328,8 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     )
     if found.history_fits_s is not None:
         run.print(f"history     {found.history_fits_s / 86_400:,.1f} days fit at the present rate")
+    if found.unindexed:
+        run.print(f"index       being built; {found.unindexed:,} messages left")
     for copy in found.copies:
         aligned = "not caught up yet" if copy.aligned_age_s is None else f"caught up {copy.aligned_age_s:,.0f} s ago"
         is_counted = copy.behind or copy.aligned_age_s is not None  # a 0 would pass for a complete copy

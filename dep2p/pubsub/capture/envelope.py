@@ -38,6 +38,8 @@ from dep2p.types import peer_id_from_bytes
 _SENDER_KEY: Final = encode_text(SENDER_HEADER)
 _ENVELOPE_KEY: Final = encode_text(CAPTURED_HEADER)
 _CHECKED_TOGETHER: Final = 128
+AUTHOR_KEY_BYTES: Final = 15
+"""The end of an author's id, with which the names of its streams begin."""
 
 _TEXT_HEADS: Final = [head(TEXT, size) for size in range(256)]
 _BYTES_HEADS: Final = [head(BYTES, size) for size in range(1_024)]
@@ -146,7 +148,7 @@ def first_stored_us(message: QueuedMessage) -> int:
 
 
 def _stream(author: bytes, is_reliable: bool) -> bytes:
-    return author[-15:] + (b"r" if is_reliable else b"p")
+    return author[-AUTHOR_KEY_BYTES:] + (b"r" if is_reliable else b"p")
 
 
 def stream_of(message: RpcMessage) -> bytes:

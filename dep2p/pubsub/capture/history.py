@@ -48,6 +48,7 @@ from dep2p.pubsub.capture.durable_names import DurableNames
 from dep2p.pubsub.capture.envelope import captured_envelope, describe, first_stored_us, headers_in
 from dep2p.pubsub.capture.index_file import IndexFile, PageKind
 from dep2p.pubsub.capture.last_values import CapturedVersion, LastOfHistory, LastValues, StoredLastValues
+from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
 from dep2p.pubsub.capture.log_copy import LogCopy
 from dep2p.pubsub.capture.saved_positions import PositionOwner, SavedPositions
 from dep2p.pubsub.capture.upkeep import Upkeep
@@ -87,8 +88,15 @@ class History:
     """The readers' side of one loaded capturing queue. Its calls raise StoreError."""
 
     def __init__(
-        self, engine: QueueEngine, queue: Queue, counts: Counter[str], message_bytes_max: int, file: IndexFile | None
+        self,
+        engine: QueueEngine,
+        queue: Queue,
+        counts: Counter[str],
+        message_bytes_max: int,
+        file: IndexFile | None,
+        pace: LiveFirst,
     ) -> None:
+        self.pace: LiveFirst = pace
         self._engine = engine
         self._queue = queue
         self._log = queue.logs[queue.partition_ids[0]]
@@ -99,7 +107,7 @@ class History:
             engine.changed()
         self._id = int.from_bytes(queue.notes[_LOG_NOTE])
         self.positions: SavedPositions = SavedPositions(queue)
-        self.copy: LogCopy = LogCopy(engine, queue, self._scan, file)
+        self.copy: LogCopy = LogCopy(engine, queue, self._scan, file, pace)
         self.damage: LogDamage = LogDamage(engine, queue, self.copy)
         self.upkeep: Upkeep | None = None if file is None else Upkeep(engine, queue, self.copy, file.blocks)
         self._file = file
@@ -183,6 +191,7 @@ class History:
             self._queue.name,
             crowding_channel="" if self.upkeep is None else self.upkeep.crowding_channel(),
             expiry_wait_s=self._queue.expiry.wait_s,
+            unindexed=self.copy.backlog if self.copy.is_building else 0,
         )
 
     # Other copies
@@ -272,6 +281,7 @@ class History:
                 and after >= max(log.trimmed, self.copy.index.removals.highest)
             ):
                 after = await self._wait(_Waiter(request.topic, after), deadline_s)
+            began_s = trio.current_time()
             covered = self.copy.covered  # what repair adds during the scan is not in this page
             messages, end = await self._search(request.topic, after)
             if self._queue.options.capture_last:
@@ -285,10 +295,16 @@ class History:
                 page = replace(page, is_cut=True, removed=[])
             if await self._has_removed_values(request.topic, after, page.after):
                 return replace(page, lacks_replaced=True)
+            if len(messages) == _PAGE_ITEMS:
+                await self._rest_if_far_behind(page.after, began_s)
             is_late = page.is_end and (self._is_draining or trio.current_time() >= deadline_s)
             if page.rows or page.is_cut or page.overtakers or is_late or pages >= _PAGES_MAX:
                 return replace(page, covered=covered) if page.is_end else page
             after = end
+
+    async def _rest_if_far_behind(self, after: int, began_s: float) -> None:
+        if self._log.count(after + 1, self._log.visible) > LONG_JOB_ITEMS:
+            await self.pace.rest(began_s)
 
     async def _annotated(self, page: Page, topic: str, after: int) -> Page:
         """Add what a reader must know about removed and overtaken messages."""
@@ -481,6 +497,7 @@ class History:
                 await self._restore_last_values()
             last.trim(self._log.trimmed)
             while last.after < until and last.topic_count < topics_max:
+                began_s = trio.current_time()
                 messages, end = await self._scan(last.after)
                 due_s = trio.current_time() + _REPLACED_S
                 for message in messages:
@@ -497,6 +514,7 @@ class History:
                     elif (replaced := last.add(message.seq, topic, version)) and self._queue.options.capture_last:
                         self._replaced.append((due_s, replaced, topic))
                 last.after = end
+                await self._rest_if_far_behind(end, began_s)
 
     async def _compact(self) -> None:
         """Remove replaced values, once every channel has finished them."""

@@ -1,7 +1,7 @@
 """A capturing queue as one copy among several: its index, the runs of its log, and the expiry of repaired messages."""
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar, TypeVarTuple
 
@@ -20,6 +20,8 @@ from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.envelope import captured_envelope, identify, stream_of
 from dep2p.pubsub.capture.index_file import IndexFile, IndexProgress
+from dep2p.pubsub.capture.latest_seqnos import LatestSeqnos, Scan
+from dep2p.pubsub.capture.live_first import LiveFirst
 from dep2p.queues.broker.engine import QueueEngine
 
 _logger = logging.getLogger("dep2p.queues")
@@ -31,6 +33,7 @@ _REMOVALS_NOTE: Final = "removals"
 _RUNS_NOTE: Final = "runs"
 _REPAIRED_NOTE: Final = "repaired"
 _ALIGNED_NOTE: Final = "aligned"
+_COPIED_NOTE: Final = "copied-"
 _RUNS_MAX: Final = 256
 _PRUNED_KEYS_PER_S: Final = 20_000
 _NOTE_BYTES_PER_S: Final = 16_384
@@ -40,8 +43,10 @@ _EXPIRED_PER_TICK: Final = 8_192
 _UNSAVED_BLOCKS: Final = 2
 _UNSAVED_PER_STREAM: Final = 16
 """The index is saved after so many blocks, or messages for each stream: a save writes some pages for each."""
-
-Scan = Callable[[int], Awaitable[tuple[list[QueuedMessage], int]]]
+_LONG_BACKLOG: Final = 32_768
+"""No writer waits until more messages are indexed."""
+_REPAIRED_RUNS_MAX: Final = 4_096
+"""Each run leaves a gap in the log. Further repaired messages expire by their arrival here, which is later."""
 
 
 class _Runs(Struct):
@@ -50,10 +55,16 @@ class _Runs(Struct):
     starts: list[tuple[int, int]] = []
 
 
+class _Copied(Struct):
+    log: int
+    until: int
+
+
 class LogCopy:
     """The state of one loaded capturing queue that repair needs. Its calls raise StoreError."""
 
-    def __init__(self, engine: QueueEngine, queue: Queue, scan: Scan, file: IndexFile | None) -> None:
+    def __init__(self, engine: QueueEngine, queue: Queue, scan: Scan, file: IndexFile | None, pace: LiveFirst) -> None:
+        self._pace = pace
         self._engine = engine
         self._queue = queue
         self._scan = scan
@@ -96,6 +107,10 @@ class LogCopy:
         self._has_new_removals = False
         self._prune_at_s = 0.0
         self._repaired = progress.repaired
+        self._latest: list[LatestSeqnos] = []
+        """While the index is being built: what knows the rest of the log, the quickest first."""
+        if file is not None and self.is_building:
+            self._latest = [self._latest_after(self.indexed)]
 
     def _note(self, name: str, default: S) -> S:
         with suppress(KeyError, ProtocolError):
@@ -117,6 +132,16 @@ class LogCopy:
             self._queue.set_note(_ALIGNED_NOTE, at_us.to_bytes(8))
             self._engine.changed()
 
+    def copied_until(self, peer: str, log: int) -> int:
+        """Return a number of another copy's log up to which little or nothing is left to fetch."""
+        copied = self._note(_COPIED_NOTE + peer, _Copied(0, 0))
+        return copied.until if copied.log == log else 0
+
+    def note_copied(self, peer: str, log: int, until: int) -> None:
+        """Store `copied_until` with the next commit."""
+        if not self._queue.is_deleted:
+            self._queue.set_note(_COPIED_NOTE + peer, encode(_Copied(log, until)))
+
     def may_have_removed(self, message: RpcMessage, stored_us: int) -> bool:
         """Return whether a message that no floor covers may have been here before."""
         is_old = stored_us < self.index.removals.forgotten_us and not self._queue.options.capture_last
@@ -132,6 +157,11 @@ class LogCopy:
         """The messages that are not indexed yet."""
         return self._log.count(self.indexed + 1, self._log.visible)
 
+    @property
+    def is_building(self) -> bool:
+        """Whether `update` would take long."""
+        return self.backlog > _LONG_BACKLOG
+
     def run_ends(self) -> dict[int, int]:
         """Return the last number that the log has kept of each run that it knows."""
         ends = [*(end for _, end in self._starts[1:]), self._log.visible]
@@ -142,13 +172,49 @@ class LogCopy:
         seq = self.index.seq_of(key)
         return 0 if self._log.is_gone(seq) else seq
 
-    def stored(self, first_seq: int, messages: Sequence[RpcMessage]) -> None:
-        """Index messages from their authors that were just committed, which saves reading them back."""
+    def stored(self, first_seq: int, messages: Sequence[tuple[RpcMessage, int]]) -> None:
+        """Index messages that were just committed, which saves reading them back. A repaired one has its time."""
+        if first_seq != self.indexed + 1 or self._lock.locked():
+            return
         with suppress(PageNeededError):  # then `update` does the rest
-            for each in messages if first_seq == self.indexed + 1 else ():
-                self.index.add((self.indexed + 1, stream_of(each), int.from_bytes(each.seqno)), each.topic, False)
-                self.indexed += 1
-                self._unsaved += 1
+            for run in self.index.runs_of(
+                (seq, stream_of(each), int.from_bytes(each.seqno), each.topic, stored_us > 0)
+                for seq, (each, stored_us) in enumerate(messages, first_seq)
+            ):
+                self.index.add(run)
+            self._note_indexed([(seq, stored_us) for seq, (_, stored_us) in enumerate(messages, first_seq)])
+            self.indexed = first_seq + len(messages) - 1
+
+    async def repeats(self, messages: Sequence[RpcMessage], *, may_wait: bool = True) -> set[bytes]:
+        """Return the ids of the messages that the log has had.
+
+        Unless it ``may_wait``, it ignores the part of a long log that is not indexed yet.
+        """
+        streams: dict[bytes, dict[int, bytes]] = {}
+        for each in messages:
+            streams.setdefault(stream_of(each), {})[int.from_bytes(each.seqno)] = each.id
+        found: set[bytes] = set()
+        if not self.is_building:
+            await self.update()
+        elif may_wait:
+            found = await self._unindexed_repeats(streams)
+        index = self.index
+        for stream, ids in streams.items():
+            found.update([ids[seqno] for seqno in await self.paged(index.had_of, stream, list(ids))])
+        return found
+
+    async def _unindexed_repeats(self, streams: dict[bytes, dict[int, bytes]]) -> set[bytes]:
+        index = self.index
+        for latest in self._latest:
+            await latest.follow()
+            known = {ids[seqno]: latest.has(stream, seqno) for stream, ids in streams.items() for seqno in ids}
+            if index is self.index and None not in known.values():
+                return {message_id for message_id, is_stored in known.items() if is_stored}
+        await self.update()
+        return set()
+
+    def _latest_after(self, seq: int) -> LatestSeqnos:
+        return LatestSeqnos(self._engine.inspector, self._log, self._scan, seq)
 
     async def keys_at(self, seqs: range) -> dict[bytes, int]:
         """Return the keys of the messages in a short part of the log, with their numbers."""
@@ -161,15 +227,18 @@ class LogCopy:
         until = self._log.visible
         while self.indexed < until:
             async with self._lock:
-                index = self.index
+                index, began_s = self.index, trio.current_time()
                 messages, end = await self._scan(self.indexed)
                 if index is not self.index:
                     continue
                 if self._log.trimmed > self.indexed:
                     self._note_unknown_removals()
-                for message in messages:
-                    await self.paged(self._add, message)
+                await self._add(messages)
                 self.indexed = max(self.indexed, end)
+                if not self.is_building:
+                    self._latest = []
+                elif self._latest:  # otherwise authors wait for this
+                    await self._pace.rest(began_s)
 
     # The stored index
 
@@ -192,6 +261,9 @@ class LogCopy:
             _logger.error("the index of the queue %r is damaged, and is built again. Check the disk", self._queue.name)
         if self.index.removals.trimmed < self._log.trimmed:
             self._note_unknown_removals()
+        recent = self._latest_after(self.indexed)
+        recent.include_earlier(self.index.tables.highest)
+        self._latest = [recent, self._latest_after(self._log.trimmed)]
         self.index = LogIndex(self.index.removals, has_blocks=True)
         self.indexed, self.is_saved, self._repaired = self._log.trimmed, False, []
 
@@ -237,18 +309,29 @@ class LogCopy:
         if _REPAIRED_NOTE in self._queue.notes:
             await self.update()
 
-    def _add(self, message: QueuedMessage) -> None:
-        if not (envelope := captured_envelope(message)):
-            return
-        (stream, seqno, topic), seq, stored_us = identify(envelope), message.seq, repaired_us(message.attributes)
-        self.index.add((seq, stream, seqno), topic, bool(stored_us))
-        self._unsaved += 1
+    async def _add(self, messages: Sequence[QueuedMessage]) -> None:
+        index = self.index
+        captured = [
+            (each.seq, identify(envelope), repaired_us(each.attributes))
+            for each in messages
+            if (envelope := captured_envelope(each))
+        ]
+        for run in index.runs_of([(seq, *identity, stored_us > 0) for seq, identity, stored_us in captured]):
+            await self.paged(index.add, run)
+        self._note_indexed([(seq, stored_us) for seq, _, stored_us in captured])
+
+    def _note_indexed(self, messages: Sequence[tuple[int, int]]) -> None:
+        """Take the number of each new message, and its time if it was repaired."""
+        self._unsaved += len(messages)
         period_us = self.age_max_s * 1e6 / _PERIODS
-        if stored_us and 0 < period_us < self._engine.wall_us() - stored_us:
+        recent_us = self._engine.wall_us() - period_us if period_us else 0
+        for seq, stored_us in messages:
+            if not 0 < stored_us < recent_us:
+                continue
             period, last = int(stored_us // period_us), self._repaired[-1] if self._repaired else None
             if last is not None and (last.high + 1, last.period) == (seq, period):
                 last.high, last.stored_us = seq, max(last.stored_us, stored_us)
-            else:
+            elif len(self._repaired) < _REPAIRED_RUNS_MAX:
                 self._repaired.append(RepairedRun(seq, seq, period, stored_us))
 
     async def tick(self) -> None:

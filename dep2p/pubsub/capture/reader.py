@@ -56,6 +56,7 @@ from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import chain_place, exact_previous, previous_seqno
 from dep2p.pubsub.capture.durable import Durable, ReaderLoss
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
+from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_listed, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.service import PubSub
@@ -116,6 +117,7 @@ class ReaderContext:
     readers: dict["Reader", None]
     start_soon: Callable[["Reader"], None]
     on_loss: OnLoss
+    pace: LiveFirst
 
 
 class Reader:
@@ -655,13 +657,14 @@ class Reader:
         pubsub, repaired = self._context.pubsub, set(page.repaired)
         last_id, last_s, validated = b"", 0.0, pubsub.validators.by_topic
         unread: deque[tuple[Row, RpcMessage | None]] = deque()
-        start = 0
+        start, began_s = 0, trio.current_time()
         try:
             while unread or start < len(page.rows):
                 if not unread:
                     rows, start = page.rows[start : start + _ROWS_PER_STEP], start + _ROWS_PER_STEP
                     if len(rows) == _ROWS_PER_STEP:
-                        await trio.lowlevel.checkpoint()
+                        await self._give_way(began_s, opened.end - rows[0][0])
+                        began_s = trio.current_time()
                     if pubsub.hubs.is_leaf and not await self._learn_authors(rows):
                         return False
                     unread.extend(authentic(rows, pubsub.check_signature))
@@ -696,6 +699,11 @@ class Reader:
             return True
         finally:
             self._end_page(last_id, opened, last_s)
+
+    async def _give_way(self, began_s: float, history_left: int) -> None:
+        await trio.lowlevel.checkpoint()
+        if history_left > LONG_JOB_ITEMS:
+            await self._context.pace.rest(began_s)
 
     def _is_too_old(self, log: int, row: Row) -> bool:
         """Times need not rise, so older history may follow the start. A live message counts whatever its time."""

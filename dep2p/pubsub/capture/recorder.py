@@ -29,7 +29,7 @@ from dep2p.protocols.queues.capturing import NODE_BOUNDS_NOTE, bounds_from_node,
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.pubsub.capture.chain import is_brought_to
-from dep2p.pubsub.capture.envelope import attributes_of, sender_of, stream_of
+from dep2p.pubsub.capture.envelope import attributes_of, sender_of
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
@@ -49,7 +49,6 @@ _STALLED_S: Final = 20.0
 """Once a write takes this long, the queue stops pausing pub/sub until a write succeeds."""
 _LINES_PER_S: Final = 1 / 60
 _RECENT_IDS: Final = 8_192
-_LIVE_BACKLOG_MAX: Final = 32_768
 
 
 class _Entry(NamedTuple):
@@ -191,6 +190,8 @@ class Recorder:
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
         """Commit messages that their author has brought, in order; return the errors by id."""
+        if self._copy.is_building:  # a very old message waits for the index, and must not hold up other authors
+            await self._copy.repeats(messages)
         if self._is_closed:
             return {each.id: self._closed() for each in messages}
         brought = _Brought()
@@ -266,15 +267,17 @@ class Recorder:
                 self._dropped([message], str(error))
         for at in range(0, len(entries), most := self._queue.options.items_max):
             await self._copy.note_repair()
-            for each in await self._write(entries[at : at + most]):
-                self._counts["messages_repaired"] += 1
+            await self._copy.update()
+            written = await self._write(entries[at : at + most])
+            self._counts["messages_repaired"] += len(written)
+            for each in written if self._pubsub.router_trace.log is not None else ():
                 self._trace_repair(each.message, each.stored_us)
         await self._copy.update()
 
     def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
         """Record a late delivery. What is older than the queue is only history being copied."""
         trace = self._pubsub.router_trace
-        if trace.log is not None and stored_us >= self._queue.begin_us(None):
+        if stored_us >= self._queue.begin_us(None):
             author, now = sender_of(message.author), trio.current_time()
             trace.delivered_directly(message.id, message.topic, message.data, author, now)
 
@@ -293,18 +296,16 @@ class Recorder:
         ``is_live``: nobody would bring them again, so they do not wait while the index of a long log is built.
         """
         copy, log = self._copy, self._log
-        if not is_live:
+        if not (is_live or copy.is_building):
             await copy.update()
         async with self._turn:
             if self._doubtful_until > log.visible and log.stored(log.visible + 1, self._doubtful_until):
                 raise StoreError(f"the store has not yet answered an earlier write of the queue {self._queue.name!r}")
-            if not is_live or copy.backlog <= _LIVE_BACKLOG_MAX:
-                await copy.update()
+            repeats = await copy.repeats([each.message for each in entries], may_wait=not is_live)
             new: dict[bytes, _Entry] = {}
             for each in entries:
-                message = each.message
-                if not await copy.paged(copy.index.has_had, stream_of(message), int.from_bytes(message.seqno)):
-                    new.setdefault(message.id, each)
+                if each.message.id not in repeats:
+                    new.setdefault(each.message.id, each)
             if new:
                 await self._publish(list(new.values()))
             return list(new.values())
@@ -340,8 +341,8 @@ class Recorder:
         self._counts["messages_stored"] += len(batch)
         self._pubsub.router_trace.captured(queue.name, (each.message for each in entries), points)
         seqs = [seq for _, seq in points]
-        if not entries[0].stored_us and seqs == list(range(seqs[0], seqs[0] + len(seqs))):
-            self._copy.stored(seqs[0], [each.message for each in entries])
+        if seqs == list(range(seqs[0], seqs[0] + len(seqs))):
+            self._copy.stored(seqs[0], [(each.message, each.stored_us) for each in entries])
 
     def _dropped(self, messages: Sequence[RpcMessage], why: str) -> None:
         count = len(messages)

@@ -1,7 +1,8 @@
 """Fetches what one capturing queue lacks from the other copies: durable positions and messages.
 
 A round with one member compares keys, asks where the missing messages are in that member's log, and reads them in the
-order of that log. A new copy therefore gets its history in the order of time, and not author by author.
+order of that log. A copy that is far behind first reads the other log straight through, which needs no keys. It
+therefore gets its history in the order of time, and not author by author.
 
 Long copies always differ at both ends of every stream, where a comparison is dearest. So after a complete round, they
 ask only for the keys that the other log has gained since.
@@ -16,9 +17,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from dep2p.base.topic_patterns import matcher
-from dep2p.errors import Dep2pError, PeerNotFoundError, StoreError
+from dep2p.errors import Dep2pError, PeerNotFoundError, ProtocolError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.log_index import Floors, key_of
@@ -32,18 +34,21 @@ from dep2p.protocols.capture.wire import (
     FetchPositions,
     FoundSeqs,
     Locate,
+    Open,
+    Opened,
     PositionNotes,
     ReadLog,
     Row,
 )
 from dep2p.protocols.queues.admin import CopyInfo
-from dep2p.protocols.queues.range_set import Ranges
+from dep2p.protocols.queues.range_set import Ranges, as_ranges
 from dep2p.pubsub.capture.chain import exact_previous
 from dep2p.pubsub.capture.damage import Replacement
-from dep2p.pubsub.capture.envelope import authentic, sender_of, stream_of
+from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.history import History
+from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS
 from dep2p.pubsub.capture.recorder import Recorder
-from dep2p.pubsub.capture.sources import SAME_CLOCK_US, CaptureSource, CopyClock, Sources, read_listed
+from dep2p.pubsub.capture.sources import SAME_CLOCK_US, CaptureSource, CopyClock, Sources, read_listed, read_page
 from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId
 
@@ -58,7 +63,9 @@ _RETRIED_KEYS_PER_S: Final = 20_000
 """A copy that stays full would otherwise list its whole backlog in each round."""
 _MISSING_MAX: Final = 2_000_000
 _BUCKET_SEQS: Final = 1 << 13
-_ROWS_PER_STEP: Final = 256
+_ROWS_PER_STEP: Final = 128
+_PAGES_PER_ROUND: Final = 256
+"""Positions and damage get their turn after so many pages of a long backlog."""
 _MENDED_BYTES: Final = 8 << 20
 
 
@@ -162,6 +169,8 @@ class Repair:
         """Try briefly to fetch the author's earlier messages first, which keeps the log in the author's order."""
         if not self._others or self._capture.is_last_only or trio.current_time() < self._impatient_until_s:
             return
+        if self._copy.is_building or any(each.behind > LONG_JOB_ITEMS for each in self._others.values()):
+            return
         copy, previous = self._copy, (stream_of(message), exact_previous(message.headers, self._capture.pattern))
         if await copy.paged(copy.index.has, *previous):
             return
@@ -179,7 +188,8 @@ class Repair:
     async def _try(self, source: CaptureSource, other: _Other, number: int) -> None:
         other.trying_since_s = min(other.trying_since_s, trio.current_time())
         try:
-            await self._align(source, other)
+            while not await self._align(source, other):
+                pass
             other.trying_since_s = math.inf
             other.behind, other.problem, other.aligned_s = 0, "", trio.current_time()
         except Dep2pError as error:
@@ -205,7 +215,8 @@ class Repair:
         )
         return await self._sources.ask(source, request, Compared)
 
-    async def _align(self, source: CaptureSource, other: _Other) -> None:
+    async def _align(self, source: CaptureSource, other: _Other) -> bool:
+        """Do one round, and return whether it has fetched everything."""
         await self._copy.update()
         asked_us = self._context.wall_us()
         state = await self._compare(source, [])
@@ -230,18 +241,61 @@ class Repair:
         if state.messages not in (other.taken.get(False), summary(self._copy.index.keys)):
             async with self._filling:  # or each member would send the same messages
                 await self._copy.update()
+                if self._is_far_behind(source, state):
+                    await self._read_through(source, other, state, clock)
+                    return False
                 buckets = await self._find(source, other, state)
                 is_all = other.behind < _MISSING_MAX
                 for start in sorted(buckets):
                     seqs = [start + each for each in sorted(buckets.pop(start))]
                     await self._fetch(source, other, state, seqs, clock)
             if not is_all:
-                return
+                return False
         await self._history.merge_jobs(state.jobs)
         other.taken[False] = state.messages
         other.covered, other.covered_us = (state.run, state.end), asked_us
         self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))
         self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
+        if min(state.messages.count, abs(state.end - self._copy.copied_until(source.peer, state.log))) > LONG_JOB_ITEMS:
+            self._copy.note_copied(source.peer, state.log, state.end)
+        return True
+
+    def _is_far_behind(self, source: CaptureSource, state: Compared) -> bool:
+        index, copied = self._copy.index, self._copy.copied_until(source.peer, state.log)
+        lacking = state.messages.count - len(index.keys)
+        is_new = lacking > len(index.keys) and not index.removals.highest
+        return min(lacking, state.end - copied) > LONG_JOB_ITEMS and (copied > 0 or is_new)
+
+    async def _read_through(self, source: CaptureSource, other: _Other, state: Compared, clock: CopyClock) -> None:
+        """Fetch the next part of another log as a whole. A later comparison finds whatever this misses."""
+        capture, copy = self._capture, self._copy
+        other.behind = state.messages.count - len(copy.index.keys)
+        wanted = Open(capture=capture, topic=capture.pattern, age_s=min(copy.age_max_s, 1e11) or None)
+        start = (await self._sources.ask(source, wanted, Opened)).start
+        after = max(start, copy.copied_until(source.peer, state.log))
+        request = ReadLog(capture=capture, topic=capture.pattern, log=state.log, run=state.run, after=0)
+        for _ in range(_PAGES_PER_ROUND):
+            page = await read_page(self._sources, source, replace(request, after=after))
+            if page.after <= after < state.end:
+                raise ProtocolError("the pages of another copy do not advance")
+            await self._store(other, self._above_floors(page.rows), clock)
+            after = max(after, page.after)
+            copy.note_copied(source.peer, state.log, after)
+            other.behind = max(0, min(other.behind - len(page.rows), state.end - after))
+            if after >= state.end:
+                return
+
+    def _above_floors(self, rows: list[Row]) -> list[Row]:
+        """Leave out what this copy has removed, as a comparison does."""
+        floors = self._copy.index.removals.floors
+
+        def is_removed(row: Row) -> bool:
+            if (message := message_in(row)) is None:
+                return False
+            key = key_of(stream_of(message), int.from_bytes(message.seqno))
+            return floors.covers(key, key)
+
+        return [row for row in rows if not is_removed(row)] if floors.seqnos else rows
 
     async def _fetch_positions(self, source: CaptureSource) -> None:
         comparison, capture = Reconciliation(self._positions.keys), self._capture
@@ -333,30 +387,48 @@ class Repair:
         request = ReadLog(capture=capture, topic=capture.pattern, log=state.log, run=state.run, after=0)
         while seqs:
             page, count = await read_listed(self._sources, source, request, seqs)
-            for at in range(0, len(page.rows), _ROWS_PER_STEP):
-                await self._store(other, page.rows[at : at + _ROWS_PER_STEP], clock)
-            for seq in seqs[:count]:
-                other.passed.add_range(seq, seq)
+            await self._store(other, page.rows, clock)
+            for low, high in as_ranges(seqs[:count]):
+                other.passed.add_range(low, high)
             other.behind -= count
             del seqs[:count]
 
     async def _store(self, other: _Other, rows: list[Row], clock: CopyClock) -> None:
+        """Check a page in steps, and commit it at once."""
+        accepted: list[tuple[RpcMessage, int]] = []
+        for at in range(0, len(rows), _ROWS_PER_STEP):
+            began_s = trio.current_time()
+            accepted += await self._accepted(other, rows[at : at + _ROWS_PER_STEP], clock)
+            await self._give_way(other, began_s)
+        began_s = trio.current_time()
+        await self._recorder.store_repaired(accepted)
+        await self._give_way(other, began_s)
+
+    async def _give_way(self, other: _Other, began_s: float) -> None:
+        if other.behind > _ROWS_PER_STEP:
+            await trio.lowlevel.checkpoint()
+        if other.behind > LONG_JOB_ITEMS:
+            await self._history.pace.rest(began_s)
+
+    async def _accepted(self, other: _Other, rows: list[Row], clock: CopyClock) -> list[tuple[RpcMessage, int]]:
+        """Return the messages that pass all checks, with their times."""
         context, is_captured = self._context, matcher(self._capture.pattern)
         checked = authentic(rows, context.pubsub.check_signature)
         signed = [(message, row[1]) for row, message in checked if message is not None and is_captured(message.topic)]
         if not await self._sources.learn_authors([sender_of(message.author) for message, _ in signed]):
             raise PeerNotFoundError("no hub has answered about the authors of the missing messages")
         now_us, age_max_us = context.wall_us(), self._copy.age_max_s * 1e6
+        has_removed = self._copy.index.removals.forgotten_us > 0
         latest_us = now_us + SAME_CLOCK_US  # or a wrong time could make a message the last value for good
         accepted: list[tuple[RpcMessage, int]] = []
         context.counts["repairs_refused"] += len(rows) - len(signed)
         for message, theirs_us in signed:
             stored_us = min(clock.kept_us(theirs_us), latest_us)
             is_expired = 0 < age_max_us < now_us - stored_us
-            if is_expired or await self._copy.paged(self._copy.may_have_removed, message, stored_us):
+            if is_expired or (has_removed and await self._copy.paged(self._copy.may_have_removed, message, stored_us)):
                 other.expired.raise_to(key_of(stream_of(message), int.from_bytes(message.seqno)))
             elif self._sources.may_have_published(message, stored_us / 1e6):
                 accepted.append((message, stored_us))
             else:
                 context.counts["repairs_refused"] += 1
-        await self._recorder.store_repaired(accepted)
+        return accepted

@@ -58,6 +58,7 @@ from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.statement import TopicGroup, check_group
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.chain import Chain, ChainStore
+from dep2p.pubsub.capture.live_first import LiveFirst
 from dep2p.pubsub.capture.realm_clock import RealmClock
 from dep2p.pubsub.capture.sources import CaptureSource
 from dep2p.pubsub.service import PubSub
@@ -150,6 +151,7 @@ class Captures:
         self._counts: Counter[str] = Counter()
         self._running: dict[Queue, _Running] = {}
         self._readers: dict[Reader, None] = {}
+        self._pace = LiveFirst()
         self._reviewing = trio.Lock()
         self._needs_review = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -214,6 +216,10 @@ class Captures:
         """Say for how long a queue of this node has room, if that is known."""
         upkeep = next((each.history.upkeep for queue, each in self._running.items() if queue.name == name), None)
         return None if upkeep is None else upkeep.fits_s()
+
+    def unindexed(self, name: str) -> int:
+        """Say how many messages are left while a queue of this node builds its index."""
+        return sum([each.unindexed for each in self.conditions() if each.queue == name])
 
     def lagging(self) -> "list[tuple[str, CopyInfo]]":
         """Return the queues that stay behind a copy on a member that is up, with that copy."""
@@ -310,7 +316,7 @@ class Captures:
         file = await IndexFile.open(engine, queue)
         if queue.is_deleted or self._nursery is None:
             return
-        history = History(engine, queue, self._counts, self._limits.message_bytes_max, file)
+        history = History(engine, queue, self._counts, self._limits.message_bytes_max, file, self._pace)
         recorder = Recorder(engine, queue, self._pubsub, self._own, self._counts, history)
         context = RepairContext(self, self._pubsub, self._counts, self._other_copies, engine.wall_us)
         running = _Running(recorder, history, Repair(context, _capture_of(queue), history, recorder))
@@ -425,6 +431,7 @@ class Captures:
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
         """Commit messages to each queue that captures them; return the first error of each by its id."""
+        self._pace.note_live()
         errors: dict[bytes, Dep2pError] = {}
         topics = {message.topic for message in messages}
         for queue, each in list(self._running.items()):
@@ -519,7 +526,14 @@ class Captures:
             pattern_tokens(topic)
         self._pubsub.require_subscribe(topic)
         context = ReaderContext(
-            self, self._pubsub, self._membership, self._counts, self._readers, self._start_reader, self._on_loss
+            self,
+            self._pubsub,
+            self._membership,
+            self._counts,
+            self._readers,
+            self._start_reader,
+            self._on_loss,
+            self._pace,
         )
         return Reader(context, topic, catch_up, buffer_items, buffer_bytes).subscription
 

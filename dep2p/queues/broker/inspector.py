@@ -88,6 +88,7 @@ class QueueInspector:
             limits=queue.pace.limits,
             copies=copies,
             history_fits_s=None if captures is None else captures.history_fits_s(name),
+            unindexed=0 if captures is None else captures.unindexed(name),
             readers=reader_lags(queue, self._engine.wall_us()),
         )
 

@@ -190,6 +190,10 @@ class CaptureHost(Protocol):
         """Say how far a queue is behind the other copies of its capture."""
         ...
 
+    def unindexed(self, name: str) -> int:
+        """See `QueueInfo.unindexed`."""
+        ...
+
     def history_fits_s(self, name: str) -> float | None:
         """See `QueueInfo.history_fits_s`."""
         ...

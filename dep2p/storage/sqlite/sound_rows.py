@@ -6,7 +6,9 @@ among the few that no commit has used. So a walk notices what is missing, and fi
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+from msgspec import Struct
 
 from dep2p.storage.sqlite.block_rows import data_of, gaps_in
 from dep2p.storage.sqlite.integrity import malformed, unless_damaged
@@ -30,7 +32,7 @@ _PROBES: Final = 16
 """The search for the end of a hole advances by one such part of its distance."""
 
 
-class MissingRows(NamedTuple):
+class MissingRows(Struct, frozen=True):
     """Messages that were stored, and are in no row with sound numbers."""
 
     seqs: range
