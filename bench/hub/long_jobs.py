@@ -39,6 +39,7 @@ _POLL_S: Final = 0.25
 _RECEIPTS_PER_S: Final = 10
 _WATCHED_S: Final = 20
 """Receipts are timed for at most this long, for each second of the effort."""
+_JOINING_MAX: Final = 10
 _JOB_S_MAX: Final = 1_800
 
 
@@ -73,9 +74,15 @@ class _Farm:
     async def prepare(self) -> None:
         await self.first.found()
         invite = await self._invite_leaves(len(self._leaves))
-        for number, identity in enumerate(self._leaves):
-            async with _leaf(invite, f"d{number}", identity):
+        joining = trio.CapacityLimiter(_JOINING_MAX)
+
+        async def join(number: int) -> None:
+            async with joining, _leaf(invite, f"d{number}", self._leaves[number]):
                 pass
+
+        async with trio.open_nursery() as nursery:
+            for number in range(len(self._leaves)):
+                nursery.start_soon(join, number)
         await self.first.stop()
         await trio.to_thread.run_sync(write_past, self.first.folder, self._past, True, self._leaves)
         for row in islice(past_rows(self._past, self._leaves[0], 1, self._leaves), _BARE_ITEMS):
@@ -190,7 +197,7 @@ async def _leaf(invite: str, name: str, identity: Identity | None = None) -> Asy
     async with Node.open(listen=[], port_mapping="off", identity=identity) as node:
         await node.join_realm(parsed.realm.with_bootstrap(parsed.addrs).with_member_name(name))
         while not node.membership().topology.hubs():  # noqa: ASYNC110  (it is admitted within moments)
-            await trio.sleep(0.01)
+            await trio.sleep(_POLL_S)
         yield node
 
 

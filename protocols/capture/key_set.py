@@ -199,9 +199,9 @@ class KeySet:
         """Keys mostly come in rising order, and a split at the new key then leaves full nodes behind."""
         full = path.pop()
         entries, cut = self._entries(full), max(at, _LEAF_KEYS // 2 * self._width)
-        left = self._new_node(full.low, entries[:cut])
-        left.content = self._deflated(entries[:cut])
         right = self._new_node(entries[cut : cut + self.key_bytes], entries[cut:])
+        left = self._new_node(full.low, entries[:cut], full.total - right.total)
+        left.content = self._deflated(entries[:cut])
         while path:
             self._free(full)
             children = self._children(path[-1])
@@ -214,11 +214,11 @@ class KeySet:
         self._free(full)
         self._root = self._new_node(b"", [left, right])
 
-    def _new_node(self, low: bytes, content: bytes | list[_Node]) -> _Node:
+    def _new_node(self, low: bytes, content: bytes | list[_Node], total: int | None = None) -> _Node:
         node = _Node(low, isinstance(content, bytes), content=content, changed=self._next_snapshot)
         if isinstance(content, bytes):
             values = [value for _, value in self._decoded(content, 0)]
-            node.size, node.total = len(values), self._sum(content)
+            node.size, node.total = len(values), self._sum(content) if total is None else total
             node.least, node.most = min(values, default=_VALUE_END), max(values, default=0)
         else:
             node.size, node.total = sum([each.size for each in content]), sum([each.total for each in content])

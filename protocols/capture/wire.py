@@ -143,6 +143,8 @@ class Page(Struct, frozen=True):
     """The messages of this part, wanted or not, after which the log has earlier messages of their streams."""
     covered: dict[Number, Number] = {}
     """With ``is_end``, by the run of each other copy: the number up to which this log has fetched its messages."""
+    is_damaged: bool = False
+    """With ``is_cut``: the cause is damage, and not retention."""
 
 
 class Save(HistoryRequest, frozen=True, kw_only=True, tag="save"):
@@ -226,6 +228,8 @@ class Compared(Struct, frozen=True, omit_defaults=True):
     """The keys and numbers of all messages from ``listed_after`` to ``end``."""
     jobs: Annotated[list[JobRow], Meta(max_length=LISTED_MAX)] = []
     """The named Spark jobs that read any copy."""
+    is_catching_up: bool = False
+    """Whether it is fetching a long backlog, which makes a comparison with it dear."""
 
 
 class FetchPositions(HistoryRequest, frozen=True, kw_only=True, tag="positions"):

@@ -35,6 +35,7 @@ class ReaderLoss(Enum):
         "retention removed them before a durable subscription read them, and perhaps more (this node's log has its "
         "name)"
     )
+    DAMAGED = "they were damaged before a durable subscription read them (this node's log has its name)"
     SKIPPED = (
         "a durable handler raised an error and skipped them (this node's log has its name). `dep2p queue durable "
         "reset` goes back to them, and retry_delay_s retries such messages"
@@ -48,6 +49,7 @@ class ReaderLoss(Enum):
 
 _WARNINGS: Final = {
     ReaderLoss.REMOVED: "retention has overtaken the durable subscription %r of %r by at least %d messages",
+    ReaderLoss.DAMAGED: "the durable subscription %r of %r has passed over damaged messages: at least %d",
     ReaderLoss.SKIPPED: "the durable handler %r of %r has skipped messages: %d",
     ReaderLoss.MISSING: "the durable subscription %r of %r misses messages that no copy has: at least %d",
 }

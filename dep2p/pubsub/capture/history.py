@@ -219,7 +219,7 @@ class History:
             listed = await copy.keys_at(range(after + 1, end + 1))
         now_us = self._engine.wall_us()
         jobs = ReadMarks(self._queue, self._log).reports(now_us)
-        return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, list(jobs))
+        return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, list(jobs), copy.is_catching_up)
 
     async def merge_jobs(self, rows: list[JobRow]) -> None:
         """Watch the jobs of another copy too, so that one which stops is noticed after that copy has gone."""
@@ -292,7 +292,7 @@ class History:
                 messages, end = first, first[-1].seq
             page = await self._annotated(self._page(request, messages, end), request.topic, after)
             if first and is_damaged(first[0]) and await self.damage.is_lost([each.seq for each in first]):
-                page = replace(page, is_cut=True, removed=[])
+                page = replace(page, is_cut=True, removed=[], is_damaged=True)
             if await self._has_removed_values(request.topic, after, page.after):
                 return replace(page, lacks_replaced=True)
             if len(messages) == _PAGE_ITEMS:

@@ -13,7 +13,7 @@ LONG_JOB_ITEMS: Final = 4_096
 """A job with fewer messages left counts as live traffic itself."""
 _LIVE_S: Final = 5.0
 """For so long after a message, more are expected."""
-_REST_FACTOR: Final = 3.0
+_REST_FACTOR: Final = 4.0
 _REST_MAX_S: Final = 1.0
 
 

@@ -100,6 +100,8 @@ class LogCopy:
         """The number up to which the log needs no more sealing."""
         self.covered: dict[int, int] = {}
         """See `Page.covered`. Repair replaces it, and never changes it."""
+        self.is_catching_up: bool = False
+        """See `Compared.is_catching_up`."""
         self._lock = trio.Lock()
         self._pruning = trio.Lock()
         self._saving = trio.Lock()

@@ -86,6 +86,7 @@ _OTHER_LANE_S: Final = 1.0
 """How long it waits for a missing message that an author has stored under 0.5.0: its other lane may be bringing it."""
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
+_DAMAGED: Final = "stored messages are damaged, and no other copy has replaced them"
 _REPLACED: Final = (
     "the capturing queue keeps only last values, and has removed older ones that this subscription may not have read; "
     "a queue without --last-only keeps every message"
@@ -154,6 +155,8 @@ class Reader:
         self._timed_starts: dict[int, Opened] = {}
         """If it has begun at a time: each log as it was then."""
         self._clock = CopyClock()
+        self._cut_cause = ReaderLoss.REMOVED
+        """Why the log has last lacked messages that it once had."""
         self._last_until = 0
         self._owes_caught_up = catch_up.reports_caught_up
         self._unanswered: set[CaptureSource] = set()
@@ -483,8 +486,10 @@ class Reader:
             page = ahead or await read_page(self._context.sources, source, replace(request, wait_s=wait_s))
             self._failing_since.pop(source, None)
             if page.removed:
+                self._cut_cause = ReaderLoss.REMOVED
                 await self._pass_removed(log, page.removed)
-            elif page.is_cut and is_own_cursor:
+            elif page.is_damaged or (page.is_cut and is_own_cursor):
+                self._cut_cause = ReaderLoss.DAMAGED if page.is_damaged else ReaderLoss.REMOVED
                 await self._report_removed(1)
                 self._take(Step(log, OUT_OF_TURN, is_removed=True))
             if page.lacks_replaced and not self._is_caught_up:
@@ -551,13 +556,13 @@ class Reader:
 
     async def _report_removed(self, count: int) -> None:
         if self._durable is not None:
-            self._durable.lose(ReaderLoss.REMOVED, count)
+            self._durable.lose(self._cut_cause, count)
             await self._durable.record_due_losses()
         self._removal_gap(count)
 
     def _removal_gap(self, count: int) -> None:
         self._context.counts["removals_recorded"] += self._durable is not None
-        self._gap(_REMOVED, count)
+        self._gap(_DAMAGED if self._cut_cause is ReaderLoss.DAMAGED else _REMOVED, count)
 
     async def _pass_removed(self, log: int, removed: Sequence[Place]) -> None:
         """Report the last removed message of each topic. The others are counted when their chains go on."""
@@ -835,7 +840,7 @@ class Reader:
             if (untold := missing - position.chains.told_removed) > 0:
                 self._removal_gap(untold)
                 if self._durable is not None:
-                    self._durable.lose(ReaderLoss.REMOVED, untold)
+                    self._durable.lose(self._cut_cause, untold)
         else:
             self._gap(_MISSING, missing)
             has_asked_all = self._failing_since.keys().isdisjoint(self._sources)

@@ -56,6 +56,8 @@ _logger = logging.getLogger("dep2p.queues")
 
 INTERVAL_S: Final = 5.0
 _URGENT_INTERVAL_S: Final = 0.05
+_CATCHING_UP_S: Final = 60.0
+"""The interval for a copy that is fetching a long backlog."""
 _BEFORE_STORE_S: Final = 2.0
 _REFUSED_AGAIN_S: Final = 600.0
 """Refused messages are tried again after this time: a limit or a right may have changed."""
@@ -75,6 +77,7 @@ class _Other:
 
     behind: int = 0
     problem: str = ""
+    known_s: float = field(default_factory=trio.current_time)
     aligned_s: float | None = None
     trying_since_s: float = math.inf
     is_busy: bool = False
@@ -169,7 +172,7 @@ class Repair:
         """Try briefly to fetch the author's earlier messages first, which keeps the log in the author's order."""
         if not self._others or self._capture.is_last_only or trio.current_time() < self._impatient_until_s:
             return
-        if self._copy.is_building or any(each.behind > LONG_JOB_ITEMS for each in self._others.values()):
+        if self._copy.is_building or self._copy.is_catching_up:
             return
         copy, previous = self._copy, (stream_of(message), exact_previous(message.headers, self._capture.pattern))
         if await copy.paged(copy.index.has, *previous):
@@ -191,13 +194,14 @@ class Repair:
             while not await self._align(source, other):
                 pass
             other.trying_since_s = math.inf
-            other.behind, other.problem, other.aligned_s = 0, "", trio.current_time()
+            other.behind, other.problem = 0, ""
         except Dep2pError as error:
             if not other.problem:
                 why = one_line(str(error))
                 _logger.info("cannot repair the copy of %r from %s: %s", self._capture.pattern, source.peer, why)
             other.problem = one_line(str(error))
             await trio.sleep(other.behind / _RETRIED_KEYS_PER_S)
+        self._copy.is_catching_up &= self._filling.locked()
         other.is_busy, other.finished = False, number
         self._ended.unpark_all()
 
@@ -216,7 +220,7 @@ class Repair:
         return await self._sources.ask(source, request, Compared)
 
     async def _align(self, source: CaptureSource, other: _Other) -> bool:
-        """Do one round, and return whether it has fetched everything."""
+        """Do one round, and return whether the next can wait."""
         await self._copy.update()
         asked_us = self._context.wall_us()
         state = await self._compare(source, [])
@@ -238,6 +242,8 @@ class Repair:
         if state.positions not in (other.taken.get(True), summary(self._positions.keys)):
             await self._fetch_positions(source)
             other.taken[True] = state.positions
+        if state.is_catching_up and trio.current_time() < (other.aligned_s or other.known_s) + _CATCHING_UP_S:
+            return True
         if state.messages not in (other.taken.get(False), summary(self._copy.index.keys)):
             async with self._filling:  # or each member would send the same messages
                 await self._copy.update()
@@ -252,7 +258,7 @@ class Repair:
             if not is_all:
                 return False
         await self._history.merge_jobs(state.jobs)
-        other.taken[False] = state.messages
+        other.taken[False], other.aligned_s = state.messages, trio.current_time()
         other.covered, other.covered_us = (state.run, state.end), asked_us
         self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))
         self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
@@ -270,6 +276,7 @@ class Repair:
         """Fetch the next part of another log as a whole. A later comparison finds whatever this misses."""
         capture, copy = self._capture, self._copy
         other.behind = state.messages.count - len(copy.index.keys)
+        copy.is_catching_up = True
         wanted = Open(capture=capture, topic=capture.pattern, age_s=min(copy.age_max_s, 1e11) or None)
         start = (await self._sources.ask(source, wanted, Opened)).start
         after = max(start, copy.copied_until(source.peer, state.log))
