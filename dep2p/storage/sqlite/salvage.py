@@ -42,7 +42,7 @@ def is_of_damage(error: StoreError) -> bool:
     return isinstance(error.__cause__, sqlite3.Error) and is_damage(error.__cause__)
 
 
-class Salvage:
+class FileSalvage:
     """The salvage of one file."""
 
     def __init__(self, path: Path, on_loss: OnLoss) -> None:

@@ -37,10 +37,11 @@ from dep2p.storage.sequence_check import check_numbers
 from dep2p.storage.sqlite.block_rows import BlockRows, sum_in_blocks
 from dep2p.storage.sqlite.deletion import DeletionWatch
 from dep2p.storage.sqlite.file import damaged, explain, open_backup, open_file
-from dep2p.storage.sqlite.history import BlockHistory, remove_index
-from dep2p.storage.sqlite.integrity import copy_in_steps, is_damage, malformed
+from dep2p.storage.sqlite.history import BlockHistory
+from dep2p.storage.sqlite.integrity import copy_in_steps, malformed
+from dep2p.storage.sqlite.removal import RowRemoval
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
-from dep2p.storage.sqlite.salvage import Salvage, is_of_damage
+from dep2p.storage.sqlite.salvage import FileSalvage, is_of_damage
 from dep2p.storage.sqlite.schema import add_history, has_history
 from dep2p.storage.sqlite.segments import (
     INSERT,
@@ -48,21 +49,18 @@ from dep2p.storage.sqlite.segments import (
     ROWS,
     SEQ_BITS,
     SEQ_MASK,
-    UNCOUNT,
     Bodies,
     Segment,
     first_id,
     is_block,
     last_of,
     lost_rows,
-    numbers_around,
     segment_id,
     segment_ids,
     size_up_to,
     span,
-    without,
 )
-from dep2p.storage.sqlite.sound_rows import MissingRows, RowWalk, of_partition
+from dep2p.storage.sqlite.sound_rows import MissingRows, RowWalk
 from dep2p.storage.sqlite.tally import Tally
 from dep2p.storage.sqlite.uncounted import COMMITS_MAX, Uncounted, find_uncounted
 from dep2p.storage.sqlite.wal import log_of
@@ -140,10 +138,9 @@ class SqliteStore:
         """See `Tally.start`."""
         self._is_backup = False
         self._damage = DamageReport(str(self.path), lambda loss: self.on_loss(loss))
-        self._salvage = Salvage(path, lambda loss: self.on_loss(loss))
+        self._salvage = FileSalvage(path, lambda loss: self.on_loss(loss))
         self._is_being_copied = False
-        self._undeletable: dict[int, int] = {}
-        """By partition, the number up to which trimmed rows stay in the file, because their pages are damaged."""
+        self._removal = RowRemoval(self.history.is_watched)
 
     # Life
 
@@ -229,13 +226,13 @@ class SqliteStore:
     def past_damage(self, call: Callable[[], T]) -> T:
         """Make a call, and make it again if it fails at damaged pages that can be left behind. Raises StoreError."""
         while True:
-            passed = self._undeletable
+            passed = self._removal.undeletable
             try:
                 return call()
             except StoreError as error:
                 if is_of_damage(error) and self._can_salvage():
                     break
-                if self._undeletable == passed:
+                if self._removal.undeletable == passed:
                     raise
         if self._salvage.copy(self._open_db, self._last):
             self.close()
@@ -249,7 +246,7 @@ class SqliteStore:
         try:
             self._salvage.replace()
         finally:
-            self._undeletable = {}
+            self._removal.undeletable = {}
             self._open()
         for row in self._salvage.lost:
             self._scan(row.id >> SEQ_BITS, row.id & SEQ_MASK, row.items, 0)  # this reports them
@@ -599,7 +596,7 @@ class SqliteStore:
         now_s = time.monotonic()
         if self._trims:
             self._set_trims(
-                self._step_with_room(lambda db: self._trim(db, self._trims, _TRIM_ROWS_IDLE), may_spend=True)
+                self._step_with_room(lambda db: self._removal.trim(db, self._trims, _TRIM_ROWS_IDLE), may_spend=True)
             )
             self._space_s = now_s + _SPACE_S
         elif self._is_unsynced and now_s >= self._synced_s + SYNC_INTERVAL_S:
@@ -678,7 +675,7 @@ class SqliteStore:
             self._move(db, batch.cursors)
         for partition, gaps in batch.gaps.items():
             for low, high in gaps:
-                self._cut(db, partition, low, high)
+                self._removal.cut(db, partition, low, high)
             self._add_done(db, [(GAPS_CHANNEL, partition, *gap) for gap in gaps])
         for partition, up_to in batch.trims.items():
             trimmed = max(self._trimmed.get(partition, 0), up_to)
@@ -690,7 +687,7 @@ class SqliteStore:
             for table in ("cursors", "done", "states"):
                 db.execute(f"delete from {table} where partition = ?", (partition,))
         removed = dict.fromkeys(batch.partitions_removed, SEQ_MASK)
-        trims = self._trim(db, {**self._trims, **batch.trims, **removed}, _TRIM_ROWS)
+        trims = self._removal.trim(db, {**self._trims, **batch.trims, **removed}, _TRIM_ROWS)
         # After the trims: on a full disk a dead letter takes the pages of its message.
         if batch.dead_added:
             db.executemany(
@@ -787,88 +784,6 @@ class SqliteStore:
             "set high = excluded.high, sum = excluded.sum where excluded.high > high",
             _summed(rows),
         )
-
-    def _cut(self, db: sqlite3.Connection, partition: int, low: int, high: int) -> None:
-        """Remove messages from the middle of a log. A segment at an end of the range is written again without them."""
-        gone: list[tuple[int]] = []
-        remaining: list[Segment] = []
-        count = size = 0
-        for row in numbers_around(db, partition, low, high):
-            if is_block(row) and partition in self._undeletable:
-                continue
-            if row[0] & SEQ_MASK < low or last_of(row) > high:
-                if is_block(row):  # it stays until all of it is removed
-                    continue
-                parts = without(db.execute("select * from segments where id = ?", (row[0],)).fetchone(), low, high)
-                if parts is None:  # it stays, so that a reader reports its other messages as damaged
-                    continue
-                remaining += parts
-            items, of = span(*row) or (0, 0)
-            gone.append((row[0],))
-            count += items
-            size += of
-        try:
-            db.executemany("delete from segments where id = ?", gone)
-        except sqlite3.Error as error:
-            if is_damage(error):  # from now on, its blocks stay until a trim reaches them
-                self._undeletable = {partition: 0, **self._undeletable}
-            raise
-        db.executemany(INSERT, remaining)
-        count -= sum([each.items for each in remaining])
-        size -= sum([each.body_bytes for each in remaining])
-        db.execute(UNCOUNT, (count, size, partition))
-
-    def _trim(self, db: sqlite3.Connection, trims: dict[int, int], rows_max: int) -> dict[int, int]:
-        """Remove up to about this many messages, by whole segments; return the trims that are not complete.
-
-        A partition that was removed is trimmed as a whole, up to `SEQ_MASK`: a very large one takes many steps, too.
-        """
-        left = rows_max
-        unfinished: dict[int, int] = {}
-        for partition, up_to in trims.items():
-            if left <= 0:
-                unfinished[partition] = up_to
-                continue
-            count, is_complete = self._trim_partition(db, partition, up_to, left)
-            left -= count
-            if not is_complete:
-                unfinished[partition] = up_to
-            if up_to == SEQ_MASK and partition not in unfinished:
-                if remove_index(db, partition):
-                    unfinished[partition] = up_to
-                else:
-                    db.execute("delete from partitions where partition = ?", (partition,))
-        return unfinished
-
-    def _trim_partition(self, db: sqlite3.Connection, partition: int, up_to: int, most: int) -> tuple[int, bool]:
-        """Return how many messages it has removed, and whether that was all."""
-        stuck = self._undeletable.get(partition, -1)
-        passed: list[Sequence[int]] = []
-        count = size = 0
-        is_complete = True
-        try:
-            rows = (
-                db.execute(NUMBERS_OF, (*segment_ids(partition, stuck + 1, up_to), most + 1)) if stuck < up_to else ()
-            )
-            for row in of_partition(rows, partition):
-                if last_of(row) > up_to:
-                    break
-                if count >= most:
-                    is_complete = False
-                    break
-                items, of = span(*row) or (0, 0)
-                passed.append(row)
-                count += items
-                size += of
-            if passed:
-                db.execute("delete from segments where id between ? and ?", (passed[0][0], passed[-1][0]))
-                db.execute(UNCOUNT, (count, size, partition))
-        except sqlite3.Error as error:
-            if is_damage(error) and self.history.is_watched(partition):
-                until = max(stuck + 1, last_of(passed[-1])) if passed else up_to
-                self._undeletable = {**self._undeletable, partition: until}
-            raise
-        return max(count, len(passed)), is_complete
 
     # Watching
 
