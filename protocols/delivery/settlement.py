@@ -7,7 +7,7 @@ from msgspec import Struct
 from dep2p.protocols.delivery.records import CopyPurpose
 
 
-class Step(Enum):
+class ReceiverStep(Enum):
     """What the receiver does next with a message."""
 
     REPEAT_OUTCOME = auto()
@@ -37,7 +37,7 @@ class MessageFacts(Struct, kw_only=True):
     is_from_client: bool = False
     """An MQTT client published it, so no receipt says that a program has handled it."""
     is_for_programs: bool = False
-    """It comes from this node's own log, after `Step.STORE_FOR_PROGRAMS`."""
+    """It comes from this node's own log, after `ReceiverStep.STORE_FOR_PROGRAMS`."""
     has_outcome: bool = False
     """A program has finished the copy from another route."""
     is_kept: bool = False
@@ -80,35 +80,35 @@ class TopicFacts(Struct, frozen=True, kw_only=True):
         return self.is_subscribed or self.is_returning or ended_with_node
 
 
-def next_step(message: MessageFacts, topic: TopicFacts) -> Step:
+def next_step(message: MessageFacts, topic: TopicFacts) -> ReceiverStep:
     """Return what to do with a message. The first rule that applies decides."""
     if message.was_offered:
         return _step_without_program(message, topic)
     if message.has_outcome:
-        return Step.REPEAT_OUTCOME
+        return ReceiverStep.REPEAT_OUTCOME
     if message.is_job:
-        return Step.OFFER_TO_GROUP
+        return ReceiverStep.OFFER_TO_GROUP
     if message.purpose is CopyPurpose.ONLY_CAPTURES:
-        return Step.CONFIRM if message.is_kept else Step.REJECT
+        return ReceiverStep.CONFIRM if message.is_kept else ReceiverStep.REJECT
     if message.is_kept and not (topic.knows_programs or message.is_refused or message.may_come_by_gossip):
-        return Step.CONFIRM
+        return ReceiverStep.CONFIRM
     is_new_from_client = message.is_from_client and not (message.is_for_programs or message.has_reached_programs)
     if is_new_from_client and topic.can_store and (topic.has_seat or topic.has_program):
-        return Step.STORE_FOR_PROGRAMS
-    return Step.OFFER_TO_PROGRAMS
+        return ReceiverStep.STORE_FOR_PROGRAMS
+    return ReceiverStep.OFFER_TO_PROGRAMS
 
 
-def _step_without_program(message: MessageFacts, topic: TopicFacts) -> Step:
+def _step_without_program(message: MessageFacts, topic: TopicFacts) -> ReceiverStep:
     had_program = message.was_returned or (message.is_for_programs and message.purpose is not CopyPurpose.ONLY_SEATS)
     is_owed_to_program = topic.is_returning or (topic.was_read and (had_program or topic.is_stopping))
     if is_owed_to_program and not message.is_unreadable:
-        return Step.WAIT_FOR_PROGRAM
+        return ReceiverStep.WAIT_FOR_PROGRAM
     if message.is_refused or message.is_kept:
-        return Step.RELEASE
+        return ReceiverStep.RELEASE
     if message.is_from_client:  # it is only for readers that have not left
-        return Step.RELEASE_AS_LOST if topic.is_overdue else Step.RELEASE
+        return ReceiverStep.RELEASE_AS_LOST if topic.is_overdue else ReceiverStep.RELEASE
     if topic.is_captured:
-        return Step.ASK_AGAIN
+        return ReceiverStep.ASK_AGAIN
     if message.has_reader_departed and not topic.was_read:
-        return Step.REJECT_FOR_DEPARTURE
-    return Step.WAIT_FOR_PROGRAM
+        return ReceiverStep.REJECT_FOR_DEPARTURE
+    return ReceiverStep.WAIT_FOR_PROGRAM

@@ -37,7 +37,7 @@ from dep2p.errors import (
 from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
 from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, GapSubject
-from dep2p.protocols.delivery.settlement import MessageFacts, Step, TopicFacts, next_step
+from dep2p.protocols.delivery.settlement import MessageFacts, ReceiverStep, TopicFacts, next_step
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import is_brought_to
@@ -342,11 +342,11 @@ class TopicReceiver:
             if key not in topics:
                 topics[key] = self._topic_facts(each)
             step = next_step(self._message_facts(each), topics[key])
-            if step is Step.STORE_FOR_PROGRAMS:
+            if step is ReceiverStep.STORE_FOR_PROGRAMS:
                 later.append(each)
-            elif step is Step.OFFER_TO_GROUP:
+            elif step is ReceiverStep.OFFER_TO_GROUP:
                 await self._jobs.offer(each, each.job_of)
-            elif step is not Step.OFFER_TO_PROGRAMS:
+            elif step is not ReceiverStep.OFFER_TO_PROGRAMS:
                 self._answer(each, step)
             elif not await self._programs.offer(each):  # which may have waited, so the facts are read again
                 self._answer(each, next_step(self._message_facts(each, was_offered=True), self._topic_facts(each)))
@@ -392,35 +392,35 @@ class TopicReceiver:
     def _outcome_of(self, arrival: Arrival) -> str | None:
         return None if arrival.place is None else self.forwarded.outcome_of(*arrival.place)
 
-    def _answer(self, arrival: Arrival, step: Step) -> None:
+    def _answer(self, arrival: Arrival, step: ReceiverStep) -> None:
         """Take a step that waits for nothing."""
         settle = arrival.source.settle
         match step:
-            case Step.CONFIRM:
+            case ReceiverStep.CONFIRM:
                 settle(arrival, "kept")
-            case Step.REJECT:
+            case ReceiverStep.REJECT:
                 settle(arrival, "rejected", arrival.refusal)
-            case Step.REJECT_FOR_DEPARTURE:
+            case ReceiverStep.REJECT_FOR_DEPARTURE:
                 settle(arrival, "rejected", arrival.departure)
-            case Step.REPEAT_OUTCOME:
+            case ReceiverStep.REPEAT_OUTCOME:
                 reason = arrival.refusal or self._outcome_of(arrival) or ""
                 settle(arrival, "rejected" if reason else "handled", reason)
-            case Step.ASK_AGAIN:
+            case ReceiverStep.ASK_AGAIN:
                 settle(arrival, "absent")
-            case Step.WAIT_FOR_PROGRAM:
+            case ReceiverStep.WAIT_FOR_PROGRAM:
                 self._programs.wait_for_program(arrival)
-            case Step.RELEASE_AS_LOST:
+            case ReceiverStep.RELEASE_AS_LOST:
                 self._context.drops.lose("messages_dropped_program_gone")
                 self._programs.gaps.add(GapSubject(arrival.message.topic), 1)
                 self._programs.settle_without_program(arrival)
             case _:
-                assert step is Step.RELEASE
+                assert step is ReceiverStep.RELEASE
                 self._programs.settle_without_program(arrival)
 
     # This node's lanes to its own programs
 
     def _is_kept_for_programs(self, arrival: Arrival) -> bool:
-        return next_step(self._message_facts(arrival), self._topic_facts(arrival)) is Step.STORE_FOR_PROGRAMS
+        return next_step(self._message_facts(arrival), self._topic_facts(arrival)) is ReceiverStep.STORE_FOR_PROGRAMS
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Append messages to the lanes of this node's programs; return those that must be tried again."""

@@ -3,7 +3,7 @@
 import pytest
 
 from dep2p.protocols.delivery.records import CopyPurpose
-from dep2p.protocols.delivery.settlement import MessageFacts, Step, TopicFacts, next_step
+from dep2p.protocols.delivery.settlement import MessageFacts, ReceiverStep, TopicFacts, next_step
 
 TABLE = """
 has_outcome is_job                        |                                     | REPEAT_OUTCOME
@@ -50,8 +50,8 @@ def facts(cell):
 
 @pytest.mark.parametrize(("message", "topic", "step"), ROWS)
 def test_next_step(message, topic, step):
-    assert next_step(MessageFacts(**facts(message)), TopicFacts(**facts(topic))) is Step[step]
+    assert next_step(MessageFacts(**facts(message)), TopicFacts(**facts(topic))) is ReceiverStep[step]
 
 
 def test_the_table_has_every_step():
-    assert {step for _message, _topic, step in ROWS} == set(Step.__members__)
+    assert {step for _message, _topic, step in ROWS} == set(ReceiverStep.__members__)
