@@ -12,10 +12,10 @@ DAEMON_OPTIONS: Final = (
 )
 
 
-def started_nats(stack: AsyncExitStack) -> tuple[str, int]:
+def started_nats(stack: AsyncExitStack, *, syncs: bool = False) -> tuple[str, int]:
     """Start nats-server, and return its URL and process id. Raises WorkerError."""
     try:
-        broker = servers.nats(syncs=False)
+        broker = servers.nats(syncs=syncs)
     except servers.NotInstalledError as error:
         raise WorkerError(str(error)) from None
     stack.callback(broker.remove)

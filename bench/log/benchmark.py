@@ -2,6 +2,7 @@
 
 A round ends when the reader has handled all of it. In `captured`, each publish also waits for the capture's receipt;
 in `accepted`, only for its own daemon's disk. Ours signs and waits for two disks; the peers' defaults do neither.
+In the rows `synced`, JetStream waits for its one disk too.
 """
 
 import shutil
@@ -16,7 +17,7 @@ from bench.apps.servers import started_nats
 from bench.harness.compare import Pair, Run, alternate
 from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
-from bench.harness.servers import missing
+from bench.harness.servers import missing, nats_can_sync
 from bench.log.backlog import backlog
 from bench.log.stage import WORKER, create_capture
 from bench.log.worker import BODY_BYTES
@@ -24,6 +25,7 @@ from bench.mqtt.benchmark import open_flow
 from bench.mqtt.brokers import daemons, mosquittos
 
 _TARGETS: Final = {("captured", 64): 0.5, ("captured", 1): None, ("accepted", 64): None, ("accepted", 1): None}
+_SYNCED_TARGETS: Final = {64: 1.5, 1: None}
 _MQTT_PER_S: Final = 10_000
 """The messages of a round for each second of the effort."""
 
@@ -45,10 +47,22 @@ async def _rates(run: Run) -> list[Result]:
         for (call, tasks), target in _TARGETS.items():
             ours, theirs = await alternate(run, [partial(_measure, each, call, tasks, run) for each in sides])
             results.append(Result(f"log/{call}/{tasks}", "msg/s", "JetStream", ours, theirs, target=target))
+        results += await _synced_rates(run, stack, crew, pair)
         count, bridged = round(run.effort.seconds * _MQTT_PER_S), await open_flow(stack, mosquittos(stack, 2), 1)
         device = await _device(stack, site.port)
         ours, theirs = await alternate(run, [partial(_mqtt, pair, device, count), partial(bridged.measure, count)])
         results.append(Result("log/mqtt-captured", "msg/s", "mosquitto", ours, theirs, target=0.5))
+    return results
+
+
+async def _synced_rates(run: Run, stack: AsyncExitStack, crew: Crew, pair: Pair) -> list[Result]:
+    url, pid = started_nats(stack, syncs=True)
+    sides = pair, await _pair(crew, "nats", url, url, (pid,))
+    peer = "JetStream, synced" if nats_can_sync() else "JetStream before 2.10, which cannot sync"
+    results: list[Result] = []
+    for tasks, target in _SYNCED_TARGETS.items():
+        ours, theirs = await alternate(run, [partial(_measure, each, "captured", tasks, run) for each in sides])
+        results.append(Result(f"log/captured/{tasks}/synced", "msg/s", peer, ours, theirs, target=target))
     return results
 
 
