@@ -690,7 +690,8 @@ _INDEX: Final = """\
 Most programs need only `dep2p.client`: begin with [Python in ten lines](../../howto/ten-lines.md) and
 [the call for each need](../../howto/which-way.md). `dep2p` has the [node for trio programs](../../howto/node.md) and
 its options, and `dep2p.testing` has the tools for tests. See also
-[which names are public](../../howto/upgrade.md#what-is-public), and [the equivalents in other systems](../verbs.md).
+[which names are public](../../howto/upgrade.md#what-is-public), and
+[the equivalents in other systems](../../howto/migrating.md#equivalents-in-nats-zenoh-and-libp2p).
 
 ## Names in signatures
 

@@ -1,4 +1,4 @@
-"""The examples of the README and of docs/howto/two-people.md run as written."""
+"""The examples of the README and of the tutorial's last section run as written."""
 
 import os
 import re
@@ -12,7 +12,7 @@ from tests.cli.test_real_daemons import Person, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
-TWO_PEOPLE = (ROOT / "docs/howto/two-people.md").read_text()
+TWO_PEOPLE = (ROOT / "docs/tutorial/first-messages.md").read_text()
 
 
 def test_the_first_two_commands_are_make_targets() -> None:

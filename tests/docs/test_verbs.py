@@ -1,4 +1,4 @@
-"""docs/reference/verbs.md names calls of dep2p that exist, and all that a node and a client share."""
+"""The equivalents in docs/howto/migrating.md name calls of dep2p that exist, and all that a node and a client share."""
 
 import inspect
 import re
@@ -11,7 +11,8 @@ from dep2p.cli.framework.manual import walk
 from dep2p.cli.tree import root_command
 from generators import api_reference
 
-PAGE: Final = (Path(__file__).resolve().parents[2] / "docs/reference/verbs.md").read_text("utf-8")
+GUIDE: Final = Path(__file__).resolve().parents[2] / "docs/howto/migrating.md"
+PAGE: Final = GUIDE.read_text("utf-8").partition("## Equivalents in")[2]
 ROWS: Final = [
     [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]
     for line in PAGE.splitlines()

@@ -37,6 +37,15 @@ PACING = {
     "pubsub.subscription": ("_BATCH_ITEMS_MAX",),
 }
 """Batches, pages, caches and intervals. They should decide only how fast messages travel."""
+# Why a timer or a bounded memory may decide an outcome at all:
+# - Only time tells a reboot from a program, worker or member that has ended, and a stuck reader from a slow one.
+# - QoS 0 travels by gossip. Without a short wait, the same client's next QoS 1 would overtake and so drop it.
+# - A SUBACK cannot wait for ever for a site that does not answer.
+# - One transfer serves all readers of a node, so they must recognise what is repeated for another.
+# - Sessions and the log are two files, so each commits the packet id of QoS 2.
+# - Sites that are cut off can only guess where a client is, and who does a job for which no author has chosen a worker.
+# - Plain publishes have no lane, but set values, reach groups, and enter copies in different orders.
+# - A position must fit into one message, a list of members into its header, and counts of losses into a note.
 DECIDING = {
     "daemon.mqtt.client_order": ("_IN_GOSSIP_S", "_WAIT_S", "_OVERTAKEN_MAX"),
     "daemon.mqtt.interest_wait": ("_TIMEOUT_S",),

@@ -1,11 +1,11 @@
-"""The checker excuses only what the manual states. Each excuse is listed here with its words in guarantees.md."""
+"""The checker excuses only what the manual states. Each excuse is listed here with its words there."""
 
 import re
 from pathlib import Path
 
 from tests.simulation.excuses import Excuses
 
-GUARANTEES = Path(__file__).parents[2] / "docs/reference/guarantees.md"
+PAGES = [Path(__file__).parents[2] / "docs/reference" / each for each in ("guarantees.md", "delivery-limits.md")]
 STATED = {
     "is_void": ["every disk that held it is lost", "A reader begins when the publisher's node learns"],
     "is_disowned": ["denied by changed rights or its sender's removal"],
@@ -25,13 +25,13 @@ STATED = {
     ],
     "_crashed_while_full": ["A site that crashes while its disk is full can also repeat an MQTT message"],
     "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
-    "was_unconfirmed": ["if its program or node went down or was suspended before it could confirm"],
+    "was_unconfirmed": ["messages whose confirmation never reached their author"],
     "gap_sharers": ["Each gets the largest of their gaps, even one that missed nothing"],
     "may_warn": ["after all captures were down, it comes even if none was lost"],
     "_may_seem_expired": ["A clock that is put ahead while its node is off counts as time that has passed"],
     "was_report_destroyed": ["read them before you replace that machine"],
     "was_resent": ["if a client resends at QoS 1"],
-    "was_restored_since": ["After a restore, a gap may count messages that its reader has"],
+    "was_restored_since": ["A gap may also repeat after a crash or a restore"],
     "due_s": ["within a minute plus the transfer", "send needs both members up at the same time"],
     "_enrolled_s": ["The messages of a new member wait until it is admitted"],
     "_other_handlers": ["Reliable sends to one member are handled in turn"],
@@ -58,5 +58,5 @@ def test_every_excuse_that_the_checker_asks_for_is_listed():
 
 
 def test_the_manual_states_each_excuse():
-    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(GUARANTEES.read_text().split()))
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(word for page in PAGES for word in page.read_text().split()))
     assert [words for each in STATED.values() for words in each if words not in text] == []

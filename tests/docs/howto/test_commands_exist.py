@@ -11,7 +11,6 @@ from tests.docs.howto.pages import HOWTO, commands_of
 PAGES = sorted(path.stem for path in HOWTO.glob("*.md"))
 TESTS = HOWTO.parents[1] / "tests"
 RUN_OTHERWISE = {
-    "two-people": "docs/test_readme.py",
     "django": "docs/howto/test_django.py",
     "mosquitto": "cli/test_mosquitto_conf.py",
     "mqtt": "docs/howto/test_mqtt.py",
