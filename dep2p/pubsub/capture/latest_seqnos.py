@@ -64,7 +64,7 @@ class LatestSeqnos:
             if block is not None and (found := block.seqnos_by_author()) is not None:
                 return list(found.items()), block.seqs[-1]
         messages, end = await self._scan(after)
-        described = map(describe, filter(None, map(captured_envelope, messages)))
+        described = [describe(envelope) for each in messages if (envelope := captured_envelope(each))]
         return [(author, [seqno]) for _, author, seqno in described], end
 
     def _add(self, author: bytes, seqnos: list[int]) -> None:
