@@ -63,6 +63,8 @@ class HistoryFile(Protocol):
 
     def past_damage(self, call: Callable[[], T]) -> T: ...
 
+    def salvage_if_damaged(self, table: str) -> None: ...
+
     def scan(self, partition: int, from_seq: int, *, items_max: int, bytes_max: int) -> list[MessageRow]: ...
 
     def reading_rows(self) -> AbstractContextManager[sqlite3.Connection]: ...
@@ -192,6 +194,8 @@ class BlockHistory:
     def scrub(self, partition: int, after: int) -> int | None:
         """Check the next block, or some segments. Return the number at which to go on; None at the end."""
         if block := self.block_after(partition, after, BlockPart.SIGNATURES):
+            if self.block_after(partition, after, BlockPart.LABEL_INDEXES) is None:
+                self._file.salvage_if_damaged("block_topics")
             return block.seqs[-1]
         rows = self._file.scan(partition, after + 1, items_max=self.block_items, bytes_max=_BODY_BYTES)
         return rows[-1].seq if rows else None
@@ -242,6 +246,8 @@ class BlockHistory:
 
     def save_index(self, partition: int, pages: Mapping[int, bytes | None], is_new: bool) -> None:
         """Commit pages of an index; None removes one. ``is_new``: they replace all others."""
+        if is_new:
+            self._file.salvage_if_damaged("index_pages")
         by_id = {segment_id(partition, page): pages[page] for page in sorted(pages)}
 
         def write(db: sqlite3.Connection) -> None:

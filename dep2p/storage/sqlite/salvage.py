@@ -183,11 +183,16 @@ def _copy_index(db: sqlite3.Connection, new: sqlite3.Connection) -> None:
         new.execute("delete from index_pages")
 
 
-def _copy_table(db: sqlite3.Connection, new: sqlite3.Connection, name: str) -> None:
+def check_table(db: sqlite3.Connection, name: str) -> None:
+    """Raise ``sqlite3.Error`` if a page of a table is damaged."""
     report = "\n".join([text for (text,) in db.execute(f'pragma quick_check("{name}")')])
     for line in report.splitlines():
         is_harmless = line == "ok" or line.startswith("***") or "ptrmap" in line or "ptr map" in line
         if not is_harmless:  # the map of pages serves only to move them
             raise malformed(f"the table {name} is damaged: {line}")
+
+
+def _copy_table(db: sqlite3.Connection, new: sqlite3.Connection, name: str) -> None:
+    check_table(db, name)
     rows = db.execute(f'select * from "{name}"')
     new.executemany(f'insert into "{name}" values({",".join("?" * len(rows.description))})', rows)

@@ -41,7 +41,7 @@ from dep2p.storage.sqlite.history import BlockHistory
 from dep2p.storage.sqlite.integrity import copy_in_steps, malformed
 from dep2p.storage.sqlite.removal import RowRemoval
 from dep2p.storage.sqlite.reserve import RESERVE_BYTES, Reserve
-from dep2p.storage.sqlite.salvage import FileSalvage, is_of_damage
+from dep2p.storage.sqlite.salvage import FileSalvage, check_table, is_of_damage
 from dep2p.storage.sqlite.schema import add_history, has_history
 from dep2p.storage.sqlite.segments import (
     INSERT,
@@ -238,6 +238,17 @@ class SqliteStore:
             self.close()
             self._open_salvaged()
         return call()
+
+    def salvage_if_damaged(self, table: str) -> None:
+        """Check the pages of an index that has failed. Their damage loses nothing, but would spoil every backup."""
+
+        def check() -> None:
+            with self.reading_rows() as db:
+                if has_history(db):
+                    check_table(db, table)
+
+        with contextlib.suppress(StoreError):  # without room, the history goes on as it is
+            self.past_damage(check)
 
     def _can_salvage(self) -> bool:
         return not (self._is_backup or self._is_being_copied) and self._salvage.is_possible(self._open_db)

@@ -1,6 +1,7 @@
 """A capture in blocks meets damage, wrong clocks and kills."""
 
 import shutil
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +15,7 @@ from dep2p.errors import StoreError
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.sqlite.backup import check_backup
 from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import DAMAGE, columns, hubs, read, send
+from tests.pubsub.capture.test_long_history import DAMAGE, columns, hubs, photos, read, send
 from tests.pubsub.capture.test_repair import add_copy, network, stored
 from tests.queues.conftest import machine_clock
 from tests.rights.matrix.ways import call_asgi
@@ -138,6 +139,29 @@ async def test_a_block_that_has_vanished_comes_back_from_another_copy(autojump_c
             await trio.sleep(15)
             assert (await stored(hub), hub.losses.unacknowledged) == (numbered(0, 40), ())
     assert check_backup(hubs.root / "hub/queues.sqlite").messages == 40
+
+
+@pytest.mark.long_except("0")
+@pytest.mark.parametrize("seed", range(16))
+async def test_another_copy_repairs_a_bad_sector_of_a_large_file(autojump_clock, hubs, monkeypatch, seed):
+    monkeypatch.setattr("dep2p.storage.sqlite.file._QUICK_CHECK_BYTES_MAX", 0)
+    rng = Random(seed)
+    async with hubs.run("other") as other:
+        await add_copy(other)
+        async with hubs.run(beside=other) as hub:
+            await add_copy(hub)
+            await send(other, photos(40))
+        places = [("segments", "leaf"), ("segments", "overflow"), ("index_pages", "leaf"), ("block_topics", "leaf")]
+        table, kind = places[seed // 2 % 4]
+        (at,) = rng.choice(hubs.sql(f"select pgoffset from dbstat where name = '{table}' and pagetype = '{kind}'"))
+        with (hubs.root / "hub/queues.sqlite").open("r+b") as file:
+            file.seek(at + 4_096 * (seed % 2))
+            file.write(bytes(4_096))
+        async with hubs.run(beside=other) as hub:
+            await trio.sleep(20)
+            await send(hub, [b"new"])
+            assert (await stored(hub), hub.losses.unacknowledged) == ([*photos(40), b"new"], ())
+    assert check_backup(hubs.root / "hub/queues.sqlite").messages == 41
 
 
 def test_a_repair_hides_no_other_loss(tmp_path):
