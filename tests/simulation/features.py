@@ -10,11 +10,6 @@ from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
 NOT_PASSED = {
     "short-memories": "a node repeats a message whose id it has forgotten",
-    "seats": "a restarted program loses what waited for it",
-    "slower-program": "it needs the rule seats",
-    "paused-deploy": "it needs the rule seats",
-    "hung-program": "it needs the rule seats",
-    "reboots": "it needs the rule seats",
 }
 """`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
 

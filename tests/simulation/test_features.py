@@ -4,6 +4,7 @@ import pytest
 
 from tests.simulation.bounds import DECIDING, PACING, names_in, value_of
 from tests.simulation.contract import breaches_of
+from tests.simulation.days import reboot_plan
 from tests.simulation.features import FEATURES, NAMES, NOT_PASSED, PASSED, featured_plan_of
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.plan_files import read_plan, write_plan
@@ -26,6 +27,12 @@ def test_a_feature_keeps_the_contract(name, seed):
     history = simulate(featured_plan_of(seed, [name]))
     assert breaches_of(history) == []
     assert any(each.what == "got" for each in history.events)
+
+
+@pytest.mark.long_except("1", "2", "9", "22")
+@pytest.mark.parametrize("seed", range(40))
+def test_a_reboot_beside_a_program_that_is_behind_has_no_blocking_breach(seed):
+    assert [each for each in breaches_of(simulate(reboot_plan(seed))) if each.is_blocking] == []
 
 
 def test_seeds_draw_every_feature_that_is_allowed_and_no_other():
