@@ -15,6 +15,7 @@ from msgspec import msgpack, structs
 from dep2p.base.topic_patterns import matches
 from dep2p.delivery.arrival import Arrival
 from dep2p.delivery.base.journal import STORE_RETRY_S
+from dep2p.delivery.base.signatures import SignedRecords
 from dep2p.delivery.jobs.feed import JobFeed
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.log.record_entry import RecordEntry
@@ -146,7 +147,7 @@ class TopicReceiver:
     async def _deliver(self, arrivals: list[Arrival]) -> None:
         source = arrivals[0].source
         await self._programs.gaps.until_stored()
-        arrivals = [each for each in arrivals if await self._admit(each)]
+        arrivals = await self._admitted(arrivals)
         if jobs := [each for each in arrivals if each.job_of and each.is_shared_job]:
             arrivals = [each for each in arrivals if not each.is_shared_job]
             await self._give_to_broker(jobs)
@@ -170,29 +171,39 @@ class TopicReceiver:
 
     # Checks
 
-    async def _admit(self, arrival: Arrival) -> bool:
-        """Open and check a message. One that fails is rejected."""
-        message, validators = arrival.message, self._pubsub.validators
-        if reason := self._objection(arrival):
-            arrival.source.settle(arrival, "rejected", reason)
-            return False
-        if arrival.is_question:
-            return True
-        is_foreign = arrival.author != self._rights.own and not arrival.is_for_programs
-        is_new = is_foreign and not self._programs.has_come(arrival)
-        is_judged = message.topic in validators.by_topic and is_foreign
-        arrival.payload = message.data
-        if is_judged or is_sealed(message.data):
-            # The author may lose its right during either wait.
-            if reason := await self._open(arrival, is_judged=is_judged) or self._objection(arrival):
-                arrival.source.settle(arrival, "rejected", reason)
-                return False
+    async def _admitted(self, arrivals: list[Arrival]) -> list[Arrival]:
+        """Open and check messages, reject those that fail, and return the others."""
+        admitted: list[Arrival] = []
+        allowed_bytes: dict[tuple[PeerId, str], int] = {}  # the largest message that has passed since the last wait
+        validated, own = self._pubsub.validators.by_topic, self._rights.own
+        for each in arrivals:
+            message, reason = each.message, ""
+            key, size = (each.author, message.topic), len(message.data) + message.headers.size_bytes
+            if size > allowed_bytes.get(key, -1) and not each.is_for_programs:
+                if not (reason := self._objection(each)):
+                    allowed_bytes[key] = size
+            if not (reason or each.is_question):
+                is_foreign = each.author != own and not each.is_for_programs
+                is_new = is_foreign and not self._programs.has_come(each)
+                is_judged = is_foreign and message.topic in validated
+                each.payload = message.data
+                if is_judged or is_sealed(message.data):
+                    allowed_bytes.clear()  # the author may lose its right during either wait
+                    reason = await self._open(each, is_judged=is_judged) or self._objection(each)
+                if is_new and not reason:
+                    self._count(each)
+            if reason:
+                each.source.settle(each, "rejected", reason)
+            else:
+                admitted.append(each)
+        return admitted
+
+    def _count(self, arrival: Arrival) -> None:
         is_passed_on = bool(arrival.stored_at) or (arrival.is_from_client and arrival.is_shared_job)
-        if is_new and not is_passed_on:
-            self._pubsub.logged.arrived(message, arrival.author)
+        if not is_passed_on:
+            self._pubsub.logged.arrived(arrival.message, arrival.author)
             if self._router_trace.log is not None:
                 self._trace(arrival)
-        return True
 
     def _trace(self, arrival: Arrival) -> None:
         """Record a delivery, unless the message has no reader now, and stays with its sender."""
@@ -260,7 +271,7 @@ class TopicReceiver:
 
     async def _ask_broker(self, questions: list[Arrival]) -> None:
         """Without a broker there is no answer, so the asker moves the jobs in the end."""
-        questions = [each for each in questions if not each.stored_at or await self._admit(each)]
+        questions = [each for each in questions if not each.stored_at or await self._admitted([each])]
         if not questions:
             return
         while self.broker is None and not questions[0].source.is_over:  # noqa: ASYNC110  (a retry)
@@ -297,7 +308,7 @@ class TopicReceiver:
                 if any(matches(one.pattern, each.message.topic) for one in self._captures.own_captures()):
                     return False  # its queue is there, and has yet to start
                 each.refusal = NOT_CAPTURED
-        signed = [each for each in arrivals if each.message.topic in captured and await self._prove(each)]
+        signed = await self._proved([each for each in arrivals if each.message.topic in captured])
         if not signed:
             return True
         errors = await self._captures.store([each.message for each in signed])
@@ -314,20 +325,26 @@ class TopicReceiver:
     def _is_due_at_capture(self, arrival: Arrival) -> bool:
         return arrival.purpose is not CopyPurpose.READERS or is_brought_to(arrival.message.headers, self._mark)
 
-    async def _prove(self, arrival: Arrival) -> bool:
-        """Check the signature that a capture keeps, and return whether the message has one. Raises ProtocolError."""
+    async def _proved(self, arrivals: list[Arrival]) -> list[Arrival]:
+        """Check the signatures that a capture keeps, and return the messages that have one. Raises ProtocolError."""
+        checked: SignedRecords | None = None
+        for each in arrivals:
+            if each.signed is not None:
+                each.signed.prove(each.message, each.index)
+            if not each.message.signature:
+                await self._find_in_capture(each)
+            elif checked is None or each.signed is not checked:  # one signature covers all records of a frame
+                if self._pubsub.check_signature(each.message) is not None:
+                    raise ProtocolError("a message for a capturing queue does not have its author's signature")
+                checked = each.signed
+        return [each for each in arrivals if each.message.signature]
+
+    async def _find_in_capture(self, arrival: Arrival) -> None:
+        """It was stored before release 0.5.0, in ignorance of the queue, so only pub/sub brings its signature."""
         message = arrival.message
-        if arrival.signed is not None:
-            arrival.signed.prove(message, arrival.index)
-        if message.signature:
-            if self._pubsub.check_signature(message) is not None:
-                raise ProtocolError("a message for a capturing queue does not have its author's signature")
-            return True
-        # It was stored before release 0.5.0, in ignorance of the queue, so only pub/sub brings its signature.
         arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
         if not (arrival.is_kept or arrival.is_question):
             arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"
-        return False
 
     # Settling
 

@@ -132,9 +132,9 @@ class Durable:
         """Return the name, and for how many seconds its position has been waiting for the program."""
         return self._name, trio.current_time() - self._waits_since_s if self._steps else 0.0
 
-    def handled(self, message_id: bytes) -> None:
-        """Note that the program has handled a message."""
-        self._handled.add(message_id)
+    def handled(self, *message_ids: bytes) -> None:
+        """Note that the program has handled messages."""
+        self._handled.update(message_ids)
         self._move_on()
 
     def skipped(self, message_id: bytes) -> None:
@@ -164,12 +164,13 @@ class Durable:
                 await threads.run_sync(self._on_loss, loss)
 
     def _move_on(self) -> None:
-        steps = self._steps
+        steps, before = self._steps, self._count
         while steps and (not steps[0][0] or steps[0][0] in self._handled):
             message_id, step = steps.popleft()
             self._handled.discard(message_id)
             self._position.take(step)
             self._count += 1
+        if self._count > before:
             self._waits_since_s = trio.current_time()
             self._changed.set()
 

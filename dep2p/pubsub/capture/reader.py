@@ -365,10 +365,10 @@ class Reader:
             with trio.move_on_after(_STOP_S), suppress(SubscriptionTakenError):
                 await self._durable.save(self._sources)
 
-    def handled(self, message_id: bytes) -> None:
-        """Note that the program has handled a message."""
+    def handled(self, *message_ids: bytes) -> None:
+        """Note that the program has handled messages."""
         if self._durable is not None:
-            self._durable.handled(message_id)
+            self._durable.handled(*message_ids)
             self.subscription.note_progress()
 
     def skipped(self, message_id: bytes) -> None:

@@ -24,8 +24,8 @@ class Feeder(Protocol):
         """End the reading, and save the position."""
         ...
 
-    def handled(self, message_id: bytes) -> None:
-        """Note that the program has handled a message."""
+    def handled(self, *message_ids: bytes) -> None:
+        """Note that the program has handled messages."""
         ...
 
     def skipped(self, message_id: bytes) -> None:
@@ -41,8 +41,7 @@ class _Owner:
         self.room = trio.lowlevel.ParkingLot()
 
     def message_handled(self, *message_ids: bytes) -> None:
-        for message_id in message_ids:
-            self._feeder.handled(message_id)
+        self._feeder.handled(*message_ids)
 
     def message_failed(self, message_id: bytes, reason: str) -> None:
         self._feeder.skipped(message_id)  # the capturing queue has already acknowledged it
