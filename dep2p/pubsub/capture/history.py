@@ -500,18 +500,12 @@ class History:
                 began_s = trio.current_time()
                 messages, end = await self._scan(last.after)
                 due_s = trio.current_time() + _REPLACED_S
-                for message in messages:
-                    if not (envelope := captured_envelope(message)):
-                        continue
-                    topic, author, seqno = describe(envelope)
-                    version = CapturedVersion.of(
-                        author, seqno, headers_in(envelope), message.body, first_stored_us(message)
-                    )
-                    if message.seq <= self._loaded_until:
-                        last.unknown_until = max(last.unknown_until, message.seq)
+                loaded = [each.seq for each in messages if each.seq <= self._loaded_until and captured_envelope(each)]
+                last.unknown_until = max([last.unknown_until, *loaded])
+                for seq, topic, version in _versions(messages, with_replaced=self._queue.options.capture_last):
                     if not last.has_room(topic):
                         self._counts["last_values_dropped"] += 1
-                    elif (replaced := last.add(message.seq, topic, version)) and self._queue.options.capture_last:
+                    elif (replaced := last.add(seq, topic, version)) and self._queue.options.capture_last:
                         self._replaced.append((due_s, replaced, topic))
                 last.after = end
                 await self._rest_if_far_behind(end, began_s)
@@ -536,3 +530,22 @@ class History:
                     if not count % _PAGE_ITEMS:
                         await self._engine.flush()
             await trio.sleep(_TICK_S)
+
+
+def _versions(page: Sequence[QueuedMessage], *, with_replaced: bool) -> list[tuple[int, str, CapturedVersion]]:
+    """Return the number, topic and version of each captured message.
+
+    ``with_replaced``: also of those that their own author replaces within the page.
+    """
+    found: list[tuple[int, str, CapturedVersion]] = []
+    later: dict[tuple[str, bytes], CapturedVersion] = {}
+    for message in reversed(page):
+        if not (envelope := captured_envelope(message)):
+            continue
+        topic, author, seqno = describe(envelope)
+        newer = later.get((topic, author))
+        if with_replaced or newer is None or not newer.replaces_own(seqno):
+            version = CapturedVersion.of(author, seqno, headers_in(envelope), message.body, first_stored_us(message))
+            later[topic, author] = version
+            found.append((message.seq, topic, version))
+    return found[::-1]

@@ -59,6 +59,10 @@ class CapturedVersion(NamedTuple):
         ends_us = stored_us + 1_000 * life_ms(body, headers) if stamp else NEVER_MS
         return cls(at_us, seqno, author, min(stamp, NEVER_MS), bool(signed_us), min(max(0, ends_us), NEVER_MS))
 
+    def replaces_own(self, seqno: int) -> bool:
+        """Return whether it replaces its author's message with that seqno, whatever the other's headers say."""
+        return not self.stamp and 0 < self.seqno - seqno < RUN_SEQNOS
+
     def is_earlier(self, other: "CapturedVersion") -> bool:
         """Return whether this message does not replace another. Times count only where nothing else gives an order."""
         if self.stamp and other.stamp:
