@@ -830,7 +830,7 @@ class OutboxLeft(Reply, frozen=True, kw_only=True):
     left: int
 
 
-class OutboxDropped(Reply, frozen=True, kw_only=True):
+class OutboxDropped(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """POST /v1/outbox/drop."""
 
     dropped: int
