@@ -9,7 +9,14 @@ from functools import lru_cache
 from typing import Final, cast
 
 from dep2p.errors import ProtocolError
-from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, decoded_headers, message_headers
+from dep2p.gossipsub.headers import (
+    YEAR_3000_US,
+    MessageHeaders,
+    OwnHeader,
+    decoded_headers,
+    message_headers,
+    published_us_of,
+)
 
 _HOLE: Final = bytes.fromhex("7ac1d2e3f4a5b697")
 _HOLE_NUMBER: Final = int.from_bytes(_HOLE)
@@ -23,6 +30,7 @@ _SHAPE: Final = re.compile(
     re.DOTALL,
 )
 """Release 0.5.0 has stored messages without indexes."""
+_CLIENT: Final = int(OwnHeader.MQTT_CLIENT)
 _INDEXES: Final = int(OwnHeader.CHAIN_INDEXES)
 _MARKS, _PREVIOUS, _TIME = int(OwnHeader.CAPTURED_BY), int(OwnHeader.PREVIOUS), int(OwnHeader.PUBLISHED_US)
 _ONLY_TIME: Final = message_headers(None, {_TIME: _HOLE_NUMBER}).encoded.removesuffix(_HOLE)
@@ -88,3 +96,13 @@ def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
     if indexes := found[2]:
         own[_INDEXES] = indexes
     return MessageHeaders(template, own, encoded)
+
+
+def origin_in(encoded: bytes) -> tuple[int | None, object]:
+    """Return `published_us_of` some headers and their MQTT_CLIENT, without building them. Raises ProtocolError."""
+    found = _SHAPE.fullmatch(encoded) if len(encoded) <= _BYTES_MAX else None
+    if found is None or (template := _template_of(found[1], found.group(3, 5, 7, 9))) is None:
+        headers = decoded_chained_headers(encoded)
+        return published_us_of(headers), headers.own.get(_CLIENT)
+    at_us = int.from_bytes(found[8])
+    return at_us if at_us < YEAR_3000_US else None, template.own.get(_CLIENT)

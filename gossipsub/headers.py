@@ -30,7 +30,7 @@ REPLY_TIMEOUT_MS_MAX: Final = 86_400_000
 _PASSIVE_KEYS: Final = frozenset({12, 13, 14})
 """The keys that only carry MQTT's fields to subscribers."""
 _CACHED_BYTES_MAX: Final = 256
-_YEAR_3000_US = 32_503_680_000_000_000
+YEAR_3000_US = 32_503_680_000_000_000
 """A later time would make some systems' date functions raise in the subscriber."""
 _NEGATIVE: Final = 1
 _NUMBER_MAX: Final = (1 << 63) - 1
@@ -146,7 +146,7 @@ def reply_wanted(headers: MessageHeaders, now: float) -> ReplyWanted | None:
 def published_us_of(headers: MessageHeaders) -> int | None:
     """Return when the author's node accepted a message, in Unix microseconds, if the author has signed that."""
     at_us = headers.own.get(OwnHeader.PUBLISHED_US) or headers.own.get(OwnHeader.RETAIN)
-    return at_us if type(at_us) is int and 0 < at_us < _YEAR_3000_US else None
+    return at_us if type(at_us) is int and 0 < at_us < YEAR_3000_US else None
 
 
 def message_headers(

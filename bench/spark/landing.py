@@ -215,7 +215,7 @@ def _compare(spark: SparkSession, farm: _Farm, root: Path, count: int) -> None:
     messages = spark.read.format("dep2p").load(**source, includeOrigin=True, includeHeaders=True)
     messages.write.json(str(root / "json"))
     files = spark.readStream.json(str(root / "json"), messages.schema)
-    for _ in range(2):
+    for _ in range(5):  # the first rounds still warm the JVMs
         measure("JSON files", count, lambda place: _land_files(files, place))
         measure("capture", count, lambda place: _land(spark, source, place))
 

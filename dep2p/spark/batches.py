@@ -10,8 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from dep2p.errors import ProtocolError
-from dep2p.gossipsub.chained_headers import decoded_chained_headers
-from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, published_us_of
+from dep2p.gossipsub.chained_headers import origin_in
 from dep2p.protocols.mqtt.topics import mqtt_name
 from dep2p.protocols.queues.attributes import (
     CAPTURE_HEADERS,
@@ -143,11 +142,10 @@ def _origins(signed_headers: pa.Array, stored_at: pa.Array) -> dict[str, pa.Arra
     clients: list[str | None] = []
     for encoded in distinct.dictionary.to_pylist():
         try:
-            headers = decoded_chained_headers(encoded)
+            at_us, client = origin_in(encoded)
         except ProtocolError:
-            headers = NO_HEADERS
-        client = headers.own.get(OwnHeader.MQTT_CLIENT)
-        times_us.append(published_us_of(headers))
+            at_us = client = None
+        times_us.append(at_us)
         clients.append(client if isinstance(client, str) else None)
     return {
         "publishedAt": pa.array(times_us, stored_at.type).take(distinct.indices).fill_null(stored_at),

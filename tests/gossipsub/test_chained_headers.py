@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dep2p.errors import ProtocolError
-from dep2p.gossipsub.chained_headers import _HOLE, chained_headers, decoded_chained_headers
-from dep2p.gossipsub.headers import decoded_headers, message_headers
+from dep2p.gossipsub.chained_headers import _HOLE, chained_headers, decoded_chained_headers, origin_in
+from dep2p.gossipsub.headers import OwnHeader, decoded_headers, message_headers, published_us_of
 
 NUMBERS = st.integers(2**32 - 1, 2**63 - 1) | st.just(int.from_bytes(_HOLE))
 DECOYS = st.sampled_from([b"", _HOLE, b"\x10\x1b" + b"1" * 8, b"\x10\x1b"])
@@ -27,6 +27,7 @@ def test_both_codecs_agree_also_on_damaged_headers(previous, at_us, decoy, data)
     if data.draw(st.booleans(), "as 0.5.0 has stored it"):
         made = message_headers(made, {key: value for key, value in made.own.items() if key != 7})
     assert outcome(decoded_chained_headers, made.encoded) == (dict(made), made.own, made.encoded)
+    assert origin_in(made.encoded) == (published_us_of(made), made.own.get(OwnHeader.MQTT_CLIENT))
     damaged = bytearray(made.encoded)
     damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
     assert outcome(decoded_chained_headers, bytes(damaged)) == outcome(decoded_headers, bytes(damaged))
