@@ -228,6 +228,8 @@ class LogCopy:
         """Index what the log has now. A cancelled call keeps its progress."""
         until = self._log.visible
         while self.indexed < until:
+            if self._latest and self.is_building:  # receipts wait for this, so it goes first
+                await self._latest[0].follow()
             async with self._lock:
                 index, began_s = self.index, trio.current_time()
                 messages, end = await self._scan(self.indexed)
