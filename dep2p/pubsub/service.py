@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, Unpack
 
@@ -39,6 +39,7 @@ from dep2p.gossipsub.topic_types import (
 from dep2p.gossipsub.tracing.libp2p_events import TraceBuffer
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
+from dep2p.protocols.delivery.job_rules import JobOffer
 from dep2p.pubsub.backpressure import ROOM_DEADLINE
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.pubsub.joined_topics import JoinedTopics
@@ -102,6 +103,8 @@ class PubSub:
         """Returns why the signature of a message does not hold, or None."""
         self.reliable: ReliableTopics | None = None
         """Publishes reliably; None on the public network."""
+        self.offer_jobs: Callable[[PeerId, JobOffer], Awaitable[list[int]]] | None = None
+        """Offers a group's waiting jobs back to their author; None on the public network."""
 
     @property
     def readers(self) -> DistantReaders | None:

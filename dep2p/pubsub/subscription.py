@@ -239,6 +239,11 @@ class Subscription(BaseSubscription):
         """Whether the app has not chosen a small buffer, or one that pauses. Called by the router's shell."""
         return self._items_max >= _LARGE_BUFFER_ITEMS and self._on_full != "pause"
 
+    @property
+    def _reading_tasks(self) -> int:
+        """The tasks that work on a message or wait for one."""
+        return len(self._given) + len(self._lot)
+
     def hears(self, origin: object | None) -> bool:
         """Whether it gets what the handle ``origin`` publishes. One in a group does, because the other readers of the
         group know nothing of handles. Called by the router's shell."""

@@ -3,9 +3,10 @@
 Invariant: no job leaves a member that can be reached and may still do it. So only an outage repeats a job.
 """
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dep2p.protocols.delivery.addressing import TopicGroupWorkers
 from dep2p.types import PeerId
@@ -13,6 +14,25 @@ from dep2p.types import PeerId
 SITE_GONE_S: Final = 30 * 86_400.0
 _WITHDRAWN_S: Final = 660.0
 """Longer than a broker keeps jobs without a worker. A site that still has not answered for them runs no broker."""
+OFFERED_MAX: Final = 256
+
+
+class JobOffer(Struct, frozen=True, array_like=True):
+    """Jobs that wait at a member, which begins none of them until their author has said which it takes back."""
+
+    lane: int
+    jobs: Annotated[list[tuple[int, int]], Meta(max_length=OFFERED_MAX)]
+    """The number in the lane and the seqno of each."""
+
+
+def surplus(backlog: int, other_backlogs: Sequence[int]) -> int:
+    """Return how many of a member's jobs should go to idle workers, so that they and the member have equal shares.
+
+    >>> surplus(60, [0, 0]), surplus(60, [1]), surplus(1, [0])
+    (40, 0, 0)
+    """
+    idle = other_backlogs.count(0)
+    return backlog * idle // (idle + 1)
 
 
 class IdleMember(Struct, frozen=True, kw_only=True):

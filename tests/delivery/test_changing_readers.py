@@ -209,7 +209,7 @@ def test_unconfirmed_jobs_move_although_a_subscriber_beside_their_worker_has_rea
                 await trio.sleep(1)
                 published = await publish(site, numbers(20))
                 assert await read(beside, 5) == numbers(20)
-                assert len(first := await read(staying, 5)) == 10
+                assert len(first := await read(staying, 5)) == 19, "the other worker holds one job"
                 if end == "unsubscribes":
                     await working.aclose()
                 else:

@@ -2,33 +2,75 @@
 
 Invariant: a job is with at most one worker, and only that worker's verdict settles it. Another subscription that gets
 the same message has a copy of its own, so it neither confirms a job nor delays one.
+
+A worker gets only as many jobs as its speed calls for. The rest wait here for any worker, and are offered back to their
+authors, so that idle workers of other members get them too.
 """
 
+from bisect import insort
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import islice
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import trio
+from cachetools import FIFOCache
 from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.arrival import Arrival, TopicVerdict, public_message
+from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
 from dep2p.delivery.context import DeliveryContext
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.job_rules import OFFERED_MAX, JobOffer
+from dep2p.protocols.delivery.lanes import JOB_LANES
 from dep2p.protocols.delivery.readers.rows import group_key_of
+from dep2p.protocols.queues.clients.prefetch import Prefetch
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 
 _ROOM_CHECK_S: Final = 1.0
 """A worker also makes room by reading plain publishes, which nothing reports."""
+_HELD_MAX: Final = 32
+"""The jobs that a quick worker holds."""
+_OFFER_S: Final = 1.0
+"""A job is offered back when it has waited so long, and again at this interval."""
+_TAKEN_BACK_MAX: Final = 16 * OFFERED_MAX
 
 
-class _Job(Struct):
+class _WorkerPace:
+    """How many jobs one worker holds, and may hold."""
+
+    def __init__(self) -> None:
+        self.held = 0
+        self._prefetch = Prefetch(1, _HELD_MAX)
+        self._busy_since_s = 0.0
+
+    def has_room(self, tasks: int) -> bool:
+        return self.held < self._prefetch.window * max(1, tasks)
+
+    def give(self) -> None:
+        if not self.held:
+            self._busy_since_s = trio.current_time()
+        self.held += 1
+
+    def finish(self) -> None:
+        now = trio.current_time()
+        self._prefetch.handled(now - self._busy_since_s)
+        self._busy_since_s = now
+        self.held -= 1
+
+
+class _Job(Struct, eq=False):
     message: TopicMessage
     arrivals: list[Arrival]
     """One for each place in a lane at which it has come."""
+    came_at_s: float
+    worker: _WorkerPace | None = None
+    is_offered: bool = False
+    """Whether its author may be taking it back, so that no worker may begin it."""
 
     @property
     def size_bytes(self) -> int:
@@ -38,8 +80,14 @@ class _Job(Struct):
 class _GroupJobs:
     """The unsettled jobs of one group. It is the `MessageOutcomes` of its workers."""
 
-    def __init__(self, workers: dict[Subscription, None], resend: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        workers: dict[Subscription, None],
+        paces: WeakKeyDictionary[Subscription, _WorkerPace],
+        resend: Callable[[str], None],
+    ) -> None:
         self.workers = workers
+        self._paces = paces
         self.jobs: dict[bytes, _Job] = {}
         self.waiting: deque[_Job] = deque()
         self.size_bytes = 0
@@ -47,14 +95,45 @@ class _GroupJobs:
         self._resend = resend
 
     def hand_out(self) -> None:
-        while self.waiting and self.workers:
-            job, worker = self.waiting[0], min(self.workers, key=len)
-            if not worker.has_room(len(job.message.body)):
+        while self.waiting and not self.waiting[0].is_offered:
+            job = self.waiting[0]
+            if not self.workers:
+                self._leave_to_author(self.waiting.popleft().message)
+                continue
+            free = [each for each in self.workers if self._has_room(each, job)]
+            if not free:
                 return
+            worker = min(free, key=lambda each: self._paces[each].held)
+            job.worker = self._paces[worker]
+            job.worker.give()
             self.workers[worker] = self.workers.pop(worker)  # among equals, the next job goes to another
             worker.put_job(self.waiting.popleft().message, self)
-        while self.waiting:
-            self._leave_to_author(self.waiting.popleft().message)
+
+    def _has_room(self, worker: Subscription, job: _Job) -> bool:
+        if worker not in self._paces:
+            self._paces[worker] = _WorkerPace()
+        tasks = worker._reading_tasks  # pyright: ignore[reportPrivateUsage]
+        return self._paces[worker].has_room(tasks) and worker.has_room(len(job.message.body))
+
+    def spare_jobs(self) -> dict[LaneSource, list[_Job]]:
+        """Return the later half of the jobs, if the first has waited for long. The others keep the workers busy."""
+        spare: dict[LaneSource, list[_Job]] = {}
+        if not self.waiting or trio.current_time() < self.waiting[0].came_at_s + _OFFER_S:
+            return spare
+        for job in islice(reversed(self.waiting), min(OFFERED_MAX, (len(self.waiting) + 1) // 2)):
+            arrival = job.arrivals[0]
+            is_direct = len(job.arrivals) == 1 and arrival.source.lane in JOB_LANES
+            if is_direct and not job.is_offered and not arrival.source.is_over:
+                spare.setdefault(arrival.source, []).append(job)
+        return spare
+
+    def forget(self, jobs: list[_Job]) -> None:
+        """Drop waiting jobs that their author has taken back."""
+        for job in jobs:
+            del self.jobs[job.message.id]
+            self.size_bytes -= job.size_bytes
+        if jobs:
+            self.waiting = deque(each for each in self.waiting if each.message.id in self.jobs)
 
     def _leave_to_author(self, message: TopicMessage) -> None:
         self._settle(message.id, "unsubscribed")
@@ -63,6 +142,8 @@ class _GroupJobs:
     def _settle(self, message_id: bytes, verdict: TopicVerdict, reason: str = "") -> None:
         job = self.jobs.pop(message_id)
         self.size_bytes -= job.size_bytes
+        if job.worker is not None:
+            job.worker.finish()
         for each in job.arrivals:
             each.source.settle(each, verdict, reason)
         self.changed.wake_all()
@@ -75,7 +156,11 @@ class _GroupJobs:
         self._settle(message_id, "rejected", reason)
 
     def message_returned(self, message_id: bytes) -> None:
-        self.waiting.append(self.jobs[message_id])
+        job = self.jobs[message_id]
+        assert job.worker is not None
+        job.worker.held -= 1
+        job.worker = None
+        insort(self.waiting, job, key=lambda each: (each.came_at_s, each.message.seqno or 0))
         self.changed.wake_all()
 
 
@@ -87,6 +172,9 @@ class JobFeed:
         self._pubsub = pubsub
         self._resend = resend
         self._groups: dict[bytes, _GroupJobs] = {}
+        self._paces: WeakKeyDictionary[Subscription, _WorkerPace] = WeakKeyDictionary()
+        self._taken_back: FIFOCache[tuple[LaneSource, int], None] = FIFOCache(_TAKEN_BACK_MAX)
+        """By link and number. A repetition may still be on its way."""
 
     def _workers(self, topic: str, key: bytes) -> dict[Subscription, None]:
         for state in self._pubsub.joined.matching(topic):
@@ -104,6 +192,9 @@ class JobFeed:
         source, message = arrival.source, arrival.message
         while key in self._groups and self._groups[key].size_bytes > self._context.limits.delivery_queue_bytes_max:
             await self._groups[key].changed.wait()
+        if (source, arrival.number) in self._taken_back:
+            source.settle(arrival, "absent")
+            return
         if key in self._groups and (job := self._groups[key].jobs.get(message.id)) is not None:
             others = [each for each in job.arrivals if each.source.key != source.key]
             job.arrivals = [*others, arrival]
@@ -112,7 +203,7 @@ class JobFeed:
             return
         elif (workers := self._workers(message.topic, key)) and arrival.payload is not None:
             made = public_message(self._context, message, arrival.author, arrival.payload)
-            self._add(key, workers, _Job(made, [arrival]))
+            self._add(key, workers, _Job(made, [arrival], trio.current_time()))
         else:
             source.settle(arrival, "unsubscribed")
             return
@@ -121,7 +212,7 @@ class JobFeed:
 
     def _add(self, key: bytes, workers: dict[Subscription, None], job: _Job) -> None:
         if key not in self._groups:
-            self._groups[key] = _GroupJobs(workers, partial(self._resend_if_served, key))
+            self._groups[key] = _GroupJobs(workers, self._paces, partial(self._resend_if_served, key))
             self._context.start(partial(self._serve, key))
         group = self._groups[key]
         assert job.message.id not in group.jobs
@@ -134,9 +225,34 @@ class JobFeed:
     async def _serve(self, key: bytes) -> None:
         group = self._groups[key]
         group.hand_out()
+        offer_at_s = trio.current_time() + _OFFER_S
         while group.jobs:
             with trio.move_on_after(_ROOM_CHECK_S):
                 await group.changed.wait()
             group.hand_out()
+            if trio.current_time() >= offer_at_s:
+                offer_at_s = trio.current_time() + _OFFER_S
+                for source, jobs in group.spare_jobs().items():
+                    for job in jobs:
+                        job.is_offered = True
+                    by_number = {job.arrivals[0].number: job for job in reversed(jobs)}
+                    self._context.start(partial(self._offer_back, group, source, by_number))
         assert not (group.waiting or group.size_bytes)
         del self._groups[key]
+
+    async def _offer_back(self, group: _GroupJobs, source: LaneSource, jobs: dict[int, _Job]) -> None:
+        assert self._pubsub.offer_jobs is not None
+        offer = JobOffer(source.lane, [(number, job.message.seqno or 0) for number, job in jobs.items()])
+        try:
+            taken = set(await self._pubsub.offer_jobs(source.peer, offer))
+            gone: list[_Job] = []
+            for number, job in jobs.items():
+                # One that has come again in another place, or on another link, may be due here once more.
+                if number in taken and [(each.source, each.number) for each in job.arrivals] == [(source, number)]:
+                    self._taken_back[source, number] = None
+                    gone.append(job)
+            group.forget(gone)
+        finally:
+            for job in jobs.values():
+                job.is_offered = False
+            group.changed.wake_all()

@@ -1,10 +1,11 @@
-"""Moves the unconfirmed jobs of a worker that has ended, or cannot be reached, to another of its group.
+"""Moves the unconfirmed jobs of a worker that has ended, or cannot be reached, to another of its group. Those
+that a busy worker offers back move to idle ones.
 
 Invariant: a job is in one lane, except between the commit of its copy and its removal. A job of QoS 2 never moves,
 because its site may have begun the exchange with a client. Only that site passes it on.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from itertools import islice
@@ -23,8 +24,15 @@ from dep2p.errors import StoreError
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.protocols.delivery.addressing import TopicGroupWorkers, TopicMember, address, with_kinds
-from dep2p.protocols.delivery.job_rules import SITE_GONE_S, IdleMember, heirs_of_program, heirs_of_site
-from dep2p.protocols.delivery.lanes import HELD_JOB_LANES
+from dep2p.protocols.delivery.job_rules import (
+    SITE_GONE_S,
+    IdleMember,
+    JobOffer,
+    heirs_of_program,
+    heirs_of_site,
+    surplus,
+)
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, JOB_LANES, lane_key
 from dep2p.protocols.delivery.readers.rows import ReaderKind, is_share_key, rows_of_topic
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.types import PeerId
@@ -48,6 +56,17 @@ def _heirs_of_job(heirs: _Heirs, job: TopicRecord) -> list[PeerId]:
         return []
     is_qos_2 = is_share_key(job.group) and decoded_chained_headers(job.headers).own.get(OwnHeader.MQTT_QOS) == 2
     return [] if is_qos_2 else found
+
+
+def _offered_jobs(lane: PeerSender, offer: JobOffer) -> list[Receipt]:
+    """Return those that are unconfirmed jobs of subscription groups."""
+    jobs: list[Receipt] = []
+    for number, seqno in dict(offer.jobs).items():
+        if (job := lane.core.unsettled.get(number)) is not None:
+            record = decode_topic_record(job.body)
+            if record.group and not is_share_key(record.group) and int.from_bytes(record.seqno) == seqno:
+                jobs.append(job)
+    return jobs
 
 
 class JobMoves:
@@ -119,12 +138,41 @@ class JobMoves:
             entries = {job: self._append_copy(job, heirs) for job in page}
             ended = [job for job, entry in entries.items() if entry is None] if is_final else []
             self._log.context.drops.lose("messages_dropped_site_gone", len(ended))
-            for entry in filter(None, entries.values()):
-                with suppress(StoreError):
-                    await entry.stored()
-                    self._log.moving_receipts.moved(entry.original, entry.receipts[0])
-                    ended.append(entry.original)
-            self._log.release(lane, ended)
+            self._log.release(lane, ended + await self._stored(entries.values()))
+
+    async def _stored(self, entries: Iterable[MovedEntry | None]) -> list[Receipt]:
+        """Wait for the commits of copies, and return the originals that may go."""
+        copied: list[Receipt] = []
+        for entry in filter(None, entries):
+            with suppress(StoreError):
+                await entry.stored()
+                self._log.moving_receipts.moved(entry.original, entry.receipts[0])
+                copied.append(entry.original)
+        return copied
+
+    async def take_back(self, peer: PeerId, offer: JobOffer) -> list[int]:
+        """Give idle workers their share of the jobs that a member offers, and return the numbers of those."""
+        lane = self._log.lanes.get(lane_key(peer, offer.lane))
+        if lane is None or lane.lane not in JOB_LANES or self._log.context.is_draining:
+            return []
+        if not (jobs := _offered_jobs(lane, offer)):
+            return []
+        first = decode_topic_record(jobs[0].body)
+        assert first.group
+
+        @cache
+        def others(topic: str, key: bytes) -> list[PeerId]:
+            running = self._workers(topic, key).running
+            return [each for each in running if each != peer] if peer in running else []  # else `run` moves them
+
+        backlogs = [self._lanes.job_lane(each, first.group).backlog for each in others(first.topic, first.group)]
+        entries = [self._append_copy(job, others) for job in jobs[: surplus(lane.backlog, backlogs)]]
+        copied: list[Receipt] = []
+        with trio.CancelScope(shield=True):  # a copy must not stay beside its original
+            copied = await self._stored(entries)
+        numbers = [each.number for each in copied]
+        self._log.release(lane, copied)
+        return numbers
 
     def _append_copy(self, job: Receipt, heirs: _Heirs) -> MovedEntry | None:
         record = decode_topic_record(job.body)

@@ -130,6 +130,7 @@ LINK_OPERATIONS = {
 OWN_NAMES = {
     "$dep2p/answer": (NOBODY, ANYONE),  # it needs the secret of a gather
     "$dep2p/history": (NOBODY, "subscribe"),
+    "$dep2p/jobs": (NOBODY, ANYONE),  # it reaches only the jobs that were sent to the caller
     "$dep2p/retained": (NOBODY, "publish"),
     "$dep2p/published": (NOBODY, "subscribe"),
     "$dep2p/published-by": (NOBODY, "subscribe"),

@@ -254,6 +254,8 @@ class HttpWay(TokenWay):
 def own_body(name):
     if name == "$dep2p/retained":
         return history.encode(PrepareValue(TOPIC, 1))
+    if name == "$dep2p/jobs":
+        return msgspec.msgpack.encode([128, []])
     if name == "$dep2p/viewer":
         return TOPIC.encode()
     if name == "$dep2p/history":

@@ -1,0 +1,55 @@
+"""The request by which a busy member offers waiting jobs back to their author, which knows of idle workers."""
+
+import math
+from typing import Final
+
+import msgspec
+import trio
+from cachetools import FIFOCache
+
+from dep2p.delivery.jobs.moves import JobMoves
+from dep2p.errors import AccessDeniedError, Dep2pError, HandlerError, NoHandlerError
+from dep2p.messaging.service import Messaging
+from dep2p.protocols.delivery.job_rules import JobOffer
+from dep2p.protocols.messaging.incoming import Request
+from dep2p.types import PeerId
+
+OFFER_REQUEST: Final = "$dep2p/jobs"
+_ANSWER_S: Final = 10.0
+_AFTER_FAILURE_S: Final = 30.0
+_AFTER_REFUSAL_S: Final = 3_600.0
+"""dep2p 0.6 does not know the request."""
+_AUTHORS_MAX: Final = 1_024
+
+
+class JobOffers:
+    """Both ends of the request."""
+
+    def __init__(self, messaging: Messaging, moves: JobMoves, own: PeerId) -> None:
+        self._messaging = messaging
+        self._moves = moves
+        self._own = own
+        self._quiet_until_s: FIFOCache[PeerId, float] = FIFOCache(_AUTHORS_MAX)
+        messaging.on_request(OFFER_REQUEST, self._answer)
+
+    async def offer(self, author: PeerId, offer: JobOffer) -> list[int]:
+        """Return the numbers of the jobs that the author has taken back. Without an answer, all stay here."""
+        if author == self._own:
+            return await self._moves.take_back(author, offer)
+        if trio.current_time() < self._quiet_until_s.get(author, -math.inf):
+            return []
+        try:
+            body = msgspec.msgpack.encode(offer)
+            answer = await self._messaging.request(author, OFFER_REQUEST, body, timeout_s=_ANSWER_S)
+            return msgspec.msgpack.decode(answer, type=list[int])
+        except (Dep2pError, msgspec.DecodeError) as error:
+            is_refused = isinstance(error, NoHandlerError | AccessDeniedError)
+            self._quiet_until_s[author] = trio.current_time() + (_AFTER_REFUSAL_S if is_refused else _AFTER_FAILURE_S)
+            return []
+
+    async def _answer(self, request: Request) -> bytes:
+        try:
+            offer = msgspec.msgpack.decode(request.body, type=JobOffer)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise HandlerError(f"an offer of jobs is malformed: {error}") from None
+        return msgspec.msgpack.encode(await self._moves.take_back(request.peer, offer))
