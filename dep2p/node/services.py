@@ -196,7 +196,6 @@ class NodeServices:
 
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
-        from dep2p.delivery.jobs.moves import JobMoves
         from dep2p.delivery.jobs.offers import JobOffers
         from dep2p.delivery.topic_service import DeliveryTopics
         from dep2p.messaging.member_services import MemberServices
@@ -237,8 +236,9 @@ class NodeServices:
         topics = DeliveryTopics(
             delivery, parts.pubsub, parts.membership, readers, captures, lambda peer: self.roster.find(peer, realm_id)
         )
-        moves = JobMoves(delivery.log, topics.readers.known, topics.readers.lanes)
-        parts.pubsub.offer_jobs = JobOffers(parts.messaging, moves, self._host.peer_id).offer
+        parts.pubsub.offer_jobs = JobOffers(
+            parts.messaging, delivery.log, topics.readers.known, topics.readers.lanes
+        ).offer
         queues = QueueServiceOnDemand(self._host, parts.membership, realm_id, self._limits, self.queue_store, self._rng)
         gathers = TopicGathers(parts.messaging, parts.pubsub, self._limits, self._host.peer_id)
         gathers.never_answering = captures.never_answering

@@ -26,7 +26,6 @@ from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.protocols.delivery.job_rules import OFFERED_MAX, JobOffer
 from dep2p.protocols.delivery.lanes import JOB_LANES
 from dep2p.protocols.delivery.readers.rows import group_key_of
-from dep2p.protocols.queues.clients.prefetch import Prefetch
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
@@ -44,6 +43,8 @@ class _WorkerPace:
     """How many jobs one worker holds, and may hold."""
 
     def __init__(self) -> None:
+        from dep2p.protocols.queues.clients.prefetch import Prefetch  # a node without groups never loads it
+
         self.held = 0
         self._prefetch = Prefetch(1, _HELD_MAX)
         self._busy_since_s = 0.0

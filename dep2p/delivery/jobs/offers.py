@@ -7,7 +7,9 @@ import msgspec
 import trio
 from cachetools import FIFOCache
 
-from dep2p.delivery.jobs.moves import JobMoves
+from dep2p.delivery.log.message_log import MessageLog
+from dep2p.delivery.readers.audience import ReaderLanes
+from dep2p.delivery.readers.known import KnownReaders
 from dep2p.errors import AccessDeniedError, Dep2pError, HandlerError, NoHandlerError
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.delivery.job_rules import JobOffer
@@ -25,17 +27,18 @@ _AUTHORS_MAX: Final = 1_024
 class JobOffers:
     """Both ends of the request."""
 
-    def __init__(self, messaging: Messaging, moves: JobMoves, own: PeerId) -> None:
+    def __init__(self, messaging: Messaging, log: MessageLog, known: KnownReaders, lanes: ReaderLanes) -> None:
         self._messaging = messaging
-        self._moves = moves
-        self._own = own
+        self._log = log
+        self._known = known
+        self._lanes = lanes
         self._quiet_until_s: FIFOCache[PeerId, float] = FIFOCache(_AUTHORS_MAX)
         messaging.on_request(OFFER_REQUEST, self._answer)
 
     async def offer(self, author: PeerId, offer: JobOffer) -> list[int]:
         """Return the numbers of the jobs that the author has taken back. Without an answer, all stay here."""
-        if author == self._own:
-            return await self._moves.take_back(author, offer)
+        if author == self._known.own:
+            return await self._take_back(author, offer)
         if trio.current_time() < self._quiet_until_s.get(author, -math.inf):
             return []
         try:
@@ -52,4 +55,9 @@ class JobOffers:
             offer = msgspec.msgpack.decode(request.body, type=JobOffer)
         except (msgspec.DecodeError, RecursionError) as error:
             raise HandlerError(f"an offer of jobs is malformed: {error}") from None
-        return msgspec.msgpack.encode(await self._moves.take_back(request.peer, offer))
+        return msgspec.msgpack.encode(await self._take_back(request.peer, offer))
+
+    async def _take_back(self, peer: PeerId, offer: JobOffer) -> list[int]:
+        from dep2p.delivery.jobs.moves import JobMoves  # a node without groups never loads it
+
+        return await JobMoves(self._log, self._known, self._lanes).take_back(peer, offer)

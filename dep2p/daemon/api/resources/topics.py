@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 import trio
 from msgspec import UNSET, Struct, structs
@@ -34,9 +34,11 @@ from dep2p.gossipsub.topic_types import (
     TopicMessage,
     TopicQuestion,
 )
-from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.unconfirmed import ConfirmationWanted, Unconfirmed
 from dep2p.types import RealmId
+
+if TYPE_CHECKING:
+    from dep2p.pubsub.capture.subscription import HistorySubscription
 
 _ROW_KEYS: dict[type, str] = {TopicMessage: "rows", RetainedMessage: "retained_rows"}
 _NO_PLACE = "0"
@@ -283,6 +285,8 @@ class TopicLines:
             await problem_response(error)(scope, receive, send)
 
     async def _serve(self, receive: Receive, send: Send) -> None:
+        from dep2p.pubsub.capture.subscription import HistorySubscription
+
         reading = self._reading
         ending = self._subscriptions.open("topics", reading.form)
         ending.feed_id = reading.feed_id
@@ -334,6 +338,8 @@ class TopicLines:
                 await history.released.wait()
 
     async def _send_batches(self, messages: TopicMessages, ending: LineQueue, send: Send) -> None:
+        from dep2p.pubsub.capture.subscription import HistorySubscription
+
         push = self._push if self._send_now is not None and self._reading.form is PACKED else None
         if (reading := self._reading).resume is not None:
             self._bookmarks = messages.bookmarks if isinstance(messages, HistorySubscription) else {}
