@@ -39,10 +39,17 @@ def slower_program(draft):
     rng, at_s = draft.rng, draft.moment_s()
     sender, quick = _subscription(draft)
     slow = draft.reader("program", quick.machine, sender, work_s=0.25)
-    draft.alter(slow, only_topic=rng.choice(["", quick.only_topic]), script=rng.choice(["", "", "", quick.name]))
+    draft.alter(slow, only_topic=rng.choice(["", quick.only_topic]))
     draft.send(sender, at_s - 3, count=30)
     if kind := rng.choice([None, "deploy", "stop", *_RESTARTS]):
         draft.step(at_s, kind, slow if kind == "deploy" else slow.machine, rng.choice([1, 4, 15]))
+    return quick, slow
+
+
+def twin_programs(draft):
+    """Two processes of one script subscribe on one node, and one of them is behind."""
+    quick, slow = slower_program(draft)
+    draft.alter(slow, only_topic=quick.only_topic, script=quick.name)
 
 
 def paused_deploy(draft):

@@ -15,6 +15,7 @@ from tests.simulation.loss_reports import (
     OVERFLOW,
     RETENTION,
     RIGHTS,
+    SEAT,
     SESSION_BOUND,
     Report,
     cause_in,
@@ -362,11 +363,32 @@ class Excuses:
         holds = {
             OUTBOX_BOUND: meets_bound,
             SESSION_BOUND: self._is_session_full(message, group),
+            SEAT: self._may_leave_seat(message, group[0], handled_s),
             EXPIRY: age_s >= _ttl_s(sender),
             RETENTION: any(each and age_s >= each for each in retentions_s),
             RIGHTS: any(each.step.machine in path and tried_s <= self._spread_s(each.ended_s) for each in denials),
         }
         return [cause for cause, is_true in holds.items() if is_true]
+
+    def _may_leave_seat(self, message, reader, until_s):
+        """Whether another program has confirmed a message, and their node could not keep it through a restart.
+
+        Either its disk was full, or both run one script and have ended. Then the node cannot tell the history in which
+        the quick one returns first from that in which the slow one does.
+        """
+        for other in self._plan.neighbours_of(reader):
+            got_s = next((each.at_s for each in self._events[other.name, "got"] if each.message == message), None)
+            if got_s is None:
+                continue
+            disks = self._during(got_s, got_s + NEWS_S, ["full-disk"])
+            restarts = self._during(got_s, until_s, set(DAEMON_STEPS) - {"freeze"})
+            if all(reader.machine in (each.step.machine for each in faults) for faults in (disks, restarts)):
+                return True
+            if (other.script_name, other.only_topic) == (reader.script_name, reader.only_topic):
+                starts = (self._events[each.name, "subscribed"] for each in (reader, other))
+                if all(any(got_s < each.at_s for each in its) for its in starts):
+                    return True
+        return False
 
     def _passes_for_downtime(self, clock):
         """Whether a clock was put ahead while its daemon was off."""

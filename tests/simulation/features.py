@@ -10,6 +10,7 @@ from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
 NOT_PASSED = {
     "short-memories": "a node repeats a message whose id it has forgotten",
+    "twin-programs": "the first of them to end loses its seat, and `check` forgets what they lose in a reboot",
 }
 """`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
 
@@ -77,6 +78,7 @@ FEATURES = {
     "small-batches": Feature(bounds.shrink_pacing),
     "short-memories": Feature(bounds.shrink_deciding),
     "slower-program": Feature(days.slower_program, rules=("seats",), share=0.25),
+    "twin-programs": Feature(days.twin_programs, rules=("seats",), share=0.05),
     "paused-deploy": Feature(days.paused_deploy, rules=("seats",), share=0.2),
     "overlapping-deploy": Feature(days.overlapping_deploy, share=0.1),
     "added-worker": Feature(days.added_worker, share=0.1),

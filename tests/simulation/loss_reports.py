@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 EXPIRY, OUTBOX_BOUND, SESSION_BOUND = "expiry", "the outbox's bound", "the session's bound"
 RIGHTS, RETENTION, REJECTION = "a lost right", "retention", "the handler rejects it"
+SEAT = "a seat that had no room on disk, or looks like another"
 
 
 class Report(NamedTuple):
