@@ -168,6 +168,10 @@ class _Judge:
         reader, receivers = group[0], self._excuses.receivers(group)
         lost = {each: self._excuses.causes_of_loss(each, group) for each in self.missing(group)}
         settled = self._arrivals(self._plan.neighbours_of(reader))
+        others = [
+            each for each in self._plan.readers if each.machine == reader.machine and each.channel == reader.channel
+        ]
+        at_node = self._arrivals(others) if reader.kind == "program" else {}
         for message in sorted(lost, key=lambda each: len(lost[each])):
             ends = [self._receipts.get((message, n)) for n in self._promised.get(message, ()) if n in receivers]
             told = [cause_in(*each) for each in ends if each and each[0] in ("failed", "expired")]
@@ -178,7 +182,7 @@ class _Judge:
                 yield "needless loss", message, f"its receipt says {told}; permitted causes: {lost[message]}"
             elif told and self._excuses.was_report_destroyed(message):
                 continue
-            elif message in settled and self._reports.take_at_node(reader):
+            elif message in at_node and self._reports.take_at_node(reader):
                 continue
             elif not self._reports.take(self._actors[message[0]], group, receivers, causes):
                 yield "silent loss", message, f"`check` keeps no report that fits; permitted causes: {causes}"

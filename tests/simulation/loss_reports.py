@@ -65,7 +65,7 @@ class LossReports:
         return False
 
     def take_at_node(self, reader):
-        """The same for a message that another program has confirmed, so that only the reader's node can count it."""
+        """The same for a message that another reader has confirmed, so that only their node can count it."""
         for report, count in self._counts.get(reader.machine, {}).items():
             key = reader.machine, report, reader
             if report.receiver is None and report != OVERFLOW and self._used[key] < count:

@@ -26,6 +26,7 @@ STATED = {
     "_crashed_while_full": ["A site that crashes while its disk is full can also repeat an MQTT message"],
     "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
     "was_unconfirmed": ["messages whose confirmation never reached their author"],
+    "_may_leave_seat": ["Several processes of one script with one filter cannot be told apart"],
     "gap_sharers": ["Each gets the largest of their gaps, even one that missed nothing"],
     "may_warn": ["after all captures were down, it comes even if none was lost"],
     "_may_seem_expired": ["A clock that is put ahead while its node is off counts as time that has passed"],
