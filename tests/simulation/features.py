@@ -10,7 +10,6 @@ from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 
 NOT_PASSED = {
     "short-memories": "a node repeats a message whose id it has forgotten",
-    "twin-programs": "the first of them to end loses its seat, and `check` forgets what they lose in a reboot",
 }
 """`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
 

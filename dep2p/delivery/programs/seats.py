@@ -51,11 +51,14 @@ class ProgramSeats:
     def open(self, name: str, subscription: Subscription) -> None:
         """Seat a new subscription of the calling program."""
         owner = SUBSCRIBER.get()
-        seat, unshared = self.table.take(name, owner)
+        seat, unshared = self.table.take(name, owner, trio.current_time())
         feed = self._feeds[seat] = self._open[subscription] = SeatFeed(self, seat, subscription)
         subscription.take_seat(feed)
         overdue = self._overdue_gap(name, owner)
-        self._count_missed(unshared + overdue)
+        if overdue:
+            self.context.counts["messages_missed_at_restart"] += overdue
+        if unshared:
+            self.context.drops.lose("messages_missed_at_restart", unshared)
         feed.add_gap(overdue)
         feed.catch_up()
 
@@ -66,10 +69,6 @@ class ProgramSeats:
         largest = max(gaps)
         gaps.remove(min(gaps))
         return largest
-
-    def _count_missed(self, count: int) -> None:
-        if count:
-            self.context.counts["messages_missed_at_restart"] += count
 
     def close(self, subscription: Subscription) -> None:
         """Give a subscription no more. Its program may still read its buffer."""
@@ -84,10 +83,10 @@ class ProgramSeats:
         if self._feeds.pop(seat, None) is None:
             return
         unsettled = self.table.unsettled_of(seat)
-        if (successor := self.table.leave(seat)) is not None:
+        if (successor := self.table.leave(seat, trio.current_time())) is not None:
             self._feeds[successor].tell_gap()
-        else:  # without a process, it only waits to see whether the node stops too
-            self._keep_for(seat, RETURN_S if seat.owner.process else SHUTDOWN_S)
+        # Without a process, it only waits to see whether the node stops too.
+        self._keep_for(seat, RETURN_S if seat.owner.process else SHUTDOWN_S)
         self.verdicts.leave_to_authors(unsettled.values())
 
     # Messages

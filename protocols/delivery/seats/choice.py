@@ -1,10 +1,12 @@
 """Which seat a new subscription takes. Pure."""
 
-from typing import Generic
+from typing import Final, Generic
 
 from msgspec import Struct
 
 from dep2p.protocols.delivery.seats.parts import C, FilterLog, Seat, SeatOwner, SeatState
+
+_OVERLAP_MAX_S: Final = 60.0
 
 
 class SeatChoice(Struct, Generic[C], frozen=True):
@@ -58,3 +60,12 @@ def successor_of(seat: Seat[C]) -> Seat[C] | None:
         if each.state is SeatState.TAKEN and each.owner.name == seat.owner.name and each.owner != seat.owner:
             return each
     return None
+
+
+def has_replaced(successor: Seat[C], seat: Seat[C], now_s: float) -> bool:
+    """Whether two processes have only overlapped, and not run side by side as the workers of one server do.
+
+    A worker may come back, so its seat must stay. In doubt it does, which risks repeats instead of a loss.
+    """
+    overlap_s = now_s - successor.began_s
+    return overlap_s < _OVERLAP_MAX_S and overlap_s < successor.began_s - seat.began_s

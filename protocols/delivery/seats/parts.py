@@ -89,6 +89,8 @@ class Seat(Generic[C]):
         self.state: SeatState = SeatState.RETURNING
         self.until_s: float = math.inf
         """When it is dropped, unless a subscription takes it."""
+        self.began_s: float = -math.inf
+        """When the first of the subscriptions that have had it began, if that was in this run."""
         self.since: int = position.first
         """The first number of its subscription."""
         self.given: dict[bytes, int] = {}

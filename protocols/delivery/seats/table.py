@@ -14,7 +14,7 @@ from itertools import takewhile
 from typing import Final, Generic
 
 from dep2p.base.topic_patterns import PatternSet, has_wildcard, pattern_tokens
-from dep2p.protocols.delivery.seats.choice import choose_seat, make_equal, successor_of
+from dep2p.protocols.delivery.seats.choice import choose_seat, has_replaced, make_equal, successor_of
 from dep2p.protocols.delivery.seats.parts import (
     C,
     FilterLog,
@@ -73,7 +73,7 @@ class SeatTable(Generic[C]):
 
     # Subscriptions
 
-    def take(self, name: str, owner: SeatOwner) -> tuple[Seat[C], int]:
+    def take(self, name: str, owner: SeatOwner, now_s: float) -> tuple[Seat[C], int]:
         """Return the seat of a new subscription, and how much of its gap comes from seats that look alike."""
         log = self.logs.get(name) or self._add_log(FilterLog(name, self._new_key()))
         choice, unshared = choose_seat(log, owner), 0
@@ -87,6 +87,7 @@ class SeatTable(Generic[C]):
         else:
             seat = Seat(log, owner, source.position.until(log.end), source.gap)
             source.copied_for.add(owner.name)
+        seat.began_s = choice.among[0].began_s if choice.among else now_s
         seat.state = SeatState.TAKEN
         log.is_passed_by = False
         self._changed_logs[log] = None
@@ -94,8 +95,8 @@ class SeatTable(Generic[C]):
             self.drop(ended)
         return seat, unshared
 
-    def leave(self, seat: Seat[C]) -> Seat[C] | None:
-        """Note that a subscription has ended. Returns the seat of its successor, if that has got a gap instead."""
+    def leave(self, seat: Seat[C], now_s: float) -> Seat[C] | None:
+        """Note that a subscription has ended. Returns the seat of its successor, if that has got a gap."""
         assert seat.state is SeatState.CLOSING
         seat.state = SeatState.LEFT
         seat.given.clear()
@@ -103,7 +104,8 @@ class SeatTable(Generic[C]):
             return None
         coming_again = sum(number < successor.since for number in self.unsettled_of(seat))
         self.add_gap(successor, seat.gap + seat.position.count(successor.since) - coming_again)
-        self.drop(seat)
+        if has_replaced(successor, seat, now_s):
+            self.drop(seat)
         return successor
 
     def drop(self, seat: Seat[C]) -> None:

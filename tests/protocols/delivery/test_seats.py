@@ -84,7 +84,7 @@ class World:
     def step_of(self, program):
         table, seat = self.table, program.seat
         if seat is None:
-            program.seat, _ = table.take(program.filter, SeatOwner(program.name, next(self.names)))
+            program.seat, _ = table.take(program.filter, SeatOwner(program.name, next(self.names)), 0)
             program.stale = set(self.expired)
             self.cut()
         elif program.in_hand is not None:
@@ -125,7 +125,7 @@ class World:
         program = self.programs[-1] if self.has_twins else self.rng.choice(self.programs)
         if program.seat is not None:
             program.seat.state = SeatState.CLOSING
-            assert self.table.leave(program.seat) is None
+            assert self.table.leave(program.seat, 0) is None
             program.seat = program.in_hand = None
 
     def crash(self):
@@ -186,7 +186,7 @@ def test_the_model_finds_a_rule_that_is_missing(monkeypatch, owner, name):
 
 def test_a_lone_program_stores_nothing_even_if_it_finishes_out_of_order():
     table = SeatTable(lambda: "key")
-    seat, _ = table.take("t", SeatOwner())
+    seat, _ = table.take("t", SeatOwner(), 0)
     table.take_changes()
     for each in MESSAGES:
         table.enter(SeatEntry(each, None, 1, 0), table.logs_of("t"))
@@ -206,3 +206,13 @@ def test_a_position_agrees_with_a_set():
             position.finish(numbers := range(low, low + rng.randrange(4)))
             owed -= set(numbers)
             assert {one for each in position.owed(30) for one in each} == set(filter(position.owes, range(30))) == owed
+
+
+@pytest.mark.parametrize(("second_s", "end_s", "seats"), [(1_000, 1_005, 1), (1, 20, 2), (1_000, 1_500, 2)])
+def test_a_deploy_takes_the_old_seat_away_but_a_fellow_worker_does_not(second_s, end_s, seats):
+    table = SeatTable(lambda: "key")
+    first, _ = table.take("t", SeatOwner("app.py", "1"), 0)
+    second, _ = table.take("t", SeatOwner("app.py", "2"), second_s)
+    first.state = SeatState.CLOSING
+    assert table.leave(first, end_s) is second
+    assert len(second.log.seats) == seats
