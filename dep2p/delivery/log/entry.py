@@ -8,8 +8,7 @@ from msgspec import Struct
 
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.sending.lane_owner import LaneUploads
-from dep2p.delivery.sending.sender import PeerSender
+from dep2p.delivery.sending.sender import LaneUploads, PeerSender
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 

@@ -28,10 +28,10 @@ from dep2p.delivery.losses.gaps import makes_gap
 from dep2p.delivery.losses.lost_list import EXPIRED_WHILE_OFF, LostList
 from dep2p.delivery.receipts import DISPENSABLE, EXPENDABLE, UNSTORED, Receipt, Statuses
 from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH, stored_receipts
-from dep2p.delivery.sending.lane_owner import HeldParcels, LaneUploads
+from dep2p.delivery.sending.lane import HeldParcels
 from dep2p.delivery.sending.late_acknowledgements import UnconfirmedLosses
 from dep2p.delivery.sending.pager import window_items
-from dep2p.delivery.sending.sender import PeerSender
+from dep2p.delivery.sending.sender import LaneUploads, PeerSender
 from dep2p.errors import (
     DeliveryQueueFullError,
     Dep2pError,

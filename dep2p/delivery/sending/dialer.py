@@ -4,20 +4,18 @@ Invariant: at most one task does so, because `is_running` is set in the step tha
 """
 
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.sending.lane_owner import LaneOwner, LaneUploads
+from dep2p.delivery.sending.lane import Lane
+from dep2p.delivery.sending.writer import LaneWriter
 from dep2p.errors import Dep2pError
 from dep2p.host.interface import Connection
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.storage.delivery_store import SendWindowRow
-
-if TYPE_CHECKING:
-    from dep2p.delivery.sending.sender import PeerSender
 
 logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
@@ -29,13 +27,10 @@ _LAST_DIAL_S: Final = 0.25
 class LaneDialer:
     """Retries with a backoff, and at once when the peer connects."""
 
-    def __init__(
-        self, context: DeliveryContext, owner: LaneOwner, uploads: LaneUploads | None, lane: "PeerSender"
-    ) -> None:
+    def __init__(self, context: DeliveryContext, lane: Lane, writer: LaneWriter) -> None:
         self.is_running: bool = False
         self._context = context
-        self._owner = owner
-        self._uploads = uploads
+        self._writer = writer
         self._lane = lane
         self._link_needed = trio.Event()
         self._dialing: trio.CancelScope | None = None
@@ -44,8 +39,6 @@ class LaneDialer:
         """Keep the lane linked until it is empty."""
         assert not self.is_running
         self.is_running = True
-        if self._uploads is not None:
-            self._uploads.added(self._lane)
         self._context.start(self._keep_linked)
 
     def skip_backoff(self) -> None:
@@ -67,11 +60,9 @@ class LaneDialer:
                 if lane.fail_if_removed():
                     await trio.lowlevel.checkpoint()
                     continue  # senders that waited for room have added more
-                if self._uploads is not None:
-                    await self._uploads.until_direct(lane)
-                    lane.resume_expiry()
-                    if not lane.core.unsettled:
-                        return
+                await lane.until_direct()
+                if not lane.core.unsettled:
+                    return
                 if lane.core.is_epoch_over:
                     await self._begin_epoch()
                 self._link_needed = trio.Event()
@@ -110,10 +101,9 @@ class LaneDialer:
         lane = self._lane
         context = self._context
         connection = await self._connect()
-        await self._owner.before_link(connection)
-        await self._owner.until_turn(lane)
+        await lane.before_link(connection)
         stream = await connection.open_stream(context.protocol, timeout_s=context.limits.stream_open_timeout_s)
-        link = lane.writer.start(connection, stream)
+        link = self._writer.start(connection, stream)
         await link.run()
         if link.error is not None:
             lane.last_error = str(link.error)

@@ -3,19 +3,16 @@
 Invariant: at most one task pages in, because `_is_paging` is set in the step that starts it.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH
-from dep2p.delivery.sending.lane_owner import LaneOwner
+from dep2p.delivery.sending.lane import Lane
 from dep2p.errors import StoreError
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, TOPIC_LANES
 from dep2p.protocols.delivery.presence import WAITING_ITEMS_MAX
-
-if TYPE_CHECKING:
-    from dep2p.delivery.sending.sender import PeerSender
 
 _WINDOW_BYTES: Final = 1 << 20
 """The memory that a lane with a link may always use."""
@@ -31,9 +28,8 @@ def window_items(context: DeliveryContext) -> int:
 class LanePager:
     """Keeps the window of one lane filled."""
 
-    def __init__(self, context: DeliveryContext, owner: LaneOwner, lane: "PeerSender") -> None:
+    def __init__(self, context: DeliveryContext, lane: Lane) -> None:
         self._context = context
-        self._owner = owner
         self._lane = lane
         self._window_items = window_items(context)
         self._is_paging = False
@@ -65,7 +61,7 @@ class LanePager:
         waits_for_programs = lane.lane in TOPIC_LANES or lane.lane in PROGRAM_LANES or lane.lane == PARCEL_LANES[0]
         if first is None or not (waits_for_programs and lane.receiver.has_answered):
             return False
-        return self._owner.serves_several(lane.peer, first.topic)
+        return lane.serves_several(first.topic)
 
     def page_if_needed(self) -> None:
         """Start to read the next page, if the window has room for it."""

@@ -4,8 +4,9 @@ Invariant: a new message joins the tail while that has any, so it overtakes none
 """
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from itertools import takewhile
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 from msgspec import structs
@@ -15,14 +16,15 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import UNSTORED, Receipt
 from dep2p.delivery.sending.dialer import LaneDialer, logger
 from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, DiskTail
-from dep2p.delivery.sending.lane_owner import LaneOwner
+from dep2p.delivery.sending.lane import HeldParcels
 from dep2p.delivery.sending.pager import LanePager
 from dep2p.delivery.sending.pins import LanePins
 from dep2p.delivery.sending.writer import LaneWriter
 from dep2p.errors import StreamClosedError
+from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, TOPIC_LANES, has_link, lane_key
 from dep2p.protocols.delivery.presence import ReceiverPresence
-from dep2p.protocols.delivery.sender import SendWindow
+from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.realm.links.pull_link import SessionLink
@@ -31,6 +33,54 @@ from dep2p.types import PeerId
 
 _NEVER: Final = float("inf")
 READ_BYTES: Final = 131_072
+
+
+class LaneUploads(Protocol):
+    """An author's ways to its readers besides each lane's own link: through a holder, or through the mesh."""
+
+    def run_for(self, lanes: "Sequence[PeerSender]") -> bytes:
+        """Return the `TopicRecord.run` of the message that enters these lanes now."""
+        ...
+
+    def stored(self, copies: "Sequence[tuple[PeerSender, Receipt]]") -> None:
+        """Choose the routes of copies that were committed together, just before they enter their lanes."""
+
+    def reaches(self, peer: PeerId) -> bool:
+        """Whether another way is expected to serve a member to which this node has never been connected."""
+        ...
+
+    def added(self, lane: "PeerSender") -> None:
+        """Upload a lane's new messages. This ends its own link, if it no longer needs one."""
+
+    def recall(self, lane: "PeerSender") -> None:
+        """Have the holder forget a lane's parcels, and upload again what is left of it."""
+
+    def paged_in(self, lane: "PeerSender") -> None:
+        """End the messages that were confirmed while they were only on disk."""
+
+    def is_sending(self, lane: "PeerSender") -> bool | None:
+        """Whether this node, which stops, should wait for a lane. None: only if its own link is making progress."""
+        ...
+
+    async def until_direct(self, lane: "PeerSender") -> None:
+        """Return when a lane is empty, or should try a link of its own."""
+
+
+class LaneOwner(Protocol):
+    """The log, which reports what becomes of messages."""
+
+    policy: DeliveryPolicy
+    uploads: LaneUploads | None
+    parcels: Callable[[], HeldParcels]
+    serves_several: Callable[[PeerId, str], bool]
+
+    async def before_link(self, connection: Connection) -> None: ...
+    async def until_turn(self, lane: "PeerSender") -> None: ...
+    def outlasts_member(self, lane: "PeerSender") -> bool: ...
+    def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
+    def created(self, receipt: Receipt) -> None: ...
+    def changed(self, lane: "PeerSender", receipt: Receipt) -> None: ...
+    def acknowledged(self, lane: "PeerSender", receipts: list[Receipt]) -> None: ...
 
 
 class PeerSender:
@@ -71,9 +121,9 @@ class PeerSender:
         self._context = context
         self.receiver: ReceiverPresence = ReceiverPresence()
         self.pins: LanePins = LanePins(self.came.wake_all)
-        self.pager: LanePager = LanePager(context, owner, self)
-        self.dialer: LaneDialer = LaneDialer(context, owner, self._uploads, self)
-        self.writer: LaneWriter = LaneWriter(context, owner, self)
+        self.pager: LanePager = LanePager(context, self)
+        self.writer: LaneWriter = LaneWriter(context, self, self.pager)
+        self.dialer: LaneDialer = LaneDialer(context, self, self.writer)
 
     # The app's side
 
@@ -85,7 +135,7 @@ class PeerSender:
     def held_for_neighbours(self, topic: str) -> int:
         """Return how many messages waited only for a slow program, and not for the others, when its member left."""
         count = self.receiver.left_with
-        return count if count and self.lane in TOPIC_LANES and self._owner.serves_several(self.peer, topic) else 0
+        return count if count and self.lane in TOPIC_LANES and self.serves_several(topic) else 0
 
     def count(self, items: int, size_bytes: int) -> None:
         """Count messages that come into memory, or with negative numbers leave it."""
@@ -277,6 +327,8 @@ class PeerSender:
             self._context.due.schedule(self)
         elif self.core.unsettled and not self.dialer.is_running:
             self.dialer.start()
+            if self._uploads is not None:
+                self._uploads.added(self)
             self._context.due.schedule(self)
 
     @property
@@ -298,6 +350,27 @@ class PeerSender:
             self._owner.fail_all(self, removal)
             self.dialer.skip_backoff()
         return removal is not None
+
+    # What its parts ask of the log
+
+    def serves_several(self, topic: str) -> bool:
+        """Whether it brings a topic to a program and another reader."""
+        return self._owner.serves_several(self.peer, topic)
+
+    def parcels(self) -> HeldParcels:
+        """Return what this node holds for other authors."""
+        return self._owner.parcels()
+
+    async def until_direct(self) -> None:
+        """Wait while a holder or the mesh carries its messages."""
+        if self._uploads is not None:
+            await self._uploads.until_direct(self)
+            self.resume_expiry()
+
+    async def before_link(self, connection: Connection) -> None:
+        """Wait until it may open a link on a connection."""
+        await self._owner.before_link(connection)
+        await self._owner.until_turn(self)
 
     # The epoch
 

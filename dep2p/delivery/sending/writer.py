@@ -1,14 +1,15 @@
 """Writes a lane's messages to its link in batches, and reads the acknowledgements."""
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sending.frames import FrameWriter
-from dep2p.delivery.sending.lane_owner import LaneOwner
+from dep2p.delivery.sending.lane import Lane
+from dep2p.delivery.sending.pager import LanePager
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PARCEL_LANES
@@ -18,9 +19,6 @@ from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
 from dep2p.protocols.wire.frame import Frame, FrameType
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
-
-if TYPE_CHECKING:
-    from dep2p.delivery.sending.sender import PeerSender
 
 _ACK: Final = int(FrameType.ACK)
 _BATCH_ITEMS: Final = 64
@@ -32,14 +30,14 @@ _MOMENT_S: Final = 0.005
 class LaneWriter:
     """Serves each link of one lane in turn, and sets `PeerSender.link`."""
 
-    def __init__(self, context: DeliveryContext, owner: LaneOwner, lane: "PeerSender") -> None:
+    def __init__(self, context: DeliveryContext, lane: Lane, pager: LanePager) -> None:
         self.unsent_for_added: int = 0
         """`added` has work to do only when at least this many messages are unsent."""
         self.held_until: float = 0.0
         """Until when the app is expected to fill its outbox again, and to write itself; 0 if it is not."""
         self._context = context
-        self._owner = owner
         self._lane = lane
+        self._pager = pager
         self._frames: FrameWriter
         batch_items = RECORDS_MAX if lane.lane == CLIENT_LANE else _BATCH_ITEMS
         self._write_items = max(1, min(batch_items, context.limits.delivery_queue_items_max // 2))
@@ -126,12 +124,12 @@ class LaneWriter:
         lane = self._lane
         lacks, topics = self._context.gate.rights.lacks, {each.topic for each in messages} - {""}
         if is_held := lane.lane in PARCEL_LANES:
-            topics = {topic for each in messages for topic in self._owner.parcels().topics_of(each.body)}
+            topics = {topic for each in messages for topic in lane.parcels().topics_of(each.body)}
         if not (denied := {topic for topic in topics if lacks(lane.peer, RightKind.SUBSCRIBE, topic)}):
             return messages
         if is_held:
             lane.core.unsent.clear()
-            self._owner.parcels().on_failure(lane.peer)
+            lane.parcels().on_failure(lane.peer)
             return []
         for each in messages:
             if each.topic in denied:
@@ -150,7 +148,7 @@ class LaneWriter:
             self._context.admission.admit()
         for frame in frames:
             if lane.lane in PARCEL_LANES and frame[0] == FrameType.NOTIFY:
-                self._owner.parcels().on_cursor(lane.peer, frame)
+                lane.parcels().on_cursor(lane.peer, frame)
                 continue
             if frame[0] != _ACK:
                 raise ProtocolError(f"unexpected frame type 0x{frame[0]:02x} from a receiver")
@@ -166,7 +164,7 @@ class LaneWriter:
             link.pulled.wake()
         self._admit(before - len(core.unsettled), now)
         lane.leave_old_epoch()
-        lane.pager.page_if_needed()
+        self._pager.page_if_needed()
 
     def _admit(self, freed: int, now: float) -> None:
         """Record freed slots. Wake waiting tasks now if they can fill a write, otherwise after a short delay.

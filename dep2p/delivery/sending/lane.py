@@ -1,0 +1,59 @@
+"""A lane as its pager, dialer and writer see it. `PeerSender` implements it, and explains each member."""
+
+from typing import Protocol
+
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.delivery.receipts import Receipt
+from dep2p.delivery.sending.disk_tail import DiskTail
+from dep2p.host.interface import Connection
+from dep2p.protocols.delivery.presence import ReceiverPresence
+from dep2p.protocols.delivery.sender import SendWindow
+from dep2p.protocols.wire.frame import Frame
+from dep2p.realm.links.pull_link import SessionLink
+from dep2p.types import PeerId
+
+
+class HeldParcels(Protocol):
+    """A holder's store for other authors."""
+
+    def topics_of(self, body: bytes) -> set[str]:
+        """Return the topics in one message of the `PARCEL_LANES`."""
+        ...
+
+    def on_cursor(self, reader: PeerId, frame: Frame) -> None:
+        """Keep a reader's cursor for its leaf. Raises ProtocolError."""
+
+    def on_failure(self, reader: PeerId) -> None:
+        """Give a reader's parcels back to the leaves: one has failed, and the others would overtake it."""
+
+
+class Lane(Protocol):
+    """The state that they share, and what they may ask of the lane."""
+
+    peer: PeerId
+    lane: int
+    key: str
+    core: SendWindow[Receipt]
+    tail: DiskTail
+    receiver: ReceiverPresence
+    link: SessionLink | None
+    came: WaitQueue
+    size_bytes: int
+    last_topic_number: int
+    last_error: str
+    armed_at: float
+
+    @property
+    def backlog(self) -> int: ...
+    @property
+    def is_orphaned(self) -> bool: ...
+    def add_page(self, page: list[Receipt]) -> None: ...
+    def go_on(self) -> None: ...
+    def leave_old_epoch(self) -> None: ...
+    def fail_if_removed(self) -> bool: ...
+    def serves_several(self, topic: str) -> bool: ...
+    def parcels(self) -> HeldParcels: ...
+    async def until_direct(self) -> None: ...
+    async def before_link(self, connection: Connection) -> None: ...
+    def next_deadline(self) -> float | None: ...
+    def on_deadline(self, now: float) -> None: ...
