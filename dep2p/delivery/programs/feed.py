@@ -22,6 +22,7 @@ from dep2p.delivery.programs.seats import ProgramSeats
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.protocols.delivery.seats.parts import SeatState
 from dep2p.pubsub.logged import GroupChoice
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
@@ -134,6 +135,11 @@ class ProgramFeed:
     def has_seat(self, topic: str) -> bool:
         """Whether a topic has a seat, with or without its program."""
         return bool(self._table.logs_of(topic))
+
+    def awaited_filters(self) -> list[str]:
+        """Return the filters with a seat of the last run that no program has taken yet."""
+        logs = self._table.logs.values()
+        return [log.filter for log in logs if any(each.state is SeatState.RETURNING for each in log.seats)]
 
     def has_come(self, arrival: Arrival) -> bool:
         """Whether a subscription has got the message already."""

@@ -91,7 +91,8 @@ class OwnTable:
         return self._known.directory.get(self._known.own).table.rows
 
     def _update(self, running: Iterable[ReaderRow]) -> None:
-        rows = self._rows.update(running, trio.current_time())
+        awaited = () if self._joined.outcomes is None else self._joined.outcomes.awaited_filters()
+        rows = self._rows.update(running, trio.current_time(), {ReaderRow(each) for each in awaited})
         if rows != self._declared:
             self._known.declare(rows)
 

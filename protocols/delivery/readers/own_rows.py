@@ -6,7 +6,7 @@ the last run last for ``return_s``. Only the owner applies these times. The othe
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Final
 
@@ -26,20 +26,28 @@ class OwnRows:
         self._returning_until_s = now + return_s
         self._closed_until_s: dict[ReaderRow, float] = {}
 
-    def update(self, running: Iterable[ReaderRow], now: float) -> tuple[ReaderRow, ...]:
-        """Take the readers that run now, and return the rows to declare."""
+    def update(
+        self, running: Iterable[ReaderRow], now: float, awaited: Container[ReaderRow] = ()
+    ) -> tuple[ReaderRow, ...]:
+        """Take the readers that run now, and return the rows to declare.
+
+        ``awaited``: rows of the last run of whose several programs some are not back yet.
+        """
         before, self._open = self._open, {each.in_state(RowState.OPEN): each for each in running}
         for row in before:
             if row not in self._open and row.kind in _STARTED_SEPARATELY:
                 self._closed_until_s[row] = now + self._shutdown_s
         for row in self._open:
-            self._returning.pop(row, None)
+            if row not in awaited:
+                self._returning.pop(row, None)
             self._closed_until_s.pop(row, None)
         self._closed_until_s = {row: until_s for row, until_s in self._closed_until_s.items() if now < until_s}
         if now >= self._returning_until_s:
             self._returning = {}
-        rows = [*self._open.values(), *map(_as_returning, self._returning)]
-        rows += [each.in_state(RowState.CLOSED) for each in reversed(self._closed_until_s)]
+        rows = [*self._open.values(), *(_as_returning(each) for each in self._returning if each not in self._open)]
+        rows += [
+            each.in_state(RowState.CLOSED) for each in reversed(self._closed_until_s) if each not in self._returning
+        ]
         return tuple(sorted(islice(rows, ROWS_MAX)))
 
     def next_change_s(self) -> float:
