@@ -18,12 +18,12 @@ from dep2p.delivery.base.ages import MessageAges
 from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.context import DeliveryContext, DeliveryGate
 from dep2p.delivery.log.dropping import OutboxDrop
-from dep2p.delivery.log.entry import AppendedPublishes, LogEntry, SingleEntry, TopicDraft
+from dep2p.delivery.log.entry import AppendedPublishes, LogEntry, SingleEntry
 from dep2p.delivery.log.message_log import DROPPED, MessageLog, logger
 from dep2p.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.delivery.receiving.receiver import DeliveryInbound
 from dep2p.delivery.sending.sender import PeerSender
-from dep2p.delivery.types import TTL_MAX_S, DeliveryStats, OutboxItem
+from dep2p.delivery.types import TTL_MAX_S, DeliveryStats, OutboxItem, TopicDraft
 from dep2p.errors import StreamClosedError
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.host.interface import Connection, Host

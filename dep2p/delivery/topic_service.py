@@ -17,7 +17,7 @@ from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.delivery.accepting.audience_finder import BrokerShares, ProgramPublish
 from dep2p.delivery.accepting.topic_entry import PublisherParts, TopicEntry
 from dep2p.delivery.jobs.feed import JobFeed
-from dep2p.delivery.log.entry import AppendedPublishes, TopicDraft
+from dep2p.delivery.log.entry import AppendedPublishes
 from dep2p.delivery.programs.feed import ProgramFeed
 from dep2p.delivery.programs.filters import ProgramFilters
 from dep2p.delivery.readers.audience import Audience
@@ -29,6 +29,7 @@ from dep2p.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.delivery.route_choice import MemberRoutes
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.service import ReliableDelivery, checked_ttl_s
+from dep2p.delivery.types import TopicDraft
 from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, NotCapturedError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length

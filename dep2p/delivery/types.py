@@ -1,8 +1,11 @@
-"""Human-readable views of an outbox."""
+"""What callers give to an outbox, and what they see of it."""
 
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
+
+from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
@@ -46,3 +49,13 @@ class DeliveryStats:
     links_in: int
     lost_items: int
     """Messages that failed or expired, and are kept to be sent again."""
+
+
+class TopicDraft(Struct, gc=False):
+    """A message that has no number yet."""
+
+    topic: str
+    body: bytes
+    headers: MessageHeaders
+    data: bytes = b""
+    """The body as it travels: sealed if its topic is. It is set before the message joins an entry."""

@@ -27,7 +27,6 @@ from dep2p.base.text.secret_text import SecretText
 from dep2p.base.topic_patterns import has_wildcard
 from dep2p.delivery.base.journal import Journal
 from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import (
     Dep2pError,
     GovernanceError,
@@ -95,6 +94,7 @@ from dep2p.tracing.settings import TraceSettings, TraceSharing
 from dep2p.types import Headers, PeerId, RealmId, parse_peer_id
 
 if TYPE_CHECKING:
+    from dep2p.delivery.service import ReliableDelivery
     from dep2p.node.queues_api import NodeQueues
 
 _logger = logging.getLogger("dep2p.node")
@@ -471,7 +471,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         return self._pick(realm).messaging
 
     @unchecked
-    def delivery(self, realm: RealmChoice = None) -> ReliableDelivery:
+    def delivery(self, realm: RealmChoice = None) -> "ReliableDelivery":
         """A joined realm's reliable delivery. Raises NotInRealmError."""
         return self._pick(realm).services.delivery
 
@@ -494,7 +494,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         """The services of each realm, in the order of joining."""
         return [joined.services for joined in self._joined.values()]
 
-    def all_apps(self) -> list[tuple[Messaging, ReliableDelivery | None]]:
+    def all_apps(self) -> list[tuple[Messaging, "ReliableDelivery | None"]]:
         """Messaging and reliable delivery of each realm, in the order of joining."""
         return [(joined.messaging, joined.services.delivery) for joined in self._joined.values()]
 

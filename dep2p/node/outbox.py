@@ -2,19 +2,21 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import trio
 
 from dep2p.api.control.replies import OutboxList, OutboxMessage, RealmSummary
 from dep2p.base.arguments import checks_arguments
-from dep2p.delivery.service import ReliableDelivery
 from dep2p.delivery.types import OutboxItem
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.delivery.states import DeliveryStatus
 from dep2p.realm.credentials import Realm, RealmChoice
 from dep2p.realm.rights.roster import NodeRoster
 from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.delivery.service import ReliableDelivery
 
 _STATUSES_BUFFER = 0
 
@@ -29,7 +31,7 @@ class HasDelivery(Protocol):
 
     def realm(self, realm: RealmChoice = None) -> Realm: ...
 
-    def delivery(self, realm: RealmChoice = None) -> ReliableDelivery: ...
+    def delivery(self, realm: RealmChoice = None) -> "ReliableDelivery": ...
 
 
 @checks_arguments
@@ -42,7 +44,7 @@ class Outbox:
     def __init__(self, node: HasDelivery) -> None:
         self._node = node
 
-    def _chosen(self, realm: RealmChoice) -> list[tuple[str, ReliableDelivery]]:
+    def _chosen(self, realm: RealmChoice) -> list[tuple[str, "ReliableDelivery"]]:
         if realm is not None:
             return [(self._node.realm(realm).name, self._node.delivery(realm))]
         return [(each.name, self._node.delivery(each.realm_id)) for each in self._node.realms()]
@@ -112,7 +114,7 @@ class Outbox:
 
 
 async def _feed(
-    delivery: ReliableDelivery,
+    delivery: "ReliableDelivery",
     send: trio.MemorySendChannel[DeliveryStatus | Lagged],
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,

@@ -10,7 +10,6 @@ import trio
 
 from dep2p.base.seams import entropy
 from dep2p.delivery.receipts import Receipt
-from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, StoreFullError
 from dep2p.messaging.service import Messaging
 from dep2p.node.queue_owners import QueueOwners
@@ -23,6 +22,7 @@ from dep2p.realm.membership import Membership
 from dep2p.types import PeerId, RealmId
 
 if TYPE_CHECKING:
+    from dep2p.delivery.service import ReliableDelivery
     from dep2p.protocols.queues.queue import Queue
     from dep2p.protocols.queues.wire.frames import WireMessage
 
@@ -46,7 +46,7 @@ class QueueNames:
         realm_id: RealmId,
         membership: Membership,
         messaging: Messaging,
-        delivery: ReliableDelivery,
+        delivery: "ReliableDelivery",
         store: NodeQueueStore,
         queues: QueueServiceOnDemand,
     ) -> None:

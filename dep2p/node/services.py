@@ -11,7 +11,6 @@ from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy
 from dep2p.delivery.base.journal import Journal
-from dep2p.delivery.service import ReliableDelivery
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
 from dep2p.messaging.service import Messaging
@@ -33,6 +32,7 @@ from dep2p.storage.recorded_stores import OpenedFile
 from dep2p.tracing.shared_trace import SharedTrace
 
 if TYPE_CHECKING:
+    from dep2p.delivery.service import ReliableDelivery
     from dep2p.delivery.topic_service import DeliveryTopics
     from dep2p.messaging.member_services import MemberServices
     from dep2p.node.network_reports import NetworkReports
@@ -85,7 +85,7 @@ class RealmParts(Struct, frozen=True):
 class RealmServices(Struct, frozen=True):
     """The services of one joined realm; the name of each field is the prefix of its counters."""
 
-    delivery: ReliableDelivery
+    delivery: "ReliableDelivery"
     sessions: SessionService
     queues: QueueServiceOnDemand
     queue_names: "QueueNames"
@@ -197,6 +197,7 @@ class NodeServices:
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
         from dep2p.delivery.jobs.offers import JobOffers
+        from dep2p.delivery.service import ReliableDelivery
         from dep2p.delivery.topic_service import DeliveryTopics
         from dep2p.messaging.member_services import MemberServices
         from dep2p.node.network_reports import NetworkReports

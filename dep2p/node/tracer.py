@@ -15,7 +15,6 @@ from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.seams import threads, time
 from dep2p.delivery.receipts import Statuses
-from dep2p.delivery.service import ReliableDelivery
 from dep2p.errors import NotInRealmError, TraceError, TraceRunningError
 from dep2p.host.interface import Host
 from dep2p.messaging.service import Messaging
@@ -47,6 +46,7 @@ from dep2p.tracing.shared_trace import SharedTrace
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
+    from dep2p.delivery.service import ReliableDelivery
     from dep2p.protocols.timing.clock_sync import ClockExchange
     from dep2p.tracing.file_writer import TraceFiles
     from dep2p.tracing.periodic import PeriodicEvents
@@ -81,7 +81,7 @@ class TraceSources(Struct, frozen=True):
     """The sources of a trace. Each is called every time, since realms come and go."""
 
     pubsubs: Callable[[], Iterable[PubSub]]
-    apps: Callable[[], Iterable[tuple[Messaging, ReliableDelivery | None]]]
+    apps: Callable[[], Iterable[tuple[Messaging, "ReliableDelivery | None"]]]
     """The messages of apps, of each realm."""
     parts: Callable[[], Iterable[Traceable]]
     """Sessions and queues."""
@@ -186,7 +186,7 @@ class Tracer:
             logger.info("tracing to %s", directory, extra={"rpcs": settings.rpcs})
             return self.status()
 
-    def attach(self, pubsub: PubSub, messaging: Messaging, delivery: ReliableDelivery, sessions: Traceable) -> None:
+    def attach(self, pubsub: PubSub, messaging: Messaging, delivery: "ReliableDelivery", sessions: Traceable) -> None:
         """Connect the parts of a realm that is joined while the trace may be running."""
         if self.is_on:
             self._attach_pubsub(pubsub)
@@ -206,7 +206,7 @@ class Tracer:
         self.log.comes_by_log = pubsub.logged.is_brought  # the same in every realm
         pubsub.trace_to(self.log)
 
-    def _attach_apps(self, messaging: Messaging, delivery: ReliableDelivery | None) -> None:
+    def _attach_apps(self, messaging: Messaging, delivery: "ReliableDelivery | None") -> None:
         messaging.trace_to(self.log)
         if delivery is not None and self._run is not None:
             delivery.trace_to(self.log)
@@ -427,7 +427,7 @@ class Traced(Protocol):
     @property
     def host(self) -> Host: ...
     def all_pubsubs(self) -> Sequence[PubSub]: ...
-    def all_apps(self) -> Sequence[tuple[Messaging, ReliableDelivery | None]]: ...
+    def all_apps(self) -> Sequence[tuple[Messaging, "ReliableDelivery | None"]]: ...
     def all_services(self) -> Sequence[RealmServices]: ...
     def joined_realms(self) -> Sequence[Joined]: ...
     def services(self, realm: RealmChoice = None) -> RealmServices: ...

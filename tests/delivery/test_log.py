@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dep2p import Identity, InviteTerms, Lagged, Limits, Node, Realm
-from dep2p.delivery.log.entry import TopicDraft
+from dep2p.delivery.types import TopicDraft
 from dep2p.errors import DeliveryFailedError, DeliveryQueueFullError
 from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.gossipsub.topic_types import Acknowledgement

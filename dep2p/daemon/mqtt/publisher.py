@@ -31,8 +31,8 @@ from dep2p.daemon.mqtt.trace_events import trace_jobs
 from dep2p.delivery.accepting.audience_finder import BrokerShares
 from dep2p.delivery.accepting.topic_batches import append_batch
 from dep2p.delivery.accepting.topic_entry import TopicEntry
-from dep2p.delivery.log.entry import TopicDraft
 from dep2p.delivery.readers.audience import Audience
+from dep2p.delivery.types import TopicDraft
 from dep2p.errors import (
     DeliveryQueueFullError,
     Dep2pError,

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from dep2p.delivery.accepting.topic_entry import PublisherParts, TopicEntry
-from dep2p.delivery.log.entry import TopicDraft
 from dep2p.delivery.readers.audience import Audience
+from dep2p.delivery.types import TopicDraft
 from dep2p.errors import Dep2pError
 
 _MARGIN_BYTES: Final = 4_096

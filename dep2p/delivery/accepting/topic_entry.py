@@ -13,7 +13,7 @@ import trio
 from msgspec import Struct, structs
 
 from dep2p.delivery.accepting.audience_finder import AudienceFinder
-from dep2p.delivery.log.entry import LogEntry, TopicDraft
+from dep2p.delivery.log.entry import LogEntry
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.losses.reboot_gaps import RebootGaps
 from dep2p.delivery.programs.feed import ProgramFeed
@@ -22,6 +22,7 @@ from dep2p.delivery.readers.audience import Audience, ReaderLanes
 from dep2p.delivery.readers.client_lanes import sender_keys
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.sending.sender import PeerSender
+from dep2p.delivery.types import TopicDraft
 from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
 from dep2p.gossipsub.headers import MessageHeaders

@@ -9,7 +9,6 @@ from msgspec import Struct
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.sending.sender import LaneUploads, PeerSender
-from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 
 
@@ -104,16 +103,6 @@ class LogEntry(ABC):
         if (on_stored := self.on_stored) is not None:
             self.on_stored = None
             on_stored()
-
-
-class TopicDraft(Struct, gc=False):
-    """A message that has no number yet."""
-
-    topic: str
-    body: bytes
-    headers: MessageHeaders
-    data: bytes = b""
-    """The body as it travels: sealed if its topic is. It is set before the message joins an entry."""
 
 
 class AppendedPublishes(Struct):

@@ -36,9 +36,8 @@ from dep2p.daemon.api.routing import ApiRoute, CallJoining, JoinedAnswers, path_
 from dep2p.daemon.api.whole_outbox import bridge_outbox, outbox_listing
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
-from dep2p.delivery.log.entry import TopicDraft
 from dep2p.delivery.receipts import Receipt, TopicPublish, report_ends
-from dep2p.delivery.types import TTL_MAX_S
+from dep2p.delivery.types import TTL_MAX_S, TopicDraft
 from dep2p.errors import DeliveryUnknownError
 from dep2p.gossipsub.topic_types import Acknowledgement, Lagged
 from dep2p.protocols.rights.right_set import RightKind

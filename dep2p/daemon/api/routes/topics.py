@@ -78,7 +78,7 @@ from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.node_interface import PubSubInterface
 from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
 from dep2p.daemon.tokens import IssuedToken
-from dep2p.delivery.log.entry import TopicDraft
+from dep2p.delivery.types import TopicDraft
 from dep2p.errors import Dep2pError, MessageTooLargeError, StreamClosedError, TopicNotFoundError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted
 from dep2p.gossipsub.topic_names import are_usual_names
