@@ -341,7 +341,7 @@ class DeliveryTopics:
         return is_expected or any(each.group is None and each not in for_shares for each in readers)
 
     def _is_program_returning(self, topic: str) -> bool:
-        if not self._programs.filters.is_returning(topic):
+        if not (self._programs.filters.is_returning(topic) or self._programs.is_awaited(topic)):
             return False
         rows = self._known.directory.get(self._known.own).rows
         return any(each.kind is ReaderKind.PROGRAM and matches(each.filter, topic) for each in rows)
@@ -453,6 +453,7 @@ class DeliveryTopics:
     ) -> Audience:
         """Return the readers of a client's message: the ``sites``, all captures, and subscribers not left out."""
         is_read_here = bool(self._pubsub.logged.programs(topic, with_groups=False)) or self._is_program_returning(topic)
+        is_read_here |= self._programs.may_be_restarting(topic)  # the message has reached the node of its seat
         return self._finder.of_client(topic, ttl_s, sites, is_left_out, is_read_here, shares)
 
     async def entry_of_client(

@@ -141,6 +141,14 @@ class ProgramFeed:
         logs = self._table.logs.values()
         return [log.filter for log in logs if any(each.state is SeatState.RETURNING for each in log.seats)]
 
+    def is_awaited(self, topic: str) -> bool:
+        """Whether a topic has such a seat."""
+        return any(each.state is SeatState.RETURNING for log in self._table.logs_of(topic) for each in log.seats)
+
+    def may_be_restarting(self, topic: str) -> bool:
+        """See `ProgramSeats.expects`."""
+        return self._seats.expects(topic)
+
     def has_come(self, arrival: Arrival) -> bool:
         """Whether a subscription has got the message already."""
         message_id = arrival.message.id
