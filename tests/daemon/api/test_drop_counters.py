@@ -175,3 +175,12 @@ async def test_a_full_queue_is_named(autojump_clock, attention):
             await jobs.publish(b"2", timeout_s=0)
         [found] = [each for each in await attention(control) if each.kind == "delays"]
         assert "in jobs" in found.text and "items_max" in found.todo
+
+
+def test_a_reader_that_reads_its_history_again_is_no_finding():
+    recent, key = RecentCounts(), CountKey("captures_reads_failed")
+    for minute in range(1, 5):
+        recent.add({key: minute}, 60 * minute)
+    assert len(list(drop_findings(recent.rises()))) == 1
+    recent.add({key: 4}, 300)
+    assert not list(drop_findings(recent.rises()))

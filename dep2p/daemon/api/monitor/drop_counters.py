@@ -10,6 +10,7 @@ the exception, because a site's own devices look like strangers once their login
 tests/daemon/api/test_drop_counters.py fails when the source has a counter that is in neither group.
 """
 
+import math
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from typing import Final, Literal
@@ -31,6 +32,8 @@ class ShownCounters(Struct, frozen=True):
     """The remedy, with the setting of the limit if it has one."""
     only_if_lasting: bool = False
     """True where a short burst is ordinary: the finding needs a rise in several minutes."""
+    ends_after_s: float = math.inf
+    """For a failure that is retried and loses nothing: the finding ends when its counters are quiet for so long."""
     rise_min: int = 1
     """A smaller rise is ordinary, such as a mistyped password."""
 
@@ -86,7 +89,7 @@ SHOWN: Final = (
         "captures_reads_failed captures_saves_failed", "delays", "topics",
         "A subscription cannot read its history or save its position at any capturing member",
         "Start a member that captures its topics. The log has the cause.",
-        only_if_lasting=True,
+        only_if_lasting=True, ends_after_s=60.0,
     ),
     ShownCounters(
         "retained_values_refused_full", "refusals", "topics",

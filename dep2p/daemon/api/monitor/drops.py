@@ -52,6 +52,8 @@ def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
             continue
         if sum(rise.amount for _, rise in found) < entry.rise_min:
             continue
+        if all(rise.quiet_s >= entry.ends_after_s for _, rise in found):
+            continue
         named = [
             f"{key.name} +{rise.amount:,}" + (f" in {key.queue}" if key.queue else "")
             for key, rise in found[:_COUNTERS_NAMED]
