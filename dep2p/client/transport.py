@@ -5,6 +5,7 @@ import logging
 import math
 import os
 import sys
+import zlib
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -100,7 +101,7 @@ class Transport:
             raise ConfigError(f"{tcp!r} is not HOST:PORT: write it like 127.0.0.1:4780")
         self._address = DaemonAddress(socket, host.strip("[]"), int(port), tls)
         self._headers = [("host", self._address.host_header), ("user-agent", _user_agent())]
-        self._headers.append((PROCESS_HEADER, _PROCESS))
+        self._headers.append((PROCESS_HEADER, f"{_PROCESS} {_command_marks()}"))
         self._member = member
         target = LINK_PATH
         if member is not None:
@@ -681,6 +682,14 @@ def _problem(status: int, content: bytes) -> Exception:
 
 
 _PROCESS: Final = os.urandom(4).hex()
+
+
+def _command_marks() -> str:
+    """Tell apart the apps that one script runs, such as uvicorn's. Two bytes each reveal no argument or directory."""
+    place = sys.argv[:1]
+    with suppress(OSError):  # a deploy has removed it
+        place.append(str(Path.cwd()))
+    return " ".join(f"{zlib.crc32(ascii(each).encode()) % 2**16:x}" for each in (sys.argv[1:], place))
 
 
 def _user_agent() -> str:

@@ -26,17 +26,23 @@ def choose_seat(log: FilterLog[C], owner: SeatOwner) -> SeatChoice[C]:
         if each.owner == owner:
             return SeatChoice(replaced=each)
     if owner.process and (restarted := [each for each in left if each.owner.process]):
-        return SeatChoice(among=restarted)
+        return SeatChoice(among=_most_alike(restarted, owner))
     returning = [each for each in log.seats if each.state is SeatState.RETURNING]
     of_process = [each for each in returning if each.owner == owner]
     of_name = [each for each in returning if each.owner.name == owner.name]
     nameless = [each for each in returning if not each.owner.name]
     for candidates in (of_process, of_name, nameless):
         if candidates:
-            return SeatChoice(among=candidates)
+            return SeatChoice(among=_most_alike(candidates, owner))
     # The script may have been renamed. The seat stays, in case it was not.
     others = [each for each in returning if owner.name not in each.copied_for]
     return SeatChoice(copied=max(others, key=lambda each: each.count + each.gap, default=None))
+
+
+def _most_alike(seats: list[Seat[C]], owner: SeatOwner) -> list[Seat[C]]:
+    """A deploy may change a program's arguments or directory, so they only choose among the seats of one script."""
+    most = max(each.owner.likeness(owner) for each in seats)
+    return [each for each in seats if each.owner.likeness(owner) == most]
 
 
 def make_equal(twins: list[Seat[C]]) -> None:

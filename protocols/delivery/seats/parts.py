@@ -18,7 +18,12 @@ class SeatOwner(Struct, array_like=True, frozen=True):
     name: str = ""
     """Its script and its token."""
     process: str = ""
-    """Set if another process of that name may take its seat while the node runs."""
+    """Set if another process of that name may take its seat while the node runs: its id and `PROCESS_HEADER`."""
+
+    def likeness(self, other: "SeatOwner") -> int:
+        """Return how many marks of their commands two processes share."""
+        marks = zip(self.process.split()[2:], other.process.split()[2:], strict=False)
+        return sum(one == another for one, another in marks)
 
 
 NAMELESS: Final = SeatOwner()

@@ -216,3 +216,12 @@ def test_a_deploy_takes_the_old_seat_away_but_a_fellow_worker_does_not(second_s,
     first.state = SeatState.CLOSING
     assert table.leave(first, end_s) is second
     assert len(second.log.seats) == seats
+
+
+def test_two_apps_of_one_server_find_their_own_seats_in_a_new_directory():
+    table = SeatTable(lambda: "key")
+    for app, gap in ("shop", 0), ("archive", 7):
+        table.add_gap(table.take("t", SeatOwner("uvicorn", f"1 x {app} old"), 0)[0], gap)
+    for seat in table.logs["t"].seats:
+        seat.state = SeatState.RETURNING
+    assert [table.take("t", SeatOwner("uvicorn", f"2 y {app} new"), 0)[0].gap for app in ("shop", "archive")] == [0, 7]
