@@ -82,9 +82,10 @@ def added_worker(draft):
     sender, at_s = draft.publisher(*draft.machines(1)), draft.moment_s()
     kind = draft.rng.choice(["group", "group", "shared"])
     first = draft.reader(kind, *draft.machines(1), sender, work_s=0.5)
-    draft.step(0, "late", draft.reader(kind, *draft.machines(1), sender), round(at_s, 3))
+    draft.alter(sender, awaits_many=True)
+    draft.step(0, "late", draft.reader(kind, *draft.machines(1), sender, work_s=1.0), round(at_s, 3))
     draft.send(sender, at_s - 2, count=30)
-    draft.send(sender, at_s + 6, count=6)
+    draft.send(sender, at_s + 6, count=30)
     if kind == "group" and draft.rng.random() < 0.6:
         draft.step(at_s + 7, "deploy", first, _PAUSE_MAX_S)
 

@@ -54,6 +54,8 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     """How long a reader takes for a message."""
     is_concurrent: bool = False
     """Whether a sending program starts a call before the previous one has returned."""
+    awaits_many: bool = False
+    """Whether it waits for many receipts at once, instead of one after the other."""
     is_roaming: bool = False
     """Whether an MQTT client or a durable name changes between its machine and its peer with each connection."""
     topics: int = 1

@@ -154,7 +154,8 @@ class SendingProgram(User):
         for number, receipt in zip(machines, receipts, strict=True):
             if number not in self._receipts:
                 self._receipts[number], waiting = trio.open_memory_channel(math.inf)
-                self._nursery.start_soon(self._await_receipts, number, waiting)
+                for _ in range(WINDOW if self.actor.awaits_many else 1):
+                    self._nursery.start_soon(self._await_receipts, number, waiting)
             self._receipts[number].send_nowait((message, receipt))
 
     async def _await_receipts(self, number, waiting):
