@@ -461,9 +461,12 @@ class ClientSubscription(BaseSubscription):
         return self._ready.popleft()
 
     def _forget_reader(self) -> None:
-        """Have what it could not confirm skipped when it returns. Values are meant to come again."""
-        reads_values = "retained" in self._feed.params or "last" in self._feed.params
-        if self._reader is not None and not reads_values:
+        """Have what it could not confirm skipped when it returns.
+
+        Values are meant to come again, and on the public network a new message may have the id of an old one.
+        """
+        may_reuse_ids = any(name in self._feed.params for name in ("retained", "last", "public"))
+        if self._reader is not None and not may_reuse_ids:
             self._handled.add(self._reader)
         self._reader = None
 

@@ -1,7 +1,7 @@
 """A subscription's seat outlives its program, and goes to the next process of its script."""
 
 from contextlib import asynccontextmanager
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -9,6 +9,7 @@ from msgspec import msgpack
 
 from dep2p import Lagged
 from dep2p.client.confirmation import HandledMessages, TopicReader
+from dep2p.client.topics import ClientSubscription, TopicPlace
 from dep2p.daemon.api.caller_names import subscriber_of
 from dep2p.errors import StoreFullError
 from dep2p.pubsub.subscription import SUBSCRIBER
@@ -145,3 +146,13 @@ async def test_a_client_skips_what_it_has_handled_on_a_lost_connection(fleet):
     lost.add(got[:3])
     handled.add(lost)
     assert handled.skip(got[1:]) == got[3:]
+
+
+@pytest.mark.parametrize("is_public", [False, True])
+def test_a_client_skips_nothing_on_the_public_network_where_equal_bodies_may_share_an_id(is_public):
+    place, message = TopicPlace(topic="lamp", realm=None, public=is_public), Mock(id=b"the hash of 'on'")
+    messages = ClientSubscription(Mock(), place, 10, 1_000, "drop_oldest")
+    messages._reader = TopicReader(None, "id")
+    messages._reader.add([message])
+    messages._forget_reader()
+    assert messages._handled.skip([message]) == ([message] if is_public else [])
