@@ -197,11 +197,14 @@ class DeliveryTopics:
         with trio.move_on_after(log.context.limits.drain_timeout_s):
             if lanes:
                 await hubs.wait_while_starting()
-            while sum(map(self._is_sending, lanes)):  # noqa: ASYNC110  (many lanes; once in a life)
+            while sum(map(self._is_sending, lanes)) or self._is_recalling():  # noqa: ASYNC110  (once in a life)
                 await trio.sleep(_POLL_S)
             if any(each.backlog for each in log.lanes.values() if each.lane in HELD_JOB_LANES):
                 await self.readers.held_jobs.hand_over()
         await trio.lowlevel.checkpoint()
+
+    def _is_recalling(self) -> bool:
+        return any(map(self._log.recalls.expects_answer, self._log.lanes.values()))
 
     def _is_sending(self, lane: PeerSender) -> bool:
         if self._log.uploads is not None and (is_sending := self._log.uploads.is_sending(lane)) is not None:

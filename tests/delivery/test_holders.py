@@ -154,3 +154,18 @@ def test_a_dropped_message_is_recalled_from_its_holder_and_the_others_stay(tmp_p
         assert await visit_and_read(fleet) == [b"0", b"2"]
 
     in_a_fleet(story)(tmp_path)
+
+
+@pytest.mark.parametrize("is_leaf", [False, True])
+def test_an_author_that_drops_all_and_stops_at_once_finishes_its_recall(tmp_path, is_leaf):
+    async def story(fleet):
+        await fleet.leave_subscribed("reader", "a")
+        async with fleet.running("author", is_leaf=is_leaf) as author:
+            await author.publish_reliably("a", b"0", ttl_s=WEEK_S)
+            await trio.sleep(30)
+            await author.publish_reliably("a", b"1", ttl_s=WEEK_S)
+            await trio.sleep(0.001)  # the recall has to wait for this upload
+            assert author.delivery().drop() == 2
+        assert await visit_and_read(fleet) == []
+
+    in_a_fleet(story)(tmp_path)

@@ -58,6 +58,11 @@ class ParcelRecalls:
         self._context.note(_RECALL_NOTE + lane.key, None)
         self._answered.wake_all()
 
+    def expects_answer(self, lane: PeerSender) -> bool:
+        """Whether a lane's recall is due at a holder that is connected."""
+        uploaded = self._uploaded(lane) if self.is_due(lane) else None
+        return uploaded is not None and self._context.gate.verified_connection(uploaded.holder) is not None
+
     async def has_succeeded(self, lane: PeerSender, first: int) -> bool:
         """Wait for a connected holder's answer. Returns whether none has a dropped message from this number on."""
         uploaded = self._uploaded(lane)
