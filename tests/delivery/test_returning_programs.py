@@ -142,6 +142,39 @@ async def test_one_whose_node_has_lost_its_right_meanwhile_gets_nothing(fleet):
 
 
 @in_a_fleet
+async def test_a_validator_judges_what_came_before_its_program_was_back(fleet):
+    accepted = []
+
+    async def judge(message):
+        await trio.sleep(0.1)
+        if message.body == b"2":
+            return False
+        accepted.append(message.body)
+        return True
+
+    await leave_a_backlog(fleet)
+    async with fleet.running("reader") as node:
+        (await node.join("a.b")).add_validator(judge)
+        for pattern in ("a.b", "a.>"):
+            async with node.subscribe(pattern) as messages:
+                assert await read(messages, 10) == accepted == [b"0", b"1", b"3", b"4"]
+    assert len(fleet.hub.delivery().lost()) == 1 and not fleet.hub.delivery().outbox()
+
+
+@in_a_fleet
+async def test_one_gets_nothing_from_an_author_that_was_removed_before_it_was_back(fleet):
+    await fleet.leave_subscribed("reader", "a.b")
+    async with fleet.running("author") as author:
+        await author.publish_reliably("a.b", b"open the door")
+        async with fleet.running("reader") as node:
+            await trio.sleep(5)
+            await fleet.hub.governance().remove(author.peer_id)
+            await trio.sleep(5)
+            async with node.subscribe("a.b") as messages:
+                assert await read(messages, 20) == []
+
+
+@in_a_fleet
 async def test_a_backlog_beyond_the_memory_comes_from_disk(fleet):
     backlog = [*SENT, *numbers(300)]
     await leave_a_backlog(fleet)

@@ -17,6 +17,7 @@ from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_mes
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.programs.filters import ProgramFilters
 from dep2p.delivery.programs.gaps import ProgramGaps
+from dep2p.delivery.programs.late_checks import LateChecks
 from dep2p.delivery.programs.seat_store import SeatedMessage
 from dep2p.delivery.programs.seats import ProgramSeats
 from dep2p.gossipsub.headers import OwnHeader
@@ -88,6 +89,7 @@ class ProgramFeed:
         self.room: WaitQueue = WaitQueue()
         self._seats = ProgramSeats(log, self)
         self._table = self._seats.table
+        self.checks: LateChecks = LateChecks(context, self._table, pubsub.validators)
         self.gaps: ProgramGaps = ProgramGaps(self._seats, self.filters, pubsub.logged)
         self._origins: dict[bytes, object] = {}
         """The handles that have published own messages, and must not hear them."""
@@ -177,6 +179,8 @@ class ProgramFeed:
         if (content := self._for_empty_seats(arrival)) is not None:
             self._seats.add_for_absent(content, arrival.left_s, stays_with_author=True)
             content.left = arrival
+            if arrival.author != self._own and not arrival.is_for_programs:
+                self.checks.add(arrival.message)
         arrival.source.settle(arrival, "unsubscribed")
         arrival.let_go()
 

@@ -13,6 +13,7 @@ from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.arrival import Arrival, public_message
 from dep2p.delivery.base.journal import STORE_RETRY_S
 from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.programs.late_checks import LateChecks
 from dep2p.delivery.programs.seat_store import SeatedMessage, SeatStore
 from dep2p.errors import StoreError
 from dep2p.gossipsub.topic_types import TopicMessage
@@ -29,6 +30,7 @@ class MessageVerdicts(Protocol):
 
     room: WaitQueue
     """Woken as programs read."""
+    checks: LateChecks
 
     def handled(self, message_ids: Sequence[bytes]) -> None: ...
     def failed(self, message_id: bytes, reason: str) -> None: ...
@@ -103,7 +105,7 @@ class SeatFeed:
                 page, page_end = await self._read(number)
             elif entry is None:
                 self._skip_missing(next((each for each in page if each > number), page_end))
-            elif self._try_to_give(entry):
+            elif await self._try_to_give(entry):
                 pause_s = _POLL_S[0]
             else:
                 with trio.move_on_after(pause_s):
@@ -120,11 +122,14 @@ class SeatFeed:
             await trio.sleep(STORE_RETRY_S)
             return {}, 0
 
-    def _try_to_give(self, entry: SeatEntry[SeatedMessage]) -> bool:
+    async def _try_to_give(self, entry: SeatEntry[SeatedMessage]) -> bool:
         content = entry.content
+        is_refused = await self._verdicts.checks.refuses(content)
+        if self.seat.state is not SeatState.TAKEN:  # it has ended while a validator ran
+            return False
         if entry.id in self.seat.given or not self.subscription.has_room(content.size_bytes):
             return False
-        is_heard = self.subscription.hears(content.origin)
+        is_heard = not is_refused and self.subscription.hears(content.origin)
         if is_heard and entry.deadline_s >= self._taken_s:
             if content.left is not None:
                 self._verdicts.expect_verdict(content.left)

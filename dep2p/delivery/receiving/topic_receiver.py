@@ -244,7 +244,7 @@ class TopicReceiver:
                 if is_judged or self._is_read_here(arrival):
                     payload = arrival.payload = await self._context.open_sealed("topic", message.topic, payload)
             if is_judged:
-                await self._pubsub.validators.judge_own(message.topic, payload, arrival.author, message.headers)
+                await self._programs.checks.validate(message, arrival.author, payload)
         except PublishRefusedError:
             return "a validator of the topic refused it"
         except SealedContentError as error:

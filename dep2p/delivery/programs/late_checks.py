@@ -1,0 +1,62 @@
+"""Checks the messages that have waited in empty seats, when a program is about to get them.
+
+A program adds its validators only when it is back, and an author may have lost its right by then.
+"""
+
+from typing import Final
+
+import trio
+
+from dep2p.delivery.context import DeliveryContext
+from dep2p.delivery.programs.seat_store import SeatedMessage
+from dep2p.errors import PublishRefusedError
+from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.delivery.seats.table import SeatTable
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.pubsub.validation import Validation
+from dep2p.types import PeerId
+
+_STALE_MAX: Final = 1_024
+
+
+class LateChecks:
+    """A refused message is left to its author, whose repetition is then rejected."""
+
+    def __init__(self, context: DeliveryContext, table: SeatTable[SeatedMessage], validators: Validation) -> None:
+        self._rights = context.gate.rights
+        self._table = table
+        self._validators = validators
+        self._is_validated: dict[bytes, bool] = {}
+        """By the id of each message that has waited."""
+        self._judging = trio.Lock()
+
+    def add(self, message: RpcMessage) -> None:
+        """Note that another member's message, which has passed the checks of this moment, waits for a program."""
+        unsettled = self._table.open
+        if len(self._is_validated) > 2 * len(unsettled) + _STALE_MAX:
+            self._is_validated = {key: value for key, value in self._is_validated.items() if key in unsettled}
+        self._is_validated[message.id] = message.topic in self._validators.by_topic
+
+    async def refuses(self, content: SeatedMessage) -> bool:
+        """Whether no program may get a message. One that a program has finished is owed to the others too."""
+        message = content.message
+        seated = self._table.open.get(message.id)
+        if message.id not in self._is_validated or seated is None or seated.outcome is not None:
+            return False
+        if message.topic in self._validators.by_topic:
+            try:
+                await self.validate(message, content.author, content.payload)
+            except PublishRefusedError:
+                return True
+        is_removed = self._rights.removal(content.author) is not None
+        return is_removed or self._rights.lacks(content.author, RightKind.PUBLISH, message.topic)
+
+    async def validate(self, message: RpcMessage, author: PeerId, payload: bytes) -> None:
+        """Ask the validators. One acceptance serves all seats and the repetition. Raises PublishRefusedError."""
+        if message.id not in self._is_validated:
+            await self._validators.judge_own(message.topic, payload, author, message.headers)
+            return
+        async with self._judging:
+            if not self._is_validated.get(message.id):
+                await self._validators.judge_own(message.topic, payload, author, message.headers)
+                self._is_validated[message.id] = True
