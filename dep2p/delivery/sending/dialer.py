@@ -10,7 +10,7 @@ import trio
 
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.sending.lane import Lane
+from dep2p.delivery.sending.lane import SendingLane
 from dep2p.delivery.sending.writer import LaneWriter
 from dep2p.errors import Dep2pError
 from dep2p.host.interface import Connection
@@ -27,7 +27,7 @@ _LAST_DIAL_S: Final = 0.25
 class LaneDialer:
     """Retries with a backoff, and at once when the peer connects."""
 
-    def __init__(self, context: DeliveryContext, lane: Lane, writer: LaneWriter) -> None:
+    def __init__(self, context: DeliveryContext, lane: SendingLane, writer: LaneWriter) -> None:
         self.is_running: bool = False
         self._context = context
         self._writer = writer

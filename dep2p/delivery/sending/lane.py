@@ -27,7 +27,7 @@ class HeldParcels(Protocol):
         """Give a reader's parcels back to the leaves: one has failed, and the others would overtake it."""
 
 
-class Lane(Protocol):
+class SendingLane(Protocol):
     """The state that they share, and what they may ask of the lane."""
 
     peer: PeerId

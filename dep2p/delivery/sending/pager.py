@@ -9,7 +9,7 @@ import trio
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.sending.disk_tail import PAGE_ITEMS, REACH
-from dep2p.delivery.sending.lane import Lane
+from dep2p.delivery.sending.lane import SendingLane
 from dep2p.errors import StoreError
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, PROGRAM_LANES, TOPIC_LANES
 from dep2p.protocols.delivery.presence import WAITING_ITEMS_MAX
@@ -28,7 +28,7 @@ def window_items(context: DeliveryContext) -> int:
 class LanePager:
     """Keeps the window of one lane filled."""
 
-    def __init__(self, context: DeliveryContext, lane: Lane) -> None:
+    def __init__(self, context: DeliveryContext, lane: SendingLane) -> None:
         self._context = context
         self._lane = lane
         self._window_items = window_items(context)

@@ -8,7 +8,7 @@ import trio
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sending.frames import FrameWriter
-from dep2p.delivery.sending.lane import Lane
+from dep2p.delivery.sending.lane import SendingLane
 from dep2p.delivery.sending.pager import LanePager
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
 from dep2p.host.interface import ByteStream, Connection
@@ -30,7 +30,7 @@ _MOMENT_S: Final = 0.005
 class LaneWriter:
     """Serves each link of one lane in turn, and sets `PeerSender.link`."""
 
-    def __init__(self, context: DeliveryContext, lane: Lane, pager: LanePager) -> None:
+    def __init__(self, context: DeliveryContext, lane: SendingLane, pager: LanePager) -> None:
         self.unsent_for_added: int = 0
         """`added` has work to do only when at least this many messages are unsent."""
         self.held_until: float = 0.0
