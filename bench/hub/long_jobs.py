@@ -1,12 +1,11 @@
 """Copying, replaying and indexing a history in which each reading has a real signature of its own.
 
-Each job runs once alone, for its CPU time in all processes, and once beside a leaf that waits for receipts.
+Each job runs once alone, for its CPU time in all processes, and once beside an author that waits for receipts.
 """
 
-import sqlite3
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -27,6 +26,7 @@ from bench.hub.readings import QUEUE, REALM
 from bench.log.stage import WORKER as READER
 from bench.log.worker import PATTERN
 from dep2p import Identity, Node, Realm
+from dep2p.client import Client
 from dep2p.gossipsub.codecs.realm_batch import AUTHOR_PREFIX, SIGN_PREFIX
 from dep2p.protocols.queues.admin import QueueInfo
 from dep2p.protocols.queues.message import decode_row
@@ -47,26 +47,28 @@ async def long_jobs(run: Run, root: Path) -> list[Result]:
     """Measure the three jobs. Raises WorkerError."""
     farm = _Farm(run, root)
     async with AsyncExitStack() as stack:
-        for hub in (farm.first, farm.second):
+        for hub in (farm.first, farm.second, farm.lone):
             stack.push_async_callback(hub.stop, kill=True)
         await farm.prepare()
         results = [await farm.cost("replay", farm.replay), await farm.cost("copy", farm.copy)]
         slowdowns = await farm.slowdowns()
-    percents = {f"{name}_percent": round(100 * each) for name, each in slowdowns.items()}
-    worst = Sample(max(slowdowns.values()))
-    return [
-        *results,
-        Result("hub/busy-receipt", "times", "the target", [worst], [Sample(_SLOWDOWN_MAX)], percents, 1.0),
+    target = [Sample(_SLOWDOWN_MAX)]
+    worst = Result("hub/busy-receipt", "times", "the target", [Sample(max(slowdowns.values()))], target, target=1.0)
+    parts = [
+        Result(f"hub/busy-receipt/{name}", "times", "the target", [Sample(each)], target)
+        for name, each in slowdowns.items()
     ]
+    return [*results, worst, *parts]
 
 
 class _Farm:
-    """Two hubs, of which the first has the history of all leaves."""
+    """Two hubs, of which the first has the history of all leaves, and a lone one that has no index."""
 
     def __init__(self, run: Run, root: Path) -> None:
         self._run = run
         self.first = HubProcess(root / "first")
         self.second = HubProcess(root / "second")
+        self.lone = HubProcess(root / "lone")
         self._past = FleetPast({FULL: 1_000_000, QUICK: 100_000}.get(run.effort, 300), 500, time.time())
         self._leaves = [Identity.generate() for _ in range(run.effort.peers)]
         self._signed: list[tuple[bytes, bytes]] = []
@@ -153,29 +155,34 @@ class _Farm:
             await self._delete_copy()
             usual_s = await self._receipt_s(leaf, trio.sleep_forever)
             found["replay"] = await self._receipt_s(leaf, lambda: self.replay("another")) / usual_s
-            await self.first.stop()
-            with closing(sqlite3.connect(self.first.file)) as db, db:
-                db.execute("delete from index_pages")
-            await self.first.start()
-            async with self.first.client() as client:
-                await leaf.connect((await client.status()).listen[0])
-            rebuilt = partial(_until, self.first, lambda info: not info.unindexed)
-            found["rebuild"] = await self._receipt_s(leaf, rebuilt) / usual_s
+        found["rebuild"] = await self._rebuild_slowdown()
         return found
+
+    async def _rebuild_slowdown(self) -> float:
+        """It takes a hub without leaves, since a start with absent members delays receipts, index or not."""
+        hub = self.lone
+        await hub.found()
+        await hub.stop()
+        await trio.to_thread.run_sync(write_past, hub.folder, self._past._replace(readings=3 * self._past.readings))
+        await hub.start()
+        async with hub.client() as client:
+            busy_s = await self._receipt_s(client, partial(_until, hub, lambda info: not info.unindexed))
+            await hub.until_idle()
+            return busy_s / await self._receipt_s(client, trio.sleep_forever)
 
     async def _delete_copy(self) -> None:
         async with self.second.client() as client:
             await client.queues.of(REALM).delete(QUEUE)
         await self.second.until_idle()
 
-    async def _receipt_s(self, leaf: Node, job: Callable[[], Awaitable[object]]) -> float:
+    async def _receipt_s(self, author: Node | Client, job: Callable[[], Awaitable[object]]) -> float:
         """Publish at random moments, whether or not receipts come, and return their median time."""
         waits_s: list[float] = []
         rng = Random(1)
 
         async def publish() -> None:
             began_s = trio.current_time()
-            await (await leaf.publish_reliably("sensors.live.temp", b"21.5")).wait()
+            await (await author.publish_reliably("sensors.live.temp", b"21.5")).wait()
             waits_s.append(trio.current_time() - began_s)
 
         async def keep_publishing() -> None:

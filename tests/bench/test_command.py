@@ -33,6 +33,7 @@ NAMES = {
     "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
     | {"log/mqtt-captured", "log/backlog-memory", "log/backlog-start", "log/lost"},
     "hub": {f"hub/{each}" for each in ("readings", "written", "stored", "growth", "copy", "replay", "busy-receipt")}
+    | {f"hub/busy-receipt/{each}" for each in ("copy", "replay", "rebuild")}
     | {f"hub/growth/{each}" for each in ("start", "memory", "rare")},
     "subjects": {"subjects/10"},
     "last-values": {

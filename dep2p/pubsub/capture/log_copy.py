@@ -44,7 +44,8 @@ _UNSAVED_BLOCKS: Final = 2
 _UNSAVED_PER_STREAM: Final = 16
 """The index is saved after so many blocks, or messages for each stream: a save writes some pages for each."""
 _LONG_BACKLOG: Final = 32_768
-"""No writer waits until more messages are indexed."""
+_SHORT_BACKLOG: Final = 1_024
+"""Writers wait until a backlog up to the first is indexed. Of a longer one, they wait only for the second."""
 _REPAIRED_RUNS_MAX: Final = 4_096
 """Each run leaves a gap in the log. Further repaired messages expire by their arrival here, which is later."""
 
@@ -162,7 +163,7 @@ class LogCopy:
     @property
     def is_building(self) -> bool:
         """Whether `update` would take long."""
-        return self.backlog > _LONG_BACKLOG
+        return self.backlog > (_SHORT_BACKLOG if self._latest else _LONG_BACKLOG)
 
     def run_ends(self) -> dict[int, int]:
         """Return the last number that the log has kept of each run that it knows."""

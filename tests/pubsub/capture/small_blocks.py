@@ -16,6 +16,7 @@ SIZES = {
     "pubsub.capture.latest_seqnos._KEPT": 4,
     "pubsub.capture.latest_seqnos._FEW": 4,
     "pubsub.capture.log_copy._LONG_BACKLOG": 16,
+    "pubsub.capture.log_copy._SHORT_BACKLOG": 4,
     "pubsub.capture.log_copy._UNSAVED_PER_STREAM": 1,
     "pubsub.capture.history._UNSAVED_PER_TOPIC": 1,
 }
