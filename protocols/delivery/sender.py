@@ -298,6 +298,10 @@ class SendWindow(Generic[M]):
         self._queue_unsettled()
         self._reported_settled = -1
 
+    def report_settled(self) -> None:
+        """Have the next write tell the receiver up to which number nothing will come again."""
+        self._reported_settled = -1
+
     def link_down(self) -> None:
         """End a link: its unsettled messages are sent again on the next one."""
         if not self._linked:

@@ -156,3 +156,14 @@ def test_a_client_skips_nothing_on_the_public_network_where_equal_bodies_may_sha
     messages._reader.add([message])
     messages._forget_reader()
     assert messages._handled.skip([message]) == ([message] if is_public else [])
+
+
+@in_a_fleet
+async def test_an_empty_seat_forgets_what_its_author_drops(fleet):
+    await fleet.leave_subscribed("r", "a.b")
+    await publish(fleet, SENT)
+    async with fleet.running("r") as node:
+        fleet.hub.delivery().drop()
+        await trio.sleep(5)
+        async with node.subscribe("a.b") as messages:
+            assert not [each for each in await read(messages, 20) if each in SENT]

@@ -30,6 +30,7 @@ class OutboxDrop(Struct):
         self.count += count
         if not count or not has_link(lane.lane):
             return
+        lane.report_drops()
         if first is None or first.may_have_been_taken:
             self.sent_from[lane] = first_number
         may_be_held = lane.lane != MAIN_LANE and is_of_author(lane.lane) and lane.peer != log.context.gate.rights.own

@@ -1,6 +1,6 @@
 """Checks the messages that have waited in empty seats, when a program is about to get them.
 
-A program adds its validators only when it is back, and an author may have lost its right by then.
+A program adds its validators only when it is back, and an author may have dropped the message or lost its right.
 """
 
 from typing import Final
@@ -11,6 +11,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.programs.seat_store import SeatedMessage
 from dep2p.errors import PublishRefusedError
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.protocols.delivery.lanes import TOPIC_LANES
 from dep2p.protocols.delivery.seats.table import SeatTable
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.validation import Validation
@@ -41,7 +42,11 @@ class LateChecks:
         """Whether no program may get a message. One that a program has finished is owed to the others too."""
         message = content.message
         seated = self._table.open.get(message.id)
-        if message.id not in self._is_validated or seated is None or seated.outcome is not None:
+        if seated is None or seated.outcome is not None:
+            return False
+        if _is_given_up(content):
+            return True
+        if message.id not in self._is_validated:
             return False
         if message.topic in self._validators.by_topic:
             try:
@@ -60,3 +65,11 @@ class LateChecks:
             if not self._is_validated.get(message.id):
                 await self._validators.judge_own(message.topic, payload, author, message.headers)
                 self._is_validated[message.id] = True
+
+
+def _is_given_up(content: SeatedMessage) -> bool:
+    """Whether the author has said that it no longer keeps an unsettled message."""
+    left = content.left
+    if left is None or left.source.lane not in TOPIC_LANES or left.source.window is None:
+        return False
+    return left.number <= left.source.window.floor

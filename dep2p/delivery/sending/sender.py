@@ -114,6 +114,7 @@ class PeerSender:
         self._is_durable = context.journal.is_durable
         self.came: WaitQueue = WaitQueue()
         """Woken after each page, each commit of a message, and the last pin."""
+        self._has_unreported_drops = False
         self.is_paused: bool = False
         """Whether it opens no link until `resume`."""
         self.link: SessionLink | None = None
@@ -303,7 +304,16 @@ class PeerSender:
         """Note that the removal of a failed message is on disk."""
         self.core.left(number)
         if not self.core.is_leaving:
+            if self._has_unreported_drops:
+                self.report_drops()
             self.go_on()
+
+    def report_drops(self) -> None:
+        """Have the seats of the receiver's absent programs forget dropped messages, once the removal is on disk."""
+        self._has_unreported_drops = self.core.is_leaving
+        if not self._has_unreported_drops:
+            self.core.report_settled()
+            self.writer.write_now()
 
     # Sending
 
