@@ -167,3 +167,14 @@ async def test_an_empty_seat_forgets_what_its_author_drops(fleet):
         await trio.sleep(5)
         async with node.subscribe("a.b") as messages:
             assert not [each for each in await read(messages, 20) if each in SENT]
+
+
+@in_a_fleet
+async def test_the_gap_of_a_late_program_outlasts_another_reboot(fleet):
+    async with fleet.running("r") as node, program(node, "fast.py", 1) as fast, program(node, "slow.py", 2):
+        await publish(fleet, SENT)
+        await read(fast, 1)
+    async with fleet.running("r"):
+        await trio.sleep(70)
+    async with fleet.running("r") as node, program(node, "slow.py", 3) as slow:
+        assert await read(slow, 5) == [Lagged(len(SENT))]

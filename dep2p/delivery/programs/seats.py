@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import trio
+from msgspec import msgpack
 
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.log.message_log import MessageLog
@@ -22,6 +23,9 @@ from dep2p.pubsub.subscription import SUBSCRIBER, Subscription
 
 _OVERHEAD_BYTES: Final = 1_024
 """About the memory of the objects around a message."""
+_OVERDUE_NOTE: Final = "overdue seats"
+_OVERDUE_MAX: Final = 256
+"""The stored ones. A program that was removed never fetches its gap."""
 
 _Seat = Seat[SeatedMessage]
 
@@ -39,10 +43,12 @@ class ProgramSeats:
         self._open: dict[Subscription, SeatFeed] = {}
         self._due_s = math.inf
         self._overdue: dict[tuple[str, str], list[int]] = {}
-        """The gaps of the last run's seats that were not taken in time, by filter and name."""
+        """The gaps of the seats that were not taken in time after a start, by filter and name."""
 
     def restore(self) -> None:
         """Expect the subscriptions of the last run."""
+        if stored := self.context.notes.get(_OVERDUE_NOTE):
+            self._overdue = dict(msgpack.decode(stored, type=list[tuple[tuple[str, str], list[int]]]))
         for seat in self.store.restore():
             self._keep_for(seat, RETURN_S)
 
@@ -68,7 +74,12 @@ class ProgramSeats:
             return 0
         largest = max(gaps)
         gaps.remove(min(gaps))
+        self._store_overdue()
         return largest
+
+    def _store_overdue(self) -> None:
+        listed = [each for each in self._overdue.items() if any(each[1])][-_OVERDUE_MAX:]
+        self.context.note(_OVERDUE_NOTE, msgpack.encode(listed) if listed else None)
 
     def close(self, subscription: Subscription) -> None:
         """Give a subscription no more. Its program may still read its buffer."""
@@ -175,4 +186,6 @@ class ProgramSeats:
             if seat.state is SeatState.RETURNING:
                 self._overdue.setdefault((seat.log.filter, seat.owner.name), []).append(owed + seat.gap)
             self.table.drop(seat)
+        if self._overdue:
+            self._store_overdue()
         self.store.save()
