@@ -12,6 +12,7 @@ import trio
 
 from dep2p.base.topic_patterns import matcher
 from dep2p.errors import StoreError
+from dep2p.protocols.queues.aging.expiry import lifetime_s
 from dep2p.protocols.queues.aging.retention import DISK, kept_bounds
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.operations.durables import DurableInfo
@@ -112,7 +113,7 @@ class DurableLags:
         queue, log = self._queue, self._log
         if queue.options.capture_last:  # it is meant to replace unread values
             return False
-        if queue.options.retention_s and age_s >= _NEARLY * queue.options.retention_s:
+        if 0 < _NEARLY * lifetime_s(queue.options) <= age_s:
             return True
         items_max, bytes_max = kept_bounds(queue.options, has_blocks=queue.has_blocks)
         if queue.retention.cut_by == DISK:

@@ -10,7 +10,9 @@ from tests.pubsub.capture.test_clients import two_clients
 
 
 @pytest.mark.parametrize("counted_max", [2, 100])
-@pytest.mark.parametrize("bound", [{"retention_s": 100}, {"retention_items": 10}, {"retention_bytes": 1_000}], ids=str)
+@pytest.mark.parametrize(
+    "bound", [{"retention_s": 100}, {"ttl_s": 100}, {"retention_items": 10}, {"retention_bytes": 1_000}], ids=str
+)
 async def test_it_is_in_the_metrics_and_a_finding_only_near_a_bound(autojump_clock, monkeypatch, bound, counted_max):
     monkeypatch.setattr(durable_names, "_COUNTED_MAX", counted_max)
 
