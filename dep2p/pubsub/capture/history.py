@@ -296,15 +296,15 @@ class History:
             if await self._has_removed_values(request.topic, after, page.after):
                 return replace(page, lacks_replaced=True)
             if len(messages) == _PAGE_ITEMS:
-                await self._rest_if_far_behind(page.after, began_s)
+                await self._rest_if_far_behind(page.after, began_s, len(messages))
             is_late = page.is_end and (self._is_draining or trio.current_time() >= deadline_s)
             if page.rows or page.is_cut or page.overtakers or is_late or pages >= _PAGES_MAX:
                 return replace(page, covered=covered) if page.is_end else page
             after = end
 
-    async def _rest_if_far_behind(self, after: int, began_s: float) -> None:
+    async def _rest_if_far_behind(self, after: int, began_s: float, items: int) -> None:
         if self._log.count(after + 1, self._log.visible) > LONG_JOB_ITEMS:
-            await self.pace.rest(began_s)
+            await self.pace.rest(began_s, items)
 
     async def _annotated(self, page: Page, topic: str, after: int) -> Page:
         """Add what a reader must know about removed and overtaken messages."""
@@ -508,7 +508,7 @@ class History:
                     elif (replaced := last.add(seq, topic, version)) and self._queue.options.capture_last:
                         self._replaced.append((due_s, replaced, topic))
                 last.after = end
-                await self._rest_if_far_behind(end, began_s)
+                await self._rest_if_far_behind(end, began_s, len(messages))
 
     async def _compact(self) -> None:
         """Remove replaced values, once every channel has finished them."""

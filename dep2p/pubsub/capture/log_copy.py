@@ -243,7 +243,7 @@ class LogCopy:
                 if not self.is_building:
                     self._latest = []
                 elif self._latest:  # otherwise authors wait for this
-                    await self._pace.rest(began_s)
+                    await self._pace.rest(began_s, len(messages))
 
     # The stored index
 

@@ -708,7 +708,7 @@ class Reader:
     async def _give_way(self, began_s: float, history_left: int) -> None:
         await trio.lowlevel.checkpoint()
         if history_left > LONG_JOB_ITEMS:
-            await self._context.pace.rest(began_s)
+            await self._context.pace.rest(began_s, _ROWS_PER_STEP)
 
     def _is_too_old(self, log: int, row: Row) -> bool:
         """Times need not rise, so older history may follow the start. A live message counts whatever its time."""

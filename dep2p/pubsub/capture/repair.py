@@ -404,18 +404,18 @@ class Repair:
         """Check a page in steps, and commit it at once."""
         accepted: list[tuple[RpcMessage, int]] = []
         for at in range(0, len(rows), _ROWS_PER_STEP):
-            began_s = trio.current_time()
-            accepted += await self._accepted(other, rows[at : at + _ROWS_PER_STEP], clock)
-            await self._give_way(other, began_s)
+            step, began_s = rows[at : at + _ROWS_PER_STEP], trio.current_time()
+            accepted += await self._accepted(other, step, clock)
+            await self._give_way(other, began_s, len(step))
         began_s = trio.current_time()
         await self._recorder.store_repaired(accepted)
-        await self._give_way(other, began_s)
+        await self._give_way(other, began_s, len(rows))
 
-    async def _give_way(self, other: _Other, began_s: float) -> None:
+    async def _give_way(self, other: _Other, began_s: float, items: int) -> None:
         if other.behind > _ROWS_PER_STEP:
             await trio.lowlevel.checkpoint()
         if other.behind > LONG_JOB_ITEMS:
-            await self._history.pace.rest(began_s)
+            await self._history.pace.rest(began_s, items)
 
     async def _accepted(self, other: _Other, rows: list[Row], clock: CopyClock) -> list[tuple[RpcMessage, int]]:
         """Return the messages that pass all checks, with their times."""

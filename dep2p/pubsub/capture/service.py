@@ -431,7 +431,7 @@ class Captures:
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
         """Commit messages to each queue that captures them; return the first error of each by its id."""
-        self._pace.note_live()
+        self._pace.note_live(len(messages))
         errors: dict[bytes, Dep2pError] = {}
         topics = {message.topic for message in messages}
         for queue, each in list(self._running.items()):

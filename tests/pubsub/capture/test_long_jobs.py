@@ -87,10 +87,33 @@ async def test_a_long_job_rests_only_beside_live_traffic(autojump_clock):
     pace, rests_s = LiveFirst(), []
     for _ in range(2):
         ended_s = trio.current_time()
-        await pace.rest(ended_s - 0.1)
+        await pace.rest(ended_s - 0.1, 128)
         rests_s.append(trio.current_time() - ended_s)
-        pace.note_live()
+        pace.note_live(1)
     assert rests_s == pytest.approx([0, 0.4])
+
+
+@pytest.mark.parametrize(("readers", "live_per_s"), [(1, 4_000), (10, 1_000)])
+async def test_readers_catch_up_with_steady_traffic(autojump_clock, readers, live_per_s):
+    pace, behind = LiveFirst(), dict.fromkeys(range(readers), 10_000)
+
+    async def replay(reader):
+        while behind[reader] > 0:
+            began_s = trio.current_time()
+            await trio.sleep(0.1)
+            behind[reader] -= 1_000
+            await pace.rest(began_s, 1_000)
+        del behind[reader]
+
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            for reader in behind:
+                nursery.start_soon(replay, reader)
+            while behind:
+                pace.note_live(live_per_s // 10)
+                for reader in behind:
+                    behind[reader] += live_per_s // 10
+                await trio.sleep(0.1)
 
 
 def test_keys_that_are_added_together_end_up_as_if_added_alone():
