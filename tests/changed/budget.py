@@ -27,6 +27,7 @@ class Budget:
         self._deadline_s = monotonic() + seconds
         self._costs_s = Counter()
         self._marked = Counter()
+        self._ignored = set()
         self._unfinished = set()
 
     def pytest_sessionstart(self, session):
@@ -44,6 +45,16 @@ class Budget:
                 planned_s += _COLLECTING_S + self._costs_s[path]
             else:
                 self._unfinished.add(path)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_make_collect_report(self, collector):
+        """pytest imports a file that is named to it even if its conftest ignores it, as Spark's do without pyspark."""
+        if isinstance(collector, pytest.Module) and collector.ihook.pytest_ignore_collect(
+            collection_path=collector.path, config=collector.config
+        ):
+            self._ignored.add(collector.nodeid)
+            return pytest.CollectReport(collector.nodeid, "passed", None, [])
+        return None
 
     def pytest_collection_modifyitems(self, items):
         chosen = []
@@ -84,6 +95,8 @@ class Budget:
         say = terminalreporter.write_line
         if self._marked:
             say("Left out by marker: " + ", ".join(f"{count} {name}" for name, count in self._marked.most_common()))
+        if self._ignored:
+            say(f"Left out by their conftest: {' '.join(sorted(self._ignored))}")
         if self._unfinished:
             folders = Counter("/".join(each.split("/")[:2]) for each in sorted(self._unfinished))
             most = ", ".join(f"{name} ({count})" for name, count in folders.most_common(_FOLDERS_SHOWN))

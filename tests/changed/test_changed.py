@@ -40,12 +40,15 @@ def test_without_time_it_still_checks_and_runs_the_changed_files_and_names_the_r
     (tmp_path / "tests").mkdir()
     (tmp_path / "pyproject.toml").write_text("[tool.mypy]\nfiles = []\n")
     (tmp_path / "tests/test_user.py").write_text("# tests.test_new\ndef test_left_out(): pass\n")
+    (tmp_path / "tests/conftest.py").write_text("collect_ignore = ['test_extra.py']\n")
     for words in ("init", "add .", "-c user.name=test -c user.email=test@example.invalid commit -m start"):
         subprocess.run(["git", *words.split()], cwd=tmp_path, check=True, capture_output=True)
     (tmp_path / "tests/test_new.py").write_text("def test_one(): pass\ndef test_two(): undefined\n")
+    (tmp_path / "tests/test_extra.py").write_text("import not_installed\n")
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "tests.changed", "--seconds", "1e-9"]
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
     assert done.returncode == 1
-    for words in ("1 failed, 1 passed", "FAILED ruff", "1 of 2 affected files", "the change: tests/test_user.py"):
+    assert "conftest: tests/test_extra.py" in done.stdout
+    for words in ("1 failed, 1 passed", "FAILED ruff", "1 of 3 affected files", "the change: tests/test_user.py"):
         assert words in done.stdout
