@@ -159,3 +159,15 @@ async def test_an_owner_that_may_have_been_replaced_promises_no_lease(autojump_c
             lease_end_s = consumer.core.lease_end  # type: ignore[attr-defined]
             assert lease_end_s <= frozen_s + LEASE_S + 30.0
             assert message is not None
+
+
+async def test_received_messages_stay_hidden_when_the_owner_leaves_in_good_order(autojump_clock: Clock) -> None:
+    async with set_of_nodes(2, 1) as ([a, b], [worker]):
+        await a.queues.create("jobs")
+        await a.queues.publish("jobs", b"1")
+        (held,) = await worker.at(a).simple_consumer("jobs", "work").receive(invisible_s=600)
+        a.scope.cancel()
+        await b.until_owner()
+        consumer = worker.at(b).simple_consumer("jobs", "work")
+        assert await consumer.receive() == []
+        await consumer.ack(held)
