@@ -304,7 +304,7 @@ def test_a_table_gains_fields_and_its_files_still_merge(tmp_path):
     land({"c": 1, "gps": [{"x": 1}]}, False)
     wider = {"battery": 87, "c": 2, "gps": [{"y": 3, "x": 4}]}
     for refused in ((wider, False), ({"c": 1}, True), (wider | {"c": "warm"}, True)):
-        with pytest.raises(ConfigError, match="the column reading"):
+        with pytest.raises(ConfigError, match=r"the column reading .* 'struct<c long, gps array<struct<x long>>>'"):
             land(*refused)
     land(wider)
     table = land(wider)

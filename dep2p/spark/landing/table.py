@@ -16,7 +16,7 @@ from typing import Final
 
 from deltalake import CommitProperties, DeltaTable, Schema, Transaction
 from deltalake.exceptions import CommitFailedError, DeltaError
-from deltalake.schema import ArrayType, MapType, StructType
+from deltalake.schema import ArrayType, MapType, PrimitiveType, StructType
 from deltalake.transaction import AddAction, RemoveAction
 
 from dep2p.errors import ConfigError
@@ -95,9 +95,10 @@ class ReadingsTable:
             if field.name in present and present[field.name].to_json() == field.type.to_json():
                 continue
             if not (may_add_fields and _is_part_of(present.get(field.name), field.type)):
+                found = repr(_as_ddl(present[field.name])) if field.name in present else "missing"
                 raise ConfigError(
-                    f"the column {field.name} of the table {self.place} is {present.get(field.name, 'missing')}: give "
-                    "the table's schema, or start a new table. With --lenient, the schema may have further fields"
+                    f"the column {field.name} of the table {self.place} is {found}: give the table's schema, or start "
+                    "a new table. With --lenient, the schema may have further fields"
                 )
             if not _is_part_of(field.type, present[field.name]):
                 with self._explained():
@@ -216,6 +217,22 @@ def _is_part_of(part: object, whole: object) -> bool:
     if isinstance(part, MapType) and isinstance(whole, MapType):
         return _is_part_of(part.value_type, whole.value_type)
     return type(part) is type(whole) and part == whole
+
+
+def _as_ddl(kind: object) -> str:
+    """Spell a type as ``--schema`` takes it."""
+    if isinstance(kind, StructType):
+        fields = ", ".join(f"{_ddl_name(each.name)} {_as_ddl(each.type)}" for each in kind.fields)
+        return f"struct<{fields}>"
+    if isinstance(kind, ArrayType):
+        return f"array<{_as_ddl(kind.element_type)}>"
+    if isinstance(kind, MapType):
+        return f"map<{_as_ddl(kind.key_type)}, {_as_ddl(kind.value_type)}>"
+    return kind.type if isinstance(kind, PrimitiveType) else str(kind)
+
+
+def _ddl_name(name: str) -> str:
+    return name if name.isascii() and name.isidentifier() else "`" + name.replace("`", "``") + "`"
 
 
 def _position_file(transaction: int) -> str:
