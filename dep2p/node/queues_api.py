@@ -1,5 +1,6 @@
 """The durable queues of a node: those that it keeps for its own programs, for a realm, and those of other members."""
 
+import logging
 from pathlib import Path
 from typing import Protocol, Unpack
 
@@ -12,7 +13,7 @@ from dep2p.base.encoding.bodies import Payload, encode_with_options
 from dep2p.delivery.receipts import Receipt
 from dep2p.node.services import NodeServices, RealmServices
 from dep2p.protocols.queues.attributes import encode_options
-from dep2p.protocols.queues.hosts import HostedQueue, chosen_host
+from dep2p.protocols.queues.hosts import HostedQueue, chosen_host, found_second_warning
 from dep2p.protocols.queues.names import check_name
 from dep2p.protocols.queues.options import MessageOptions
 from dep2p.protocols.queues.wire.frames import WireMessage
@@ -92,7 +93,10 @@ class NodeQueues(LocalQueues):
         This node's own queue comes first, then that of the name's owner, even while the owner is down. Raises
         QueueNotFoundError, QueueExistsError when several members claim the name, NotInRealmError.
         """
-        return self.at(chosen_host(name, await self.hosts(name, realm=realm)).host, realm=realm)
+        found = chosen_host(name, await self.hosts(name, realm=realm))
+        if found.claim == "second":
+            logging.getLogger("dep2p.queues").warning("%s", found_second_warning(name))
+        return self.at(found.host, realm=realm)
 
     async def send(
         self,

@@ -49,6 +49,15 @@ def second_queue_warning(name: str, owner: str) -> str:
     )
 
 
+def found_second_warning(name: str) -> str:
+    """Return what a program is told when it finds this node's queue, and programs on other members find another."""
+    return (
+        f"queues.find({name!r}) returns this node's own queue, but another member owns the name. Workers there do not "
+        "share its channels, so with copies of a capture each job is done twice. To share the work, call queues.at "
+        "with the owner, which `dep2p queue ls --realm REALM` shows. To use this node's queue, call queues.of"
+    )
+
+
 def chosen_host(name: str, found: Sequence[HostedQueue]) -> HostedQueue:
     """Return the queue that a name means: this node's own, else the owner's. In a failover group, a node that is up.
 

@@ -20,6 +20,17 @@ async def test_a_second_queue_warns_at_each_start_unless_it_is_a_copy(autojump_c
             await trio.sleep(6)
 
 
+async def test_find_warns_at_a_second_copy_whose_workers_would_repeat_the_jobs(autojump_clock, caplog):
+    async with two_clients() as (owner, other):
+        for client in (owner, other):
+            await client.queues.of("team").create("orders", {"capture": "shop.>"})
+            await trio.sleep(6)
+        await owner.queues.find("orders")
+        assert "queues.find" not in caplog.text
+        await other.queues.find("orders")
+        assert "each job is done twice" in caplog.text
+
+
 async def found(client, _queues):
     return (await (await client.queues.find("orders")).simple_consumer("orders", "work").receive())[0]
 
