@@ -384,7 +384,8 @@ class DeliveryTopics:
         may_find_readers = audience.is_provisional and self._pubsub.hubs.is_leaf and self._log.unaddressed.is_awaited
         if not (counted or audience.groups or may_find_readers):
             raise NoPeersSubscribedError(
-                f"no peer to acknowledge {topic!r}: none is subscribed now. Wait for one, or name critical_peers"
+                f"no peer to acknowledge {topic!r}: none is subscribed now. Wait for one, name critical_peers, "
+                "or capture the topic with `dep2p queue create --capture`"
             )
         for peer in audience.named:
             if self._rights.lacks(peer, RightKind.SUBSCRIBE, topic):

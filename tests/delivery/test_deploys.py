@@ -178,3 +178,15 @@ async def test_the_gap_of_a_late_program_outlasts_another_reboot(fleet):
         await trio.sleep(70)
     async with fleet.running("r") as node, program(node, "slow.py", 3) as slow:
         assert await read(slow, 5) == [Lagged(len(SENT))]
+
+
+@in_a_fleet
+async def test_a_program_that_ends_long_before_its_node_gets_the_messages_of_the_downtime(fleet):
+    async with fleet.running("r") as node:
+        async with program(node, "quick.py", 1):
+            await trio.sleep(5)
+        await trio.sleep(40)  # while another program drains
+    await trio.sleep(30)
+    await publish(fleet, SENT)
+    async with fleet.running("r") as node, program(node, "quick.py", 2) as messages:
+        assert await read(messages, 20) == SENT

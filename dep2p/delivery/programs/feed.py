@@ -147,6 +147,11 @@ class ProgramFeed:
         """Whether a topic has such a seat."""
         return any(each.state is SeatState.RETURNING for log in self._table.logs_of(topic) for each in log.seats)
 
+    def left_filters(self) -> list[tuple[str, float]]:
+        """Return the filter and the end of each seat that waits for the next process of its script."""
+        seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.owner.process)
+        return [(each.log.filter, each.until_s) for each in seats if each.state in (SeatState.CLOSING, SeatState.LEFT)]
+
     def may_be_restarting(self, topic: str) -> bool:
         """See `ProgramSeats.expects`."""
         return self._seats.expects(topic)

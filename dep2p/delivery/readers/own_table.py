@@ -91,7 +91,11 @@ class OwnTable:
         return self._known.directory.get(self._known.own).table.rows
 
     def _update(self, running: Iterable[ReaderRow]) -> None:
-        awaited = () if self._joined.outcomes is None else self._joined.outcomes.awaited_filters()
+        awaited: list[str] = []
+        if (programs := self._joined.outcomes) is not None:
+            awaited = programs.awaited_filters()
+            for name, until_s in programs.left_filters():
+                self._rows.keep_closed(ReaderRow(name), until_s)
         rows = self._rows.update(running, trio.current_time(), {ReaderRow(each) for each in awaited})
         if rows != self._declared:
             self._known.declare(rows)

@@ -50,6 +50,11 @@ class OwnRows:
         ]
         return tuple(sorted(islice(rows, ROWS_MAX)))
 
+    def keep_closed(self, row: ReaderRow, until_s: float) -> None:
+        """Let a closed row last as long as its seat: a machine's programs may drain for long before its node stops."""
+        if row in self._closed_until_s:
+            self._closed_until_s[row] = max(self._closed_until_s[row], until_s)
+
     def next_change_s(self) -> float:
         """Return when a row ends by itself."""
         returning_s = self._returning_until_s if self._returning else math.inf
