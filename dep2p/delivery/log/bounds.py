@@ -15,6 +15,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.log.entry import LogEntry
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import (
+    CLIENT_LANE,
     PRECAUTION_LANE,
     is_of_author,
 )
@@ -43,6 +44,8 @@ class LogBounds:
         self._journal = context.journal
         self._is_durable = context.journal.is_durable
         self._is_connected = is_connected
+        self.captures_of: Callable[[PeerId], int] = lambda _peer: 0
+        """How many captures a member has."""
         self._bytes_max = limits.delivery_disk_bytes_max if self._is_durable else 2 * limits.delivery_queue_bytes_max
         self._limits_all_items = limits.delivery_queue_items_max != usual.delivery_queue_items_max
         self._limits_all_bytes = limits.delivery_queue_bytes_max != usual.delivery_queue_bytes_max
@@ -140,6 +143,9 @@ class LogBounds:
             return False
         # Messages for a missing program leave as much room again for the member's other programs.
         times = 2 if lane.receiver.waiting_for_programs and not lane.receiver.is_waiting_for_program(name) else 1
+        if lane.lane == CLIENT_LANE and (self._limits_all_items or self._limits_all_bytes):
+            # It serves all captures of its member, and the limits are for one reader.
+            times *= max(1, self.captures_of(lane.peer))
         held = min(lane.held_for_neighbours(name), self._context.limits.delivery_queue_items_max)
         return self._exceeds_limits(lane, 1 - held, size_bytes, ttl_s, times)
 
