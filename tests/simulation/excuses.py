@@ -564,10 +564,24 @@ class Excuses:
         reader = self._actors[got.who]
         faults = self._during(got.at_s - HEALING_S, interruption.at_s + NEWS_S)
         if interruption.detail == EXITED:
+            if self._has_outlived_daemon(got):
+                return False
             return not self.paths.is_broken(machines, got.at_s, interruption.at_s + NEWS_S)
         if "clean-restart" not in self._rules or reader.kind == "session" or len(faults) != 1:
             return False
         return faults[0].step.kind == "stop" and got.at_s < faults[0].began_s
+
+    def _has_outlived_daemon(self, got):
+        """Whether a program finishes a message of a daemon that has stopped while it hung.
+
+        If it then exits, the next daemon never meets it, and sees the same as if it had died without finishing.
+        """
+        machine = self._actors[got.who].machine
+        return any(
+            hung.step.actor == got.who and stop.step.machine == machine
+            for hung in self._during(got.at_s, got.at_s, ["stuck"])
+            for stop in self._during(hung.began_s, got.at_s, ["stop", "kill"])
+        )
 
     def _holders(self, sender, group):
         """Return the machines to which a sender may give a message for an absent reader."""

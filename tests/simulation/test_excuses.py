@@ -23,6 +23,7 @@ STATED = {
         "what a reader had not confirmed when it or its node crashed, and what a restored backup holds",
         "moves to another site before the two sites have told each other can get a message at both",
     ],
+    "_has_outlived_daemon": ["if its reader, or the reader's node, ended before confirming it"],
     "_crashed_while_full": ["A site that crashes while its disk is full can also repeat an MQTT message"],
     "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
     "was_unconfirmed": ["messages whose confirmation never reached their author"],
