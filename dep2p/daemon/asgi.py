@@ -73,5 +73,7 @@ class HttpResponse:
         await send({"type": "http.response.body", "body": self._body})
 
 
+WAS_CANCELLED = "dep2p.was_cancelled"
+"""The scope extension of a control link that says whether the client has ended the call on purpose."""
 SEND_NOW = "dep2p.send_now"
 """The scope extension of a control link that sends a piece of an answer at once. It returns False if it must wait."""

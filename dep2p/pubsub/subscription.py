@@ -61,8 +61,8 @@ class SubscriptionSeat(MessageOutcomes, Protocol):
         """Note that a gap leaves the buffer. Returns what to call when the program has read it, if that matters."""
         ...
 
-    def leave(self) -> None:
-        """Note that the program finishes no more messages."""
+    def leave(self, *, is_cut: bool) -> None:
+        """Note that the program finishes no more messages. See `Unconfirmed.is_cut`."""
 
 
 class SubscriptionTrace(Protocol):
@@ -164,7 +164,7 @@ class Subscription(BaseSubscription):
             self._finish_batch()
         self.close()
         if self._seat is not None:
-            self._seat.leave()
+            self._seat.leave(is_cut=self._unconfirmed is not None and self._unconfirmed.is_cut)
         if self._unconfirmed is not None:
             self._unconfirmed.return_all()
         for item in (*self._given.values(), *self._given_batch, *self._items):

@@ -46,6 +46,8 @@ class Unconfirmed:
         self.outcomes: MessageOutcomes = outcomes
         self._ids: deque[bytes] = deque()
         self._passed = 0
+        self.is_cut: bool = False
+        """Whether the feed has ended against its program's will, so that the program will open it again."""
         self.gaps_passed: int = 0
         """How many gaps of reliable messages were passed on."""
         self._gaps: deque[tuple[int, Callable[[], None]]] = deque(maxlen=_AWAITED_MAX)

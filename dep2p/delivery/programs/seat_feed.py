@@ -207,6 +207,7 @@ class SeatFeed:
         if self._release(message_id):
             self.add_gap(1)
 
-    def leave(self) -> None:
+    def leave(self, *, is_cut: bool) -> None:
         """See `SubscriptionSeat`."""
+        self.seat.is_cut = is_cut
         self._keeper.leave(self)

@@ -22,6 +22,8 @@ class SeatChoice(Struct, Generic[C], frozen=True):
 def choose_seat(log: FilterLog[C], owner: SeatOwner) -> SeatChoice[C]:
     """Prefer the seats of this run: a program that subscribes twice must not take the messages of another."""
     left = [each for each in log.seats if each.state is SeatState.LEFT and each.owner.name == owner.name]
+    if owner.process and (cut := [each for each in left if each.owner == owner and each.is_cut]):
+        return SeatChoice(among=cut)
     for each in left:
         if each.owner == owner:
             return SeatChoice(replaced=each)

@@ -94,6 +94,8 @@ class Seat(Generic[C]):
         self.state: SeatState = SeatState.RETURNING
         self.until_s: float = math.inf
         """When it is dropped, unless a subscription takes it."""
+        self.is_cut: bool = False
+        """Whether its subscription has ended by accident, so that the same process may take it again."""
         self.began_s: float = -math.inf
         """When the first of the subscriptions that have had it began, if that was in this run."""
         self.since: int = position.first

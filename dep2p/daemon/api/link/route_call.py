@@ -8,7 +8,7 @@ import msgspec
 import trio
 
 from dep2p.api.control.link import RouteAnswer, RouteOp
-from dep2p.daemon.asgi import SEND_NOW, ASGIApp, Message, Scope
+from dep2p.daemon.asgi import SEND_NOW, WAS_CANCELLED, ASGIApp, Message, Scope
 from dep2p.daemon.http.connection import PIECES_WRITTEN
 from dep2p.errors import ProtocolError
 from dep2p.protocols.control_link.opening import PIECE_BYTES_MAX
@@ -46,6 +46,7 @@ class RouteCall:
     """One call: the body from the client and the answer to it, each with its credit."""
 
     def __init__(self, output: CallOutput, op: RouteOp, window_bytes: int, stall_timeout_s: float) -> None:
+        self.was_cancelled: bool = False
         self._output = output
         self._window_bytes = window_bytes
         self._stall_timeout_s = stall_timeout_s
@@ -83,7 +84,11 @@ class RouteCall:
             "raw_path": path,
             "query_string": query,
             "headers": headers,
-            "extensions": {PIECES_WRITTEN: lambda: self._pieces_written, SEND_NOW: self._send_now},
+            "extensions": {
+                PIECES_WRITTEN: lambda: self._pieces_written,
+                SEND_NOW: self._send_now,
+                WAS_CANCELLED: lambda: self.was_cancelled,
+            },
         }
 
     def take(self, kind: int, payload: bytes) -> None:

@@ -448,6 +448,8 @@ class ControlLink:
         if call is None:
             return  # the call ended while this frame was in flight
         if frame.type == FrameType.CANCEL:
+            if call.route is not None:
+                call.route.was_cancelled = True
             self._forget(call)
             call.cancel()
         elif call.route is not None:

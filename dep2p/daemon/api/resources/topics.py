@@ -19,7 +19,7 @@ from dep2p.base.seams import entropy
 from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
 from dep2p.daemon.api.resources.server_sent_events import TOPIC_EVENTS, topic_event
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect, feed_head
-from dep2p.daemon.asgi import SEND_NOW, Receive, Scope, Send
+from dep2p.daemon.asgi import SEND_NOW, WAS_CANCELLED, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import NodeInterface, TopicInterface, TopicMessages
 from dep2p.daemon.problems import Problem, problem_of, problem_response
@@ -270,6 +270,7 @@ class TopicLines:
         self._id = entropy.token_hex(8)
         self._last = b""
         self._send_now: Callable[[bytes], bool] | None = None
+        self._was_cancelled: Callable[[], bool] | None = None
         self._started = False
         self._is_complete = False
         self._handing_over = trio.CancelScope()
@@ -277,6 +278,7 @@ class TopicLines:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._send_now = scope.get("extensions", {}).get(SEND_NOW)
+        self._was_cancelled = scope.get("extensions", {}).get(WAS_CANCELLED)
         try:
             await self._serve(receive, send)
         except Exception as error:
@@ -296,7 +298,12 @@ class TopicLines:
                     self._table.unconfirmed[self._id] = messages.pass_on()
                     if isinstance(messages, HistorySubscription):
                         self._table.histories[self._id] = messages
-                await self._send_all(messages, ending, receive, send)
+                try:
+                    await self._send_all(messages, ending, receive, send)
+                finally:
+                    if reading.confirms and self._was_cancelled is not None:
+                        is_on_purpose = self._was_cancelled() or ending.is_withdrawn
+                        self._table.unconfirmed[self._id].is_cut = not is_on_purpose
         finally:
             self._table.unconfirmed.pop(self._id, None)
             self._table.histories.pop(self._id, None)
