@@ -140,10 +140,7 @@ class FileSalvage:
         """Put the copy in the place of the closed file. Raises StoreError."""
         path = self._path
         if self._has_unreadable:
-            aside = path.with_name(f"{path.name}.damaged-{time.time_ns() // 1_000_000}")
-            with contextlib.suppress(OSError):  # a file system without links
-                os.link(path, aside)
-                _logger.error("%s is the damaged file: delete it, unless you want to try `sqlite3 .recover`", aside)
+            _keep_damaged(path)
         try:
             log_of(path).unlink(missing_ok=True)
             sync_directory(path.parent)  # the old log must never meet the new file
@@ -196,3 +193,19 @@ def _copy_table(db: sqlite3.Connection, new: sqlite3.Connection, name: str) -> N
     check_table(db, name)
     rows = db.execute(f'select * from "{name}"')
     new.executemany(f'insert into "{name}" values({",".join("?" * len(rows.description))})', rows)
+
+
+def _keep_damaged(path: Path) -> None:
+    aside = path.with_name(f"{path.name}.damaged-{time.time_ns() // 1_000_000}")
+    try:
+        try:
+            os.link(path, aside)
+        except OSError:  # a file system without links
+            aside.touch(0o600)
+            shutil.copyfile(path, aside)
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            aside.unlink()
+        _logger.error("the damaged %s could not be kept beside its repaired copy: %s", path, error)
+    else:
+        _logger.error("%s is the damaged file: delete it, unless you want to try `sqlite3 .recover`", aside)
