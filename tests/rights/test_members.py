@@ -18,6 +18,7 @@ from dep2p import (
 )
 from dep2p.api.control.vitals import VITALS_NAME
 from dep2p.daemon.mqtt.links import LINK_NAME
+from dep2p.delivery.jobs.offers import OFFER_REQUEST
 from dep2p.gossipsub.events import RpcReceived
 from dep2p.gossipsub.rpc import Rpc
 from dep2p.protocols.capture.wire import HISTORY_REQUEST
@@ -43,6 +44,7 @@ async def test_a_denied_request_names_the_right_and_shows_no_handler(autojump_cl
     assert REQUESTS_OF_EVERY_MEMBER == (
         ANSWER_NAME,
         HISTORY_REQUEST,
+        OFFER_REQUEST,
         LINK_NAME,
         NETWORK_NAME,
         PUBLISHED_NAME,
