@@ -22,6 +22,7 @@ from dep2p.api.control.encoding import PACKED, ItemSplitter, LineSplitter, field
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError, error_from_problem, unexpected_answer
 from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, ReliablePublishOp, RouteAnswer, RouteOp
 from dep2p.api.control.replies import DaemonStatus
+from dep2p.base.seams import time
 from dep2p.client.background import runs_in_trio
 from dep2p.client.link.address import DaemonAddress
 from dep2p.client.link.diagnosis import member_refusal, unreachable
@@ -681,7 +682,8 @@ def _problem(status: int, content: bytes) -> Exception:
     return error_from_problem(problem, status)
 
 
-_PROCESS: Final = os.urandom(4).hex()
+_PROCESS: Final = f"{time.time_ns() % 2**32:08x}"
+"""From the clock, because an import must not draw from the random numbers of a seeded test."""
 
 
 def _command_marks() -> str:

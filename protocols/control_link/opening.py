@@ -14,7 +14,7 @@ LINK_PATH: Final = "/v1/link"
 MEMBER_LINK_PATH: Final = "/v1/member-link"
 """Asks for a link to another member. An older daemon would ignore a mere header, and carry the calls out itself."""
 PROCESS_HEADER: Final = "dep2p-process"
-"""Tells apart the processes of a client that have the same id, as they do in containers. After a random word,
+"""Tells apart the processes of a client that have the same id, as they do in containers. After that word,
 it may have marks that stay the same when the same command runs again."""
 MEMBER_TOKEN_HEADER: Final = "dep2p-member-token"
 CONTROL_STREAM: Final = "$dep2p/control"
