@@ -255,7 +255,7 @@ def test_what_expires_for_a_capture_and_is_fetched_later_is_no_loss_and_does_not
     readers = Actor("a", "capture", 1, "topic0"), Actor("b", "capture", 2, "topic0"), Actor("c", "program", 2, "topic1")
     steps = Step(1, "stop", 2, lasts_s=80), Step(5, "send", 0, "s", count=5), Step(5, "send", 0, "plain", count=1)
     report = _checked(Plan(0, "lan", 3, senders=senders, readers=readers, steps=steps), tmp_path)
-    assert (report.figures["delivery"]["lost"], report.findings[0].evidence["lost"]) == (5, 1)
+    assert (report.figures["delivery"]["lost"], report.findings[0].evidence["lost"]) == (0, 1)
 
 
 @pytest.mark.long
