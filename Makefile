@@ -59,12 +59,13 @@ test-dependencies: setup services  ## a smoke test on the lowest and on the newe
 	for end in lowest newest; do packaging/range_venv.sh $$end && packaging/smoke.sh build/dependencies/$$end || exit; done
 	packaging/spark_versions.sh
 
+# With a larger young generation, pyright spends less time on garbage collection.
 check: setup  ## ruff, mypy --strict, pyright, import-linter
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
 	.venv/bin/mypy
 	.venv/bin/lint-imports --no-cache
-	.venv/bin/pyright
+	NODE_OPTIONS="--max-semi-space-size=128 $$NODE_OPTIONS" .venv/bin/pyright
 
 quick: setup  ## all fast tests
 	$(PYTEST) -n 2 --dist worksteal -m "not real and not interop and not fuzz and not spark and not long"

@@ -187,7 +187,7 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
         if "pyspark.*" in override["module"]
         for module in override["module"]
     }
-    ignored = {found for pattern in tools["pyright"]["ignore"] for found in ROOT.glob(pattern)}
+    ignored = {ROOT / each for each in tools["pyright"]["exclude"]}
     ignored |= {found.resolve() for found in ignored}
     locked = {
         name.lower() for name in re.findall(r"^([\w.-]+)==", (ROOT / "requirements.lock").read_text(), re.MULTILINE)
@@ -201,7 +201,7 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
         if packages & optional and not path.is_relative_to(ROOT / "tests"):
             inside = [path, *path.parents]
             assert any(place in ignored for place in inside), (
-                f"{path} imports {packages & optional}: pyright's `ignore`"
+                f"{path} imports {packages & optional}: pyright's `exclude`"
             )
         for package in packages - optional - sys.stdlib_module_names - {"annotationlib"}:  # since Python 3.14
             brought = {re.sub("[._]", "-", name).lower() for name in distributions.get(package, [])}
