@@ -2,7 +2,9 @@
 
 import os
 
+IS_FULL_RUN = "DEP2P_TEST_SEED" in os.environ
+
 
 def examples(in_full):
     """Return the number of examples that Hypothesis tries in this run."""
-    return in_full if "DEP2P_TEST_SEED" in os.environ else max(5, in_full // 4)
+    return in_full if IS_FULL_RUN else max(5, in_full // 4)

@@ -1,7 +1,8 @@
 """Makes a fast test take the same course in each run. Its name and `DEP2P_TEST_SEED` decide which.
 
 The seed gives dep2p's randomness. While a jumping clock runs, it also gives the order of tasks, dep2p's clocks follow
-the virtual one, and blocking work runs in the event loop.
+the virtual one, and blocking work runs in the event loop. `make test` then uses the fast loop, and `make test-long`
+uses trio's own.
 """
 
 import contextlib
@@ -14,8 +15,11 @@ from unittest.mock import patch
 import trio
 import trio.testing
 
+from bench.harness.virtual_time import verifying_once
 from dep2p.base.seams import entropy, threads
 from dep2p.testing.virtual_time import VirtualClocks, virtual_seams
+from tests.effort import IS_FULL_RUN
+from tests.fast_loop import fast_loop
 
 RUN_SEED = os.environ.get("DEP2P_TEST_SEED", "0")
 
@@ -53,13 +57,18 @@ def seeded_runs(name, *, keeps_threads):
 
     def start_seeded(clock):
         start_clock(clock)
-        if clock.autojump_threshold == math.inf or threads.inline is not None:  # `run_seeded` has its own seed
+        if clock.autojump_threshold == math.inf:
+            return
+        undo.enter_context(verifying_once())
+        if not IS_FULL_RUN and not keeps_threads:
+            undo.enter_context(fast_loop())
+        trio.lowlevel.add_instrument(_AfterRun(undo.close))
+        if threads.inline is not None:  # `run_seeded` has its own seed
             return
         clocks = VirtualClocks()
         clocks.loop = clock
         undo.enter_context(virtual_seams(seed_of(name), clocks))
         threads.replace(None if keeps_threads else _work_at_once)
-        trio.lowlevel.add_instrument(_AfterRun(undo.close))
 
     with contextlib.ExitStack() as undo, patch.object(trio.testing.MockClock, "start_clock", start_seeded):
         yield

@@ -2,7 +2,8 @@
 
 import os
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, TypeVar
@@ -15,17 +16,20 @@ from dep2p.testing.virtual_time import VirtualClocks, run_with_clocks
 T = TypeVar("T")
 _MEMORY_DISK: Final = "/dev/shm"
 _verify_once: Final = lru_cache(4_096)(nacl.bindings.crypto_sign_open)
-"""All nodes check the same signatures, and again at each start."""
+
+
+@contextmanager
+def verifying_once() -> Generator[None, None, None]:
+    """Remember good signatures. All nodes check the same ones, and again at each start."""
+    try:
+        with patch("nacl.bindings.crypto_sign_open", _verify_once):
+            yield
+    finally:
+        _verify_once.cache_clear()
 
 
 def run_in_folder(main: Callable[[Path], Awaitable[T]], seed: int, clocks: VirtualClocks) -> T:
     """Run ``main`` in virtual time, and pass it a folder for the nodes' files, in memory where possible."""
     parent = _MEMORY_DISK if os.access(_MEMORY_DISK, os.W_OK) else None
-    with (
-        tempfile.TemporaryDirectory(prefix="dep2p-virtual-", dir=parent) as root,
-        patch("nacl.bindings.crypto_sign_open", _verify_once),
-    ):
-        try:
-            return run_with_clocks(lambda: main(Path(root)), seed, clocks)
-        finally:
-            _verify_once.cache_clear()
+    with tempfile.TemporaryDirectory(prefix="dep2p-virtual-", dir=parent) as root, verifying_once():
+        return run_with_clocks(lambda: main(Path(root)), seed, clocks)

@@ -30,7 +30,8 @@ def seeded_task_order(seed: int) -> Generator[None, None, None]:
             nonlocal collected
             if collected is not None:
                 return cancel(*arguments)
-            tasks = collected = list[object]()
+            tasks: list[object] = []
+            collected = tasks
             try:
                 return cancel(*arguments)
             finally:

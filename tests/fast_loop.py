@@ -16,6 +16,8 @@ from trio._core import _run as core
 _CONTEXT = core.GLOBAL_RUN_CONTEXT
 _SUCCEEDED = trio.lowlevel.Abort.SUCCEEDED
 _sleep_until = trio.sleep_until
+_running_time = trio.testing.MockClock.current_time
+_poll = core.TheIOManager.get_events
 
 
 class _Alarm:
@@ -35,7 +37,7 @@ class _Alarm:
 
 async def _cheap_sleep_until(deadline):
     task = _CONTEXT.task
-    if not task._runner.clock._virtual_base < deadline < inf:
+    if not task._runner.clock.current_time() < deadline < inf:
         return await _sleep_until(deadline)
     alarm, deadlines = _Alarm(), task._runner.deadlines
     alarm.task, alarm._registered_deadline = task, deadline
@@ -76,9 +78,21 @@ def _attach(status):
             status.recalculate()
 
 
+def _now(clock):
+    return _running_time(clock) if clock._rate else clock._virtual_base
+
+
 def _jump(clock):
-    if 0 < (seconds := _CONTEXT.runner.deadlines.next_deadline() - clock._virtual_base) < inf:
+    if 0 < (seconds := _CONTEXT.runner.deadlines.next_deadline() - _now(clock)) < inf:
         clock._virtual_base += seconds
+
+
+def _get_events(manager, timeout):
+    """Ask the system only if something can have happened. One descriptor is trio's own, for calls from threads."""
+    calls = _CONTEXT.runner.entry_queue
+    if timeout or calls.queue or calls.idempotent_queue or len(manager._registered) > 1:
+        return _poll(manager, timeout)
+    return ()
 
 
 class _Hooks(dict):
@@ -95,20 +109,16 @@ class _Hooks(dict):
 
 @contextlib.contextmanager
 def fast_loop():
-    """For one run of trio without sockets or threads, on a clock that only jumps."""
-    poll = core.TheIOManager.get_events
-
-    def get_events(manager, timeout):
-        calls = _CONTEXT.runner.entry_queue
-        return poll(manager, timeout) if timeout or calls.queue or calls.idempotent_queue else ()
-
+    """For one run of trio on a jumping clock. Enter it before the run, or when its clock starts."""
+    if runner := getattr(_CONTEXT, "runner", None):
+        runner.instruments = _Hooks(runner.instruments["_all"])
     with (
         patch("trio.sleep_until", _cheap_sleep_until),
         patch("trio._timeouts.sleep_until", _cheap_sleep_until),
         patch.object(core, "Instruments", _Hooks),
-        patch.object(core.TheIOManager, "get_events", get_events),
+        patch.object(core.TheIOManager, "get_events", _get_events),
         patch.object(core.CancelStatus, "__attrs_post_init__", _attach),
         patch.object(core.CancelScope, "_might_change_registered_deadline", lambda scope: _DeadlineChange(scope)),
-        patch.multiple(trio.testing.MockClock, current_time=lambda clock: clock._virtual_base, _autojump=_jump),
+        patch.multiple(trio.testing.MockClock, current_time=_now, _autojump=_jump),
     ):
         yield

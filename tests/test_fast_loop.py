@@ -1,12 +1,13 @@
-"""A new version of trio must not make the simulation's loop differ from its own."""
+"""A new version of trio must not make the fast loop differ from its own."""
 
 import math
 from random import Random
 
+import pytest
 import trio
 import trio.testing
 
-from tests.simulation.fast_loop import fast_loop
+from tests.fast_loop import fast_loop
 
 
 async def sleep_under_timeouts():
@@ -28,6 +29,7 @@ async def sleep_under_timeouts():
     return ends
 
 
+@pytest.mark.threads  # or both runs would get the fast loop
 def test_tasks_wake_and_are_cancelled_as_in_trios_own_loop():
     expected = trio.run(sleep_under_timeouts, clock=trio.testing.MockClock(autojump_threshold=0))
     with fast_loop():
