@@ -1,5 +1,6 @@
 """For every test: its seed, which Node.js the js peers run on, and that a child can be interrupted."""
 
+import contextlib
 import gc
 import importlib.util
 import os
@@ -14,8 +15,10 @@ from hypothesis import HealthCheck, settings
 
 from dep2p.base.concurrency.imports import lasting_objects
 from tests.durations import record_durations
-from tests.effort import examples
+from tests.effort import IS_FULL_RUN, examples
+from tests.forks.popen import without_forks
 from tests.jumping_clock import waiting_for_threads
+from tests.memory_disk import folder_in_memory, has_memory_disk
 from tests.seeding import RUN_SEED, seeded_entropy, seeded_runs
 
 
@@ -56,6 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers", "long_except(*ids): `make test` runs these cases of a matrix; the rest is `long`"
     )
     config.addinivalue_line("markers", "threads: keeps real threads on virtual time, so its seed does not decide all")
+    config.addinivalue_line("markers", "unforked: each daemon and command is a new interpreter")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -67,18 +71,25 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    marks = {each.name for each in item.iter_markers()}
-    if marks & {"real", "interop", "spark", "fuzz"}:
+    marks = _marks_of(item)
+    with contextlib.ExitStack() as stack:
+        if "unforked" in marks:
+            stack.enter_context(without_forks())
+        if not marks & {"real", "interop", "spark", "fuzz"}:
+            stack.enter_context(seeded_entropy(item.nodeid))
+            stack.enter_context(seeded_runs(item.nodeid, keeps_threads="threads" in marks))
         return (yield)
-    with seeded_entropy(item.nodeid), seeded_runs(item.nodeid, keeps_threads="threads" in marks):
-        return (yield)
+
+
+def _marks_of(item: pytest.Item) -> set[str]:
+    return {each.name for each in item.iter_markers()}
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if not hasattr(terminalreporter.config, "workerinput"):
         stats = terminalreporter.stats
         record_durations(terminalreporter.config, [*stats.get("passed", ()), *stats.get("", ())])  # "" has the set-ups
-    if "DEP2P_TEST_SEED" in os.environ:
+    if IS_FULL_RUN:
         terminalreporter.write_line(f"To repeat this run, set DEP2P_TEST_SEED={RUN_SEED}")
 
 
@@ -99,6 +110,19 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """A timeout only ends a test that hangs. A long one can need the usual two minutes for its work."""
     if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):
         item.add_marker(pytest.mark.timeout(900))
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """In memory, except for real processes and in full runs. With `--basetemp`, it is on disk and stays."""
+    is_on_disk = IS_FULL_RUN or any(
+        str(each).startswith("--basetemp") for each in request.config.invocation_params.args
+    )
+    if is_on_disk or _marks_of(request.node) & {"real", "interop"} or not has_memory_disk():
+        yield request.getfixturevalue("tmp_path")
+    else:
+        with folder_in_memory() as folder:
+            yield folder
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from typing import Any, Self
 
 import pytest
 
-from tests.cli.forked import run_forked
+from tests.forks.popen import ForkedPopen, run_forked
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -55,7 +55,7 @@ class Person:
 
     def start(self, *options: str) -> None:
         with (self.directory / "daemon.log").open("ab") as log:
-            self.daemon = subprocess.Popen(
+            self.daemon = ForkedPopen(
                 [*self.machine, *self.program, "daemon", "--listen", self.listen, *options],
                 env=self.environment, stdout=log, stderr=log,
             )  # fmt: skip
@@ -77,17 +77,7 @@ class Person:
         self.daemon.wait(WAIT_S)
 
     def run(self, *words: str, expect: int | None = 0, data: str | None = None) -> "subprocess.CompletedProcess[str]":
-        if data is None and self.program == DEP2P:
-            done = run_forked(words, self.environment, WAIT_S)
-        else:
-            done = subprocess.run(
-                [*self.program, *words],
-                env=self.environment,
-                capture_output=True,
-                text=True,
-                input=data,
-                timeout=WAIT_S,
-            )
+        done = run_forked([*self.program, *words], env=self.environment, data=data, timeout_s=WAIT_S)
         assert expect is None or done.returncode == expect, (words, done.returncode, done.stdout, done.stderr)
         return done
 
@@ -96,7 +86,7 @@ class Person:
 
     def background(self, *words: str) -> "subprocess.Popen[str]":
         """A command that waits for others; returns when it is registered."""
-        child = subprocess.Popen(
+        child = ForkedPopen(
             [*self.program, *words], env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
         self.children.append(child)

@@ -13,6 +13,8 @@ from typing import Any
 
 import httpx
 
+from tests.forks.popen import ForkedPopen
+
 START_TIMEOUT_S = 30.0
 
 
@@ -26,7 +28,7 @@ class DaemonProcess:
         if not any(argument.startswith(("--listen", "node.listen=", "--set=node.listen=")) for argument in arguments):
             command += ["--listen", "/ip4/127.0.0.1/tcp/0"]
         environ = {name: value for name, value in os.environ.items() if not name.startswith(("DEP2P_", "NOTIFY_"))}
-        self.process = subprocess.Popen(
+        self.process = ForkedPopen(
             [*command, *arguments], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, env=environ | (env or {})
         )
 

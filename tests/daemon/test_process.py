@@ -28,6 +28,7 @@ pytestmark = pytest.mark.real
 Start = Callable[..., DaemonProcess]
 
 
+@pytest.mark.unforked
 def test_start_serve_and_stop(data_dir: Path, start: Start) -> None:
     daemon = start(data_dir).wait_ready()
     status = daemon.get("/v1/status")
@@ -103,6 +104,7 @@ def test_shutdown_by_the_api(data_dir: Path, start: Start) -> None:
     assert daemon.process.wait(20) == 0
 
 
+@pytest.mark.unforked
 def test_kill_9_and_restart_keeps_identity_and_realms(data_dir: Path, start: Start) -> None:
     realm = Realm.generate("team")
     first = start(data_dir).wait_ready()
@@ -147,6 +149,7 @@ def test_sigterm_finishes_what_is_in_flight_and_refuses_the_rest(data_dir: Path,
 
 
 @pytest.mark.long
+@pytest.mark.unforked
 def test_a_second_signal_stops_at_once(data_dir: Path, start: Start) -> None:
     ann, bob = two_members(data_dir, start)
     with bob.http() as client, client.stream("POST", "/v1/replies", json={"name": "never"}) as requests:
@@ -227,6 +230,7 @@ def test_a_damaged_realm_file_stops_no_other_realm(data_dir: Path, start: Start)
     assert "bad.realm" in status["problems"][0]
 
 
+@pytest.mark.unforked
 def test_a_full_disk_at_the_start(data_dir: Path, start: Start) -> None:
     full_disk_daemon = (
         "import resource, runpy, signal, sys\n"
@@ -308,6 +312,7 @@ def test_a_key_file_elsewhere_is_used(data_dir: Path, start: Start) -> None:
     assert daemon.get("/v1/status")["peer_id"] == identity.peer_id
 
 
+@pytest.mark.unforked
 def test_open_files_are_raised_to_the_hard_limit(data_dir: Path, start: Start) -> None:
     daemon = start(data_dir).wait_ready()
     limits = Path(f"/proc/{daemon.pid}/limits").read_text()

@@ -25,6 +25,7 @@ from dep2p.host.interface import ByteStream, HostEvent, PeerConnected
 from dep2p.host.noise.session import NoiseSession, NoiseTransport
 from dep2p.host.yamux.connection import YamuxConnection
 from dep2p.identity import Identity
+from tests.forks.popen import ForkedPopen
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 
@@ -128,8 +129,11 @@ class PeerProcess:
     """A host in a process of its own that serves /echo/1 and prints its address."""
 
     def __init__(self, *arguments: str) -> None:
-        self.process = subprocess.Popen(
-            [sys.executable, str(PEER_PROCESS), *arguments], stdout=subprocess.PIPE, text=True, env=dict(os.environ)
+        self.process = ForkedPopen(
+            [sys.executable, "-P", str(PEER_PROCESS), *arguments],
+            stdout=subprocess.PIPE,
+            text=True,
+            env=dict(os.environ),
         )
         assert self.process.stdout is not None
         self.addr = self.process.stdout.readline().strip()

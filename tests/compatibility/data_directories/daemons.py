@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 
 from bench.history import shifted
+from tests.forks.popen import ForkedPopen, run_forked
 
 DEP2P = str(Path(sys.executable).with_name("dep2p"))
 ENVIRONMENT = {k: v for k, v in os.environ.items() if not k.startswith(("DEP2P_", "XDG_"))}
@@ -33,7 +34,7 @@ class Refused(Exception):
 class Daemon:
     def __init__(self, root, name):
         self.root, self.name, self.process = root, name, None
-        self._program = [DEP2P]
+        self._program = [sys.executable, "-P", DEP2P]
 
     def start_soon_after(self, archive):
         return self.soon_after(archive).start()
@@ -53,7 +54,7 @@ class Daemon:
         with open(self.root / f"{self.name}.log", "ab") as log:
             command = [*self._program, "--data-dir", self.name, "daemon", "--listen", LOOPBACK, *flags]
             environment = ENVIRONMENT | {"HOME": str(self.root)}
-            self.process = subprocess.Popen(command, cwd=self.root, env=environment, stdout=log, stderr=log)
+            self.process = ForkedPopen(command, cwd=self.root, env=environment, stdout=log, stderr=log)
         return self
 
     def ready(self):
@@ -96,14 +97,8 @@ class Daemon:
 
     def command(self, *words, timeout_s=90):
         environment = ENVIRONMENT | {"HOME": str(self.root)}
-        done = subprocess.run(
-            [*self._program, "--data-dir", self.name, *words],
-            cwd=self.root,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=timeout_s,
-        )
+        command = [*self._program, "--data-dir", self.name, *words]
+        done = run_forked(command, cwd=self.root, env=environment, timeout_s=timeout_s)
         if done.returncode:
             raise Refused(f"dep2p {' '.join(words)[:80]}: {done.stderr[:300]}")
         return done.stdout.strip()

@@ -21,6 +21,7 @@ from bench.harness.servers import free_port
 from bench.messaging.daemon import directory_in
 from bench.network.daemons import WAIT_S, wait_for
 from dep2p import Realm, sync
+from tests.forks.popen import ForkedPopen
 
 pytestmark = pytest.mark.real
 _LISTENERS = ("listen", "tls", "websocket", "websocket_tls")
@@ -34,7 +35,7 @@ class Member:
     def start(self):
         command = [sys.executable, "-m", "dep2p", "--data-dir", self.directory, "daemon", *DAEMON_OPTIONS]
         command += [f"--set=mqtt.{kind}=127.0.0.1:{port}" for kind, port in self.ports.items()]
-        self._process = subprocess.Popen(command)
+        self._process = ForkedPopen(command)
 
     def is_ready(self):
         with socket.socket(socket.AF_UNIX) as control, socket.socket() as mqtt:

@@ -1,0 +1,56 @@
+"""A forked program looks to its test like one that a new interpreter runs."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.forks.popen import ForkedPopen, run_forked
+
+pytestmark = [pytest.mark.real, pytest.mark.skipif(not ForkedPopen.may_fork, reason="needs Linux, without coverage")]
+
+SURROUNDINGS = """
+import atexit, os, sys, threading
+print(sys.argv, os.getcwd(), os.getppid(), os.environ["COLOUR"], sys.stdin.read(), os.listdir("/proc/self/fd"))
+print(sys.stdout.seekable(), sys.stderr.seekable(), sys.stdout.line_buffering, sys.stderr.errors)
+atexit.register(print, "at exit")
+threading.Thread(target=lambda: (threading.main_thread().join(), print("from a thread"))).start()
+"""
+IS_LOADED = "import sys; print('dep2p.daemon' in sys.modules)"
+
+
+@pytest.fixture
+def script(tmp_path):
+    def write(text):
+        (tmp_path / "program.py").write_text(text)
+        return [sys.executable, "-P", tmp_path / "program.py"]
+
+    return write
+
+
+@pytest.mark.parametrize("end", ["", "sys.exit(3)", "sys.exit('refused')", "1 / 0", "raise KeyboardInterrupt"])
+def test_it_has_the_surroundings_and_the_end_of_a_new_interpreter(script, tmp_path, end):
+    command = [*script(SURROUNDINGS + end), "a word"]
+    options = {"cwd": tmp_path, "env": os.environ | {"COLOUR": "green"}}
+    forked = run_forked(command, timeout_s=60, data="input", **options)
+    new = subprocess.run(command, input="input", capture_output=True, text=True, **options)
+    assert (forked.returncode, forked.stdout) == (new.returncode, new.stdout)
+    assert forked.stderr.splitlines()[-1:] == new.stderr.splitlines()[-1:]
+
+
+def test_a_signal_ends_it(script):
+    with ForkedPopen(script("input()"), stdin=subprocess.PIPE) as child:
+        child.terminate()
+        assert child.wait() == -signal.SIGTERM
+
+
+def test_dep2p_is_loaded_unless_the_interpreter_gets_other_settings(script):
+    assert run_forked(script(IS_LOADED), timeout_s=60).stdout == "True\n"
+    assert run_forked(script(IS_LOADED), timeout_s=60, env=os.environ | {"PYTHONHASHSEED": "77"}).stdout == "False\n"
+
+
+@pytest.mark.unforked
+def test_a_marked_test_gets_a_new_interpreter(script):
+    assert run_forked(script(IS_LOADED), timeout_s=60).stdout == "False\n"
