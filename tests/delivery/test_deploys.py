@@ -190,3 +190,16 @@ async def test_a_program_that_ends_long_before_its_node_gets_the_messages_of_the
     await publish(fleet, SENT)
     async with fleet.running("r") as node, program(node, "quick.py", 2) as messages:
         assert await read(messages, 20) == SENT
+
+
+def test_the_node_logs_the_backlog_that_a_program_has_not_come_back_for(tmp_path, caplog):
+    async def story(fleet):
+        async with program(fleet.hub, "fast.py", 1) as fast, program(fleet.hub, "slow.py", 2):
+            await publish(fleet, SENT)
+            await read(fast, 1)
+        await trio.sleep(70)
+
+    caplog.set_level("INFO", "dep2p.delivery")
+    in_a_fleet(story)(tmp_path)
+    assert f"{len(SENT)} messages of 'a.>' are dropped for the program 'slow.py'" in caplog.text
+    assert "fast.py" not in caplog.text

@@ -3,6 +3,7 @@
 The rules are in protocols/delivery/seats/. Invariant: a seat has a feed exactly while it is taken or closing.
 """
 
+import logging
 import math
 from collections.abc import Sequence
 from typing import Final
@@ -21,6 +22,7 @@ from dep2p.protocols.delivery.seats.parts import FilterLog, Seat, SeatEntry, Sea
 from dep2p.protocols.delivery.seats.table import SeatTable
 from dep2p.pubsub.subscription import SUBSCRIBER, Subscription
 
+_logger = logging.getLogger("dep2p.delivery")
 _OVERHEAD_BYTES: Final = 1_024
 """About the memory of the objects around a message."""
 _OVERDUE_NOTE: Final = "overdue seats"
@@ -183,6 +185,13 @@ class ProgramSeats:
             owed = seat.count - len(self.table.unsettled_of(seat))
             if owed:
                 self.context.counts["seat_messages_unclaimed"] += owed
+                _logger.info(
+                    "%d messages of %r are dropped for the program %r, which has not subscribed again; "
+                    "a durable name would keep them",
+                    owed,
+                    seat.log.filter,
+                    seat.owner.name.partition(" ")[0],
+                )
             if seat.state is SeatState.RETURNING:
                 self._overdue.setdefault((seat.log.filter, seat.owner.name), []).append(owed + seat.gap)
             self.table.drop(seat)
