@@ -457,7 +457,8 @@ _ROWS: Final = (
         "another subscription has taken the durable name",
         "Only one subscription at a time can use a durable name for a topic or pattern. A later one takes over and "
         "continues from the same position.",
-        "Give each subscription a name of its own. To share the messages, consume a channel of the capturing queue.",
+        "In a deploy, let the old process end. If both should run, give each subscription a name of its own. To share "
+        "the messages, consume a channel of the capturing queue.",
         409,
         EXIT_REFUSED,
     ),
