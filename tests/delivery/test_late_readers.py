@@ -1,10 +1,14 @@
 """Readers change while a message waits in the log."""
 
+from unittest.mock import patch
+
 import trio
 
 from dep2p.base.limits import Limits
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+ROOM = 20
 
 
 @in_a_fleet
@@ -75,12 +79,17 @@ async def test_what_expires_on_a_cut_off_leaf_stays_lost_only_if_it_had_an_unkno
 
 
 @in_a_fleet
+@patch("dep2p.delivery.log.bounds.Limits", lambda: Limits(delivery_queue_items_max=ROOM))
 async def test_a_program_that_waits_for_room_on_a_cut_off_leaf_has_no_reading_refused(fleet):
-    async with fleet.running("device", is_leaf=True) as device, Site(device).running() as site:
+    """The small limit must pass for the default, since one that the operator has set also binds readings."""
+    async with (
+        fleet.running("device", is_leaf=True, delivery_queue_items_max=ROOM) as device,
+        Site(device).running() as site,
+    ):
         client = await site.subscriber("commands")
         await fleet.cut(device, fleet.hub)
         async with trio.open_nursery() as nursery:
-            for body in numbers(Limits().delivery_queue_items_max + 1):
+            for body in numbers(ROOM + 1):
                 nursery.start_soon(device.publish_reliably, "a", body)
             await trio.sleep(30)
             assert len(nursery.child_tasks) == 1
