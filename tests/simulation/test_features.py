@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.effort import examples
 from tests.simulation.bounds import DECIDING, PACING, names_in, value_of
 from tests.simulation.contract import breaches_of
 from tests.simulation.days import reboot_plan
@@ -44,7 +45,7 @@ def test_seeds_draw_every_feature_that_is_allowed_and_no_other():
 
 
 def test_a_plan_with_any_features_is_whole_and_survives_its_file(tmp_path):
-    for seed in range(300):
+    for seed in range(examples(300)):
         plan = featured_plan_of(seed, allowed=NAMES)
         assert len(plan.actors) == len(plan.senders) + len(plan.readers)
         assert all(each.machine < plan.machines and each.actor in ("", *plan.actors) for each in plan.steps)
