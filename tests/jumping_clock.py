@@ -16,6 +16,7 @@ import trio
 import trio._threads
 import trio.testing
 
+from dep2p.base.seams import threads
 from dep2p.storage.writer_thread import WriterThread
 
 _PATIENCE_S = 3.0
@@ -81,7 +82,8 @@ def waiting_for_threads() -> Iterator[None]:
 
     async def write(writer, *arguments):
         waiting = _WaitForThread(lambda: _is_readable(writer._heard_fd))
-        waiting.start()
+        if threads.inline is None:
+            waiting.start()
         try:
             await run_writer(writer, *arguments)
         finally:
