@@ -12,7 +12,6 @@ PSK = bytes(range(32))
 REALM_ID = "24ce373b1aa775394207392be0df98d0fdc7abdf3a327ec74f4a9907cd1f7c16"
 AUTH_KEY = "f51178386a7052a438ef99716e76651ac4e604b3d73a0fa3069cc8fcf51e43b2"
 MEMBER_KEY = "99aaa64e2a479534edeb4d2203bd87ec43c5d8181d03ec00198d6e59411bb893"
-PASSPHRASE_PSK = "9a2f7ecf4ccf3e60a8d02cb55d683246a426b314fd90e36dacaad736845c542e"
 
 
 def test_keys_equal_the_vector() -> None:
@@ -71,12 +70,18 @@ def test_keys_do_not_show() -> None:
     assert repr(keys) == f"RealmKeys(realm_id='{REALM_ID}')"
 
 
-def test_a_passphrase_is_stretched_with_the_name_as_salt() -> None:
-    assert stretch_passphrase("correct horse battery staple", "team").hex() == PASSPHRASE_PSK
-    assert stretch_passphrase("correct horse battery staple", "Team").hex() != PASSPHRASE_PSK
+@pytest.fixture
+def cheap_stretching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """test_vectors.py checks the key that the real cost gives."""
+    monkeypatch.setattr("dep2p.protocols.realm.keys.SCRYPT_N", 16)
 
 
-def test_the_form_of_unicode_in_a_passphrase_does_not_matter() -> None:
+def test_a_passphrase_is_stretched_with_the_name_as_salt(cheap_stretching: None) -> None:
+    passphrase = "correct horse battery staple"
+    assert stretch_passphrase(passphrase, "team") != stretch_passphrase(passphrase, "Team")
+
+
+def test_the_form_of_unicode_in_a_passphrase_does_not_matter(cheap_stretching: None) -> None:
     assert stretch_passphrase("se\u0301same ouvre-toi", "x") == stretch_passphrase("s\u00e9same ouvre-toi", "x")
 
 
