@@ -15,6 +15,7 @@ from dep2p.protocols.delivery.seats import table as table_module
 from dep2p.protocols.delivery.seats.parts import SeatEntry, SeatOwner, SeatState, StoredLog
 from dep2p.protocols.delivery.seats.position import SeatPosition
 from dep2p.protocols.delivery.seats.table import SeatTable
+from tests.effort import examples
 
 MESSAGES = [bytes([each]) for each in range(10)]
 
@@ -169,7 +170,7 @@ class World:
 
 @pytest.mark.parametrize(("has_twins", "has_full_disk"), [(False, False), (True, False), (False, True)])
 def test_each_program_gets_each_message_once_or_a_gap(has_twins, has_full_disk):
-    for seed in range(150):
+    for seed in range(examples(150)):
         World(seed, has_twins, has_full_disk).run()
 
 

@@ -6,9 +6,11 @@ import pytest
 
 from dep2p.protocols.delivery.sender import DeliveryPolicy
 from dep2p.protocols.delivery.states import DeliveryState
+from tests.effort import examples
 from tests.protocols.delivery.world import World
 
-SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", "150"))
+SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", examples(150)))
+BLOCKS = max(2, SEEDS // 15)
 
 
 def _live(seed: int, policy: DeliveryPolicy | None = None, rejecting: float = 0.0) -> World:
@@ -40,10 +42,10 @@ def _check(world: World) -> None:
     assert set(world.ends) | set(world.sender.unsettled) == set(world.accepted), "a message has vanished"
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", range(BLOCKS))
 def test_everything_accepted_is_handled_once_whatever_happens(block: int) -> None:
     retries = 0
-    for seed in range(block, SEEDS, 10):
+    for seed in range(block, SEEDS, BLOCKS):
         world = _live(seed)
         world.settle()
         _check(world)
@@ -53,9 +55,9 @@ def test_everything_accepted_is_handled_once_whatever_happens(block: int) -> Non
 
 
 @pytest.mark.long_except("0", "1")
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", range(BLOCKS))
 def test_what_is_rejected_is_never_called_acknowledged(block: int) -> None:
-    for seed in range(block, SEEDS, 10):
+    for seed in range(block, SEEDS, BLOCKS):
         world = _live(seed, rejecting=0.2)
         world.settle()
         _check(world)
@@ -81,10 +83,10 @@ def test_a_receiver_that_dies_between_handling_and_recording_handles_again_and_o
     assert repeated
 
 
-@pytest.mark.parametrize("block", range(10))
+@pytest.mark.parametrize("block", range(BLOCKS))
 def test_with_few_tries_and_a_short_life_the_sender_knows_what_was_not_taken(block: int) -> None:
     ends: dict[DeliveryState, int] = {}
-    for seed in range(block, SEEDS, 10):
+    for seed in range(block, SEEDS, BLOCKS):
         world = _live(seed, DeliveryPolicy(age_max_s=20.0, retries_max=0))
         world.settle()
         _check(world)

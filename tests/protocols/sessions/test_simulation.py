@@ -8,6 +8,7 @@ import os
 import pytest
 
 from dep2p.protocols.sessions.options import SessionOptions
+from tests.effort import examples
 from tests.protocols.sessions.world import Faults, World
 
 _SEEDS = int(os.environ.get("DEP2P_TEST_SESSION_SEEDS", "50"))
@@ -55,7 +56,7 @@ def test_the_simulation_has_all_that_it_is_about() -> None:
     assert sum(world.cuts for world in worlds) > 100
     assert sum(world.answers for world in worlds) > 100
     assert sum(world.client.receiver.duplicates for world in worlds) > 100
-    impatient = [World(seed, *_KINDS["the-seeds-timeouts"]) for seed in range(100)]
+    impatient = [World(seed, *_KINDS["the-seeds-timeouts"]) for seed in range(examples(100))]
     for world in impatient:
         world.run(_STEPS)
     assert sum(world.failures for world in impatient) > 0

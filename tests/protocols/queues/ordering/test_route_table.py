@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.names import logical_partition
 from dep2p.protocols.queues.ordering.route_table import Barrier, Route, RouteTable
+from tests.effort import examples
 
 
 def test_hash_vectors() -> None:
@@ -47,7 +48,7 @@ def test_a_second_expansion_waits_for_the_first_too() -> None:
 
 @pytest.mark.parametrize("has_barrier", [True, False])
 def test_the_barrier_keeps_the_order_of_each_key_and_without_it_the_order_is_lost(has_barrier: bool) -> None:
-    lost = sum(not _is_in_order(seed, has_barrier) for seed in range(300))
+    lost = sum(not _is_in_order(seed, has_barrier) for seed in range(examples(300)))
     assert (lost == 0) is has_barrier
 
 

@@ -40,7 +40,7 @@ from tests.protocols.realm.ledger.world import AUTHORITY, WALL_MS, World, identi
 NODES, ADMINS, INVENTED = 6, 3, 99
 GRACE_S = 600.0
 ROLES = (Role.MEMBER, Role.READER, Role.RELAY)
-SEEDS = range(*map(int, os.environ.get("DEP2P_TEST_REALM_SEEDS", "0:60").split(":")))
+SEEDS = range(*map(int, os.environ.get("DEP2P_TEST_REALM_SEEDS", f"0:{examples(60)}").split(":")))
 
 
 @pytest.fixture(autouse=True)
