@@ -19,6 +19,7 @@ from dep2p.protocols.nsq import commands as nsq_commands
 from dep2p.protocols.queues.admin import operation_of
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.rights.member_rights import REQUESTS_OF_EVERY_MEMBER, REQUESTS_OF_OBSERVERS
+from tests.effort import IS_FULL_RUN
 from tests.rights.matrix import needs
 from tests.rights.matrix.ways import WAYS, HttpWay, link_operations, route_needs
 from tests.rights.matrix.world import OF_QUEUE, OF_TOPIC, holders, holds, open_world
@@ -86,7 +87,7 @@ async def test_every_protocol_and_own_request_of_a_node_has_its_line_in_needs_py
 async def test_a_call_is_denied_exactly_when_a_right_is_missing_and_shows_no_secret(
     autojump_clock, tmp_path, record_property, way_in, group
 ):
-    faults, shown = [], set()
+    faults, shown, calls = [], set(), 0
     async with open_world(tmp_path) as world:
         way = WAYS[way_in](world)
         if isinstance(way, HttpWay):
@@ -95,6 +96,9 @@ async def test_a_call_is_denied_exactly_when_a_right_is_missing_and_shows_no_sec
         for rights in HOLDERS[group]:
             await way.become(rights)
             for row in rows:
+                if not IS_FULL_RUN and not holds(rights, row.tried_with):
+                    continue
+                calls += 1
                 outcome = await row.call()
                 if outcome.is_denied == holds(rights, row.need, row.queue):
                     verdict = f"denied ({outcome.seen[:200]})" if outcome.is_denied else "allowed"
@@ -109,7 +113,7 @@ async def test_a_call_is_denied_exactly_when_a_right_is_missing_and_shows_no_sec
                 if row.changes_queue and not outcome.is_denied:
                     await world.fill(row.queue, row.is_far)
     record_property("rows", len(rows))
-    record_property("calls", len(rows) * len(HOLDERS[group]))
+    record_property("calls", calls)
     assert not faults, "\n".join(faults)
     if way_in in ("certificate", "http", "link", "over-realm"):
         assert shown == {OF_TOPIC, OF_QUEUE}, "the search for secrets must find those that a right allows"

@@ -5,7 +5,7 @@ import math
 import struct
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, get_args
 from urllib.parse import quote, urlencode
@@ -73,6 +73,13 @@ class Row(NamedTuple):
     is_far: bool = False
     """Whether the queue is on another member than the hub."""
     changes_queue: bool = False
+    tried_with: str = ""
+    """For a slow call that no right allows: `make test` makes it only for the holders that meet this need."""
+
+
+@cache
+def _required_fields(kind):
+    return [each.encode_name for each in msgspec.structs.fields(kind) if each.required]
 
 
 def sample(world, kind, queue=PLAIN):
@@ -87,7 +94,7 @@ def sample(world, kind, queue=PLAIN):
         **{"limits": {}, "stage": "copying", "part": "messages", "low": 0, "partitions": 2, "durable": "none"},
         **{"publisher": "0" * 32, "until": dict.fromkeys(("offset", "end", "ahead", "log", "run"), 1)},
     }
-    required = kind if isinstance(kind, list) else [f.encode_name for f in msgspec.structs.fields(kind) if f.required]
+    required = kind if isinstance(kind, list) else _required_fields(kind)
     fields = {name: values.get(name, 1) for name in required}
     if "part" in fields:
         fields["after"] = 0
@@ -539,6 +546,8 @@ class MemberWay:
             call = getattr(self, name.replace(" ", "_"))
             if need in (needs.PUBLISH, needs.CONSUME):
                 yield from _queue_rows(name, need, partial(self._on_queue, call), has_far=False)
+            elif call == self.take_a_queue_name:
+                yield Row(name, need, partial(self._outcome, call), tried_with=needs.MEMBER_CALLS["queue host"])
             else:
                 yield Row(name, need, partial(self._outcome, call))
         for name, (_, need) in needs.OWN_NAMES.items():
