@@ -19,10 +19,10 @@ class Site:
 
     def __init__(self, nursery):
         self.network, self.nursery, self.nodes = MemoryNetwork(latency_s=0.05), nursery, []
-        self.options = {}
+        self.options, self.skipped_keys = {}, 0
 
     async def add(self, via=None, *, relay=False, leaf=False, cut_from=(), **options):
-        host = self.network.host(Identity(bytes([len(self.nodes) + 1]) * 32))
+        host = self.network.host(Identity(bytes([len(self.nodes) + self.skipped_keys + 1]) * 32))
         if relay:
             host.network_said = NetworkState(service=RelayService(True, "members", 0, 0, 0, 0))
         for other in cut_from:
@@ -80,6 +80,7 @@ async def two_hubs(site):
     admin = await site.add()
     hubs = [await site.add(admin, relay=True) for _ in range(2)]
     leaves = {}
+    site.skipped_keys += 3  # a leaf's key decides its hub, and the next four keys give the same one
     while len(leaves) < 2:
         leaf = await site.add(hubs[0], leaf=True)
         await trio.sleep(15)

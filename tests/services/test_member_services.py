@@ -269,8 +269,12 @@ def test_no_handler_ran_for_what_was_not_sent(error: Dep2pError) -> None:
     assert failure_of(error) in NOT_RUN
 
 
+@pytest.mark.long_except(
+    *(f"{code.name}-False" for code in (*NOT_RUN_CODES, *MAY_HAVE_RUN_CODES)),
+    *(f"{code.name}-True" for code in ErrorCode if code not in NOT_RUN_CODES),
+)
 @pytest.mark.parametrize("idempotent", [False, True])
-@pytest.mark.parametrize("code", list(ErrorCode))
+@pytest.mark.parametrize("code", list(ErrorCode), ids=lambda code: code.name)
 async def test_a_request_goes_to_another_member_by_what_its_error_says_of_the_handler(
     autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch, code: ErrorCode, idempotent: bool
 ) -> None:

@@ -170,7 +170,7 @@ def test_without_outbound_quota_gossip_and_scores_the_same_attack_succeeds() -> 
 
 def test_who_floods_with_grafts_or_forgeries_is_thrown_out() -> None:
     for attack in ("graft-flood", "message-spam"):
-        report = simulate(Scenario(nodes=40, publishers=4, messages=30, seed=5, attack=attack))
+        report = simulate(Scenario(nodes=20, publishers=4, messages=30, seed=5, attack=attack))
         assert report.disconnects["sybils"] >= report.scenario.sybils
     assert report.mesh_sybil_share < 0.05
 

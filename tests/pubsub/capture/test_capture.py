@@ -63,7 +63,7 @@ def isolate(network, node, others):
 
 
 async def test_a_consumer_reads_captured_messages_with_topic_sender_and_headers(autojump_clock):
-    async with fleet() as (keeper, device, _):
+    async with fleet(2) as (keeper, device):
         await device.publish("sensors.a.temp", b"21", headers={"unit": "C"})
         await device.publish("other", b"no", on_no_peers="ok")
         await trio.sleep(1)
@@ -123,6 +123,7 @@ def gaps_marked(items):
     return ["gap" if isinstance(each, HistoryGap) else each for each in items]
 
 
+@pytest.mark.long_except("start0-sensors.a", "start0-sensors.>", "start1-sensors.*", "start2-sensors.a")
 @pytest.mark.parametrize("topic", ["sensors.a", "sensors.>", "sensors.*"])
 @pytest.mark.parametrize("start", [{"durable": "x"}, {"durable": "x", "last": True}, {"since_s": 3_600}])
 async def test_values_that_were_replaced_unread_are_reported(autojump_clock, topic, start):
@@ -193,7 +194,7 @@ async def test_a_later_subscription_takes_the_durable_name(autojump_clock, is_sa
 
 
 async def test_the_error_gives_the_command_where_nobody_captures(autojump_clock):
-    async with fleet() as (_, _, reader):
+    async with fleet(2) as (_, reader):
         with pytest.raises(NotCapturedError, match="dep2p queue create history --realm test --capture '>'"):
             async with reader.subscribe(">", last=True):
                 pass
@@ -244,7 +245,7 @@ async def test_a_deleted_queue_is_no_longer_waited_for(autojump_clock):
 
 
 async def test_the_owner_decides_who_reads_the_history(autojump_clock):
-    async with fleet() as (keeper, _, reader):
+    async with fleet(2) as (keeper, reader):
         await keeper.queues.of().create("readings", {"capture": "sensors.>"}, access={"consume": "owner"})
         with pytest.raises(QueueAccessError, match="does not let"):
             async with reader.subscribe("sensors.>", last=True):
@@ -325,7 +326,7 @@ async def test_retention_that_overtakes_a_durable_subscriber_is_reported(autojum
 
 
 async def test_a_reliable_publish_is_acknowledged_only_when_it_is_committed(autojump_clock):
-    async with fleet(options={"items_max": 1}) as (keeper, device, _):
+    async with fleet(2, options={"items_max": 1}) as (keeper, device):
         await keeper.queues.of().create_channel("readings", "idle")
         first, second = await reliably(device, [b"fits", b"does not fit"])
         await first.wait()
@@ -335,7 +336,7 @@ async def test_a_reliable_publish_is_acknowledged_only_when_it_is_committed(auto
 
 
 async def test_a_program_at_the_capturing_member_must_handle_it_too(autojump_clock):
-    async with fleet() as (keeper, device, _), keeper.subscribe("sensors.a") as messages:
+    async with fleet(2) as (keeper, device), keeper.subscribe("sensors.a") as messages:
         (sent,) = await reliably(device, [b"x"])
         await trio.sleep(3)
         assert sent.acknowledged_by == ()
@@ -344,7 +345,7 @@ async def test_a_program_at_the_capturing_member_must_handle_it_too(autojump_clo
 
 
 async def test_an_author_that_knows_of_no_capture_gets_its_acknowledgement(autojump_clock, monkeypatch):
-    async with fleet() as (keeper, device, _):
+    async with fleet(2) as (keeper, device):
         monkeypatch.setattr(device.services().captures, "of_topic", lambda topic: ([], []))
         (sent,) = await reliably(device, [b"x"])
         await sent.wait()
@@ -430,7 +431,7 @@ async def test_history_positions_and_absent_members_outlive_restarts(autojump_cl
 
 
 async def test_a_gather_waits_for_a_capturing_member_only_while_a_program_there_subscribes(autojump_clock):
-    async with fleet() as (keeper, device, _):
+    async with fleet(2) as (keeper, device):
         captures = device.services().captures
         assert captures.without_programs("sensors.a") == [keeper.peer_id]
         async with keeper.subscribe("sensors.a"):

@@ -29,6 +29,15 @@ async def members(kind):
             yield clients
 
 
+@pytest.mark.long_except(
+    "nodes-1-1-None",
+    "nodes-1-2-None",
+    "nodes-1-2-10",
+    "clients-1-1-None",
+    "clients-0-1-None",
+    "clients-1-0-None",
+    "clients-1-1-10",
+)
 @pytest.mark.parametrize("hangs_at", [None, 10])
 @pytest.mark.parametrize(
     ("kind", "old", "new"), [("nodes", 1, 1), ("nodes", 1, 2), ("clients", 1, 1), ("clients", 0, 1), ("clients", 1, 0)]

@@ -9,9 +9,10 @@ from dep2p.pubsub.capture import durable_names
 from tests.pubsub.capture.test_clients import two_clients
 
 
+@pytest.mark.long_except("retention_s-2", "ttl_s-100", "retention_items-2", "retention_bytes-2", "retention_bytes-100")
 @pytest.mark.parametrize("counted_max", [2, 100])
 @pytest.mark.parametrize(
-    "bound", [{"retention_s": 100}, {"ttl_s": 100}, {"retention_items": 10}, {"retention_bytes": 1_000}], ids=str
+    "bound", [{"retention_s": 100}, {"ttl_s": 100}, {"retention_items": 10}, {"retention_bytes": 1_000}], ids=",".join
 )
 async def test_it_is_in_the_metrics_and_a_finding_only_near_a_bound(autojump_clock, monkeypatch, bound, counted_max):
     monkeypatch.setattr(durable_names, "_COUNTED_MAX", counted_max)
