@@ -89,8 +89,6 @@ class Subscription(BaseSubscription):
     """False for the MQTT broker, which reads the log by itself."""
     _on_dropped: Callable[[bytes], None] | None = None
     _seat: SubscriptionSeat | None = None
-    _on_idle_task: Callable[[], None] | None = None
-    """Called when a task begins to wait while others hold messages."""
 
     def __init__(
         self,
@@ -173,7 +171,7 @@ class Subscription(BaseSubscription):
             if isinstance(item, TopicMessage):
                 self._outcomes.message_returned(item.id)
         self._given.clear()
-        self._on_dropped = self._on_idle_task = None
+        self._on_dropped = None
         if self._seat is not None:  # it refers to this subscription
             self._seat, self._outcomes, self._unconfirmed = None, self._owner, None
         if self.trace is not None:
@@ -262,13 +260,10 @@ class Subscription(BaseSubscription):
             self._unconfirmed.expect(message.id)
         self.put(message)
 
-    def put_job(
-        self, message: TopicMessage, outcomes: MessageOutcomes, on_idle_task: Callable[[], None] | None = None
-    ) -> None:
+    def put_job(self, message: TopicMessage, outcomes: MessageOutcomes) -> None:
         """Add a job of this subscription's group. Called by the router's shell."""
         assert isinstance(self._outcomes, JobOutcomes)
         self._outcomes.jobs[message.id] = outcomes
-        self._on_idle_task = on_idle_task
         if self._unconfirmed is not None:
             self._unconfirmed.expect(message.id)
         self.put(message)
@@ -444,8 +439,6 @@ class Subscription(BaseSubscription):
                 raise self._error or StopAsyncIteration
             if not self._is_open:
                 raise RuntimeError("enter the subscription first: `async with topic.subscribe() as messages`")
-            if self._given and self._on_idle_task is not None:
-                self._on_idle_task()
             await self._lot.park()
         if self._lagged:
             count, self._lagged = self._lagged, 0

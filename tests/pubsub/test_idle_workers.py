@@ -54,17 +54,6 @@ async def test_each_task_of_one_subscription_gets_a_job(autojump_clock):
             await shares(author, worker, [], tasks=4)
 
 
-async def test_a_task_that_begins_to_read_gets_a_waiting_job_at_once(autojump_clock):
-    async with fleet(2) as (author, worker), worker.subscribe("jobs", group="g") as jobs:
-        await trio.sleep(5)
-        for number in range(10):
-            await author.publish_reliably("jobs", b"%d" % number)
-        with trio.fail_after(0.9):
-            for _ in range(10):
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(jobs.__anext__)
-
-
 async def test_jobs_stay_in_their_order_if_the_author_does_not_answer(autojump_clock, monkeypatch):
     async def hang(*_):
         await trio.sleep_forever()

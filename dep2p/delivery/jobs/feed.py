@@ -108,7 +108,7 @@ class _GroupJobs:
             job.worker = self._paces[worker]
             job.worker.give()
             self.workers[worker] = self.workers.pop(worker)  # among equals, the next job goes to another
-            worker.put_job(self.waiting.popleft().message, self, self.changed.wake_all)
+            worker.put_job(self.waiting.popleft().message, self)
 
     def _has_room(self, worker: Subscription, job: _Job) -> bool:
         if worker not in self._paces:
