@@ -194,10 +194,11 @@ async def test_a_program_that_ends_long_before_its_node_gets_the_messages_of_the
 
 def test_the_node_logs_the_backlog_that_a_program_has_not_come_back_for(tmp_path, caplog):
     async def story(fleet):
-        async with program(fleet.hub, "fast.py", 1) as fast, program(fleet.hub, "slow.py", 2):
+        async with program(fleet.hub, "fast.py", 1) as fast:
+            async with program(fleet.hub, "slow.py", 2), program(fleet.hub, "fast.py", 3):
+                pass
             await publish(fleet, SENT)
-            await read(fast, 1)
-        await trio.sleep(70)
+            await read(fast, 70)
 
     caplog.set_level("INFO", "dep2p.delivery")
     in_a_fleet(story)(tmp_path)

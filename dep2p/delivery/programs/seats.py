@@ -7,6 +7,7 @@ import logging
 import math
 from collections.abc import Sequence
 from typing import Final
+from urllib.parse import unquote
 
 import trio
 from msgspec import msgpack
@@ -185,16 +186,22 @@ class ProgramSeats:
             owed = seat.count - len(self.table.unsettled_of(seat))
             if owed:
                 self.context.counts["seat_messages_unclaimed"] += owed
-                _logger.info(
-                    "%d messages of %r are dropped for the program %r, which has not subscribed again; "
-                    "a durable name would keep them",
-                    owed,
-                    seat.log.filter,
-                    seat.owner.name.partition(" ")[0],
-                )
+                _log_unclaimed(seat, owed)
             if seat.state is SeatState.RETURNING:
                 self._overdue.setdefault((seat.log.filter, seat.owner.name), []).append(owed + seat.gap)
             self.table.drop(seat)
         if self._overdue:
             self._store_overdue()
         self.store.save()
+
+
+def _log_unclaimed(seat: _Seat, count: int) -> None:
+    if any(each.state is SeatState.TAKEN and each.owner.name == seat.owner.name for each in seat.log.seats):
+        return  # another process of the program is reading
+    _logger.info(
+        "%d messages of %r are dropped for the program %r, which has not subscribed again; "
+        "a durable name would keep them",
+        count,
+        seat.log.filter,
+        unquote(seat.owner.name.partition(" ")[0]),
+    )
