@@ -14,6 +14,7 @@ DIRECT = 1
 """That of one which uses a changed file, or is named after it."""
 NEAR = 2
 """That of the others in the folder which mirrors its place. Those that use it through other files come after them."""
+_ROOT_CONFTEST = "tests/conftest.py"
 _LINKED = ("cli", "gossipsub", "protocols", "spark_analytics")
 _DOTTED_NAME = re.compile(r"\b(?:dep2p|tests|bench|generators)(?:\.\w+)+")
 _FROM_IMPORT = re.compile(r"from ([\w.]+) import (\([^)]*|.*)")
@@ -41,6 +42,11 @@ def _names_in(text):
     return names
 
 
+def _has_test_helper(changed):
+    """The root conftest also imports most of the product, so only its own helpers lead through it."""
+    return any(each.startswith("tests/") and each.endswith(".py") and not _is_test(each) for each in changed)
+
+
 def _users(texts, changed):
     """Return the Python files that use each file. A deleted module still has its users."""
     paths = {_module_of(each): each for each in (*texts, *changed) if each.endswith(".py")}
@@ -51,7 +57,7 @@ def _users(texts, changed):
                 name = name.rpartition(".")[0]
             if name:
                 users[paths[name]].add(path)
-        if path.endswith("/conftest.py") and (path in changed or path != "tests/conftest.py"):
+        if path.endswith("/conftest.py") and (path != _ROOT_CONFTEST or _has_test_helper(changed)):
             users[path].update(each for each in texts if each.startswith(path.removesuffix("conftest.py")))
     for path in changed:
         if not (path.endswith(".py") and imported_path(path).startswith("dep2p/")):
@@ -72,6 +78,12 @@ def _mirror_of(path, tests):
     return []
 
 
+def _is_about(path, test, text):
+    """Whether a test is named after a file, or names the folder of that test data."""
+    is_data = path.parts[0] == "tests" and path.suffix != ".py"
+    return path.stem in PurePosixPath(test).stem or (is_data and path.parent.name in text)
+
+
 def affected_tests(changed, texts):
     """Return the distance of each affected test file from some changed paths. ``texts``: all Python files, by path."""
     users = _users(texts, changed)
@@ -85,6 +97,6 @@ def affected_tests(changed, texts):
     tests = [each for each in texts if _is_test(each)]
     for path in changed:
         for test in () if _is_test(path) else _mirror_of(path, tests):
-            distance = DIRECT if PurePosixPath(path).stem in PurePosixPath(test).stem else NEAR
+            distance = DIRECT if _is_about(PurePosixPath(path), test, texts[test]) else NEAR
             distances[test] = min(distance, distances.get(test, NEAR))
     return {each: distances[each] for each in tests if each in distances}

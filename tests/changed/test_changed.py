@@ -35,6 +35,16 @@ def test_a_change_affects_its_users_and_the_folder_that_mirrors_it(changed, expe
     assert {Path(path).stem: distance for path, distance in affected_tests([changed], TREE).items()} == expected
 
 
+def test_a_helper_of_the_root_conftest_affects_every_test():
+    tree = TREE | {"tests/conftest.py": "import tests.deleted_helper"}
+    assert affected_tests(["tests/deleted_helper.py"], tree).keys() == {each for each in TREE if "/test_" in each}
+
+
+def test_changed_data_puts_the_tests_of_its_folder_first():
+    distances = affected_tests(["tests/node/plans/one.json"], TREE | {"tests/node/test_runs.py": 'glob("plans/*")'})
+    assert distances["tests/node/test_runs.py"] < distances["tests/node/test_old.py"]
+
+
 @pytest.mark.real
 def test_without_time_it_still_checks_and_runs_the_changed_files_and_names_the_rest(tmp_path):
     (tmp_path / "tests").mkdir()
