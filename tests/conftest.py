@@ -115,9 +115,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.fixture
 def tmp_path(request: pytest.FixtureRequest) -> Iterator[Path]:
     """In memory, except for real processes and in full runs. With `--basetemp`, it is on disk and stays."""
-    is_on_disk = IS_FULL_RUN or any(
-        str(each).startswith("--basetemp") for each in request.config.invocation_params.args
-    )
+    # xdist sets the option itself in each worker.
+    words = (*request.config.invocation_params.args, os.environ.get("PYTEST_ADDOPTS", ""))
+    is_on_disk = IS_FULL_RUN or any("--basetemp" in str(each) for each in words)
     if is_on_disk or _marks_of(request.node) & {"real", "interop"} or not has_memory_disk():
         yield request.getfixturevalue("tmp_path")
     else:

@@ -4,6 +4,7 @@ It replaces private parts of the locked version of trio. test_fast_loop.py compa
 """
 
 import contextlib
+import sys
 from heapq import heappush
 from math import inf
 from unittest.mock import patch
@@ -116,7 +117,7 @@ def fast_loop():
         patch("trio.sleep_until", _cheap_sleep_until),
         patch("trio._timeouts.sleep_until", _cheap_sleep_until),
         patch.object(core, "Instruments", _Hooks),
-        patch.object(core.TheIOManager, "get_events", _get_events),
+        patch.object(core.TheIOManager, "get_events", _poll if sys.platform == "win32" else _get_events),
         patch.object(core.CancelStatus, "__attrs_post_init__", _attach),
         patch.object(core.CancelScope, "_might_change_registered_deadline", lambda scope: _DeadlineChange(scope)),
         patch.multiple(trio.testing.MockClock, current_time=_now, _autojump=_jump),
