@@ -1,6 +1,8 @@
 """Database servers of tests and benchmarks: on free loopback ports, in temporary directories."""
 
+import atexit
 import contextlib
+import functools
 import itertools
 import os
 import re
@@ -95,6 +97,21 @@ class Server:
         shutil.rmtree(self._folder, ignore_errors=True)
 
 
+@functools.cache
+def _initial_data(*command: str, owner: int) -> Path:
+    """Run a command that sets up a data directory, whose path completes its last word. That takes about a second."""
+    folder = Path(tempfile.mkdtemp(prefix="dep2p-initial-data-", dir="/tmp"))
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    shutil.chown(folder, owner)
+    subprocess.run([*command[:-1], f"{command[-1]}{folder}/data"], check=True, capture_output=True, cwd=folder)
+    return folder / "data"
+
+
+def _copy_initial_data(folder: Path, *command: str) -> None:
+    """Give a server's folder its own ``data``. Unlike `shutil.copytree`, ``cp`` keeps the owner."""
+    subprocess.run(["cp", "-a", _initial_data(*command, owner=folder.stat().st_uid), folder], check=True)
+
+
 def postgres(port: int = 0, *, follows: Server | None = None) -> Server:
     """A new server, not started; with ``follows`` a standby of that one."""
     found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
@@ -108,15 +125,11 @@ def postgres(port: int = 0, *, follows: Server | None = None) -> Server:
         shutil.chown(folder, "postgres")
         as_user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
     data = folder / "data"
-    make = [program, "-A", "trust", "-U", "dep2p", "-E", "UTF8"]
-    if follows is not None:
-        make = [str(Path(program).with_name("pg_basebackup")), "-d", follows.url, "-R", "--checkpoint=fast"]
-    subprocess.run(
-        [*as_user, *make, "-D", str(data), "--no-sync"],
-        check=True,
-        capture_output=True,
-        cwd=folder,
-    )
+    if follows is None:
+        _copy_initial_data(folder, *as_user, program, "-A", "trust", "-U", "dep2p", "-E", "UTF8", "--no-sync", "-D")
+    else:
+        backup = [str(Path(program).with_name("pg_basebackup")), "-d", follows.url, "-R", "--checkpoint=fast"]
+        subprocess.run([*as_user, *backup, "-D", str(data), "--no-sync"], check=True, capture_output=True, cwd=folder)
     port = port or free_port()
     command = [*as_user, str(Path(program).with_name("postgres")), "-D", str(data), "-p", str(port)]
     command += ["-c", "listen_addresses=127.0.0.1", "-k", str(folder)]
@@ -169,15 +182,15 @@ def mariadb(*options: str) -> Server:
     if program is None or install is None:
         raise missing("MariaDB")
     folder, port = Path(tempfile.mkdtemp(prefix="dep2p-mariadb-", dir="/tmp")), free_port()
-    common = ["--no-defaults", f"--datadir={folder}/data", "--innodb-log-file-size=16M"]
+    common = ["--no-defaults", "--innodb-log-file-size=16M"]
     common += ["--user=root"] if os.geteuid() == 0 else []
-    subprocess.run([install, *common, "--skip-test-db", "--skip-name-resolve"], check=True, capture_output=True)
+    _copy_initial_data(folder, install, *common, "--skip-test-db", "--skip-name-resolve", "--datadir=")
     (folder / "init.sql").write_text(
         "create database if not exists dep2p;\ncreate user if not exists dep2p;\n"
         "grant all on *.* to dep2p with grant option;\n"
     )
     command = [program, *common, "--bind-address=127.0.0.1", f"--port={port}", f"--socket={folder}/socket"]
-    command += [f"--init-file={folder}/init.sql", "--skip-name-resolve", *options]
+    command += [f"--datadir={folder}/data", f"--init-file={folder}/init.sql", "--skip-name-resolve", *options]
     return _Mariadb(f"mysql://dep2p@127.0.0.1:{port}/dep2p", command, port, folder)
 
 
