@@ -12,6 +12,7 @@ from dep2p.errors import StoreError, StoreLockedError
 from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, MessageRow, StateRow, StoreBatch
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
+from tests.effort import examples
 from tests.services.servers import Server
 from tests.storage.conftest import ALL, DURABLE, POOLED, Stores, fresh_place
 
@@ -268,7 +269,9 @@ _batches = st.lists(
 @pytest.mark.parametrize("kind", DURABLE)
 @pytest.mark.timeout(600)  # each example makes a schema on the server
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
+    max_examples=examples(60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(plan=_batches)
 def test_any_sequence_of_batches_gives_what_the_reference_gives_also_reopened(

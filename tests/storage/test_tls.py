@@ -19,7 +19,7 @@ pytestmark = pytest.mark.real
 def folder():
     """Two CAs, and a certificate of the first that names no host."""
     with tempfile.TemporaryDirectory(prefix="dep2p-") as name:
-        new = "openssl req -x509 -newkey rsa:2048 -nodes -days 30 -subj /CN="
+        new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30 -subj /CN="
         for line in (
             f"{new}Other -keyout other-key.pem -out other.pem",
             f"{new}CA -keyout ca-key.pem -out ca.pem",

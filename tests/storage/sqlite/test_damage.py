@@ -22,9 +22,10 @@ from dep2p.protocols.queues.records import (
     StoreBatch,
 )
 from dep2p.storage.sqlite.store import SqliteStore
+from tests.effort import examples
 from tests.storage.sqlite.logs import commit_ends
 
-SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", "60"))
+SEEDS = int(os.environ.get("DEP2P_TEST_SEEDS", examples(60)))
 PAGE_BYTES = 8_192
 
 
