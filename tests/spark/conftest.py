@@ -14,6 +14,15 @@ import pytest
 _NEEDS_SPARK = [path.name for path in Path(__file__).parent.glob("test_*.py") if path.name != "test_plots.py"]
 collect_ignore = _NEEDS_SPARK if find_spec("pyspark") is None else []
 
+_FEW_ROWS_CONF = {
+    "spark.sql.codegen.wholeStage": "false",  # compiling a query costs more than running it
+    "spark.sql.ui.explainMode": "simple",  # each query describes its plan, even without a web page
+    "spark.sql.icu.caseMappings.enabled": "false",  # the first `lower` would build tables for two seconds
+    "spark.python.sql.dataFrameDebugging.enabled": "false",  # each column would send its call site to the JVM
+    "spark.buffer.pageSize": "1m",  # each join and sort takes a whole page
+}
+_SHORT_RUN_FLAGS = "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote -Xms1g"
+
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Each worker would start a JVM of its own: these run when asked for, by ``-m spark`` or by their path."""
@@ -29,10 +38,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.fixture(scope="session")
-def spark() -> Iterator[Any]:
+def spark(request: pytest.FixtureRequest) -> Iterator[Any]:
+    """A run with `long` tests has the settings that users get; any other has cheaper ones."""
     from dep2p.spark_analytics.runtime.session import SparkOptions, close_session, open_session
 
-    session = open_session(SparkOptions(master="local[2]", memory="1500m", shuffle_partitions=2))
+    is_short = not any(item.get_closest_marker("long") for item in request.session.items)
+    conf = _FEW_ROWS_CONF if is_short else {}
+    with pytest.MonkeyPatch.context() as patch:
+        if is_short:
+            patch.setenv("JDK_JAVA_OPTIONS", _SHORT_RUN_FLAGS, prepend=" ")
+        session = open_session(SparkOptions(master="local[2]", memory="1500m", shuffle_partitions=2, conf=conf))
     yield session
     close_session(session)
 

@@ -68,7 +68,7 @@ class Hub:
 
     def until_kept(self, queue, count):
         while self.queues.info(queue).kept != count:
-            time.sleep(0.01)
+            time.sleep(0.05)
 
 
 @pytest.fixture(scope="module")

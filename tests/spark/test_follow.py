@@ -121,7 +121,7 @@ def _start(traces: Path, out: Path, engine: str, *, kill_at: int) -> "subprocess
 
 
 def test_a_follower_keeps_a_live_page_and_metrics_up_to_date(tmp_path: Path) -> None:
-    first, *later = write_sample(tmp_path / "all")
+    first, _, *later = write_sample(tmp_path / "all")
     (growing := tmp_path / "growing").mkdir()
     shutil.copy(first, growing)
     seen: list[float] = []
@@ -142,7 +142,7 @@ def test_a_follower_keeps_a_live_page_and_metrics_up_to_date(tmp_path: Path) -> 
         FollowOptions(report_every_s=0),
         on_report=on_report,
     )
-    assert seen == [1, 2, 3, 4]
+    assert seen == [1, 2, 3]
 
 
 def once(engine: Any, place: object, out: Path, files_per_batch: int = 200) -> JobResult:

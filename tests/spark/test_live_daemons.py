@@ -10,6 +10,7 @@ import pytest
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.job import run
 from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other
+from tests.forks.popen import ForkedPopen
 
 pytestmark = pytest.mark.real
 REQUESTS, RELIABLE, PUSHES, QUEUED, TRIED_TWICE = 4, 3, 25, 20, 2
@@ -46,13 +47,13 @@ def _use_everything(ann: Person, bob: Person, base: Path) -> None:
 def _pushed(server: Person, client: Person, lines: str) -> str:
     """A session gets these lines; what its client printed."""
     pipe = subprocess.PIPE
-    serving = subprocess.Popen(
+    serving = ForkedPopen(
         [*DEP2P, "session", "serve", "feed"],
         env=server.environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True,
     )  # fmt: skip
     server.children.append(serving)
     assert serving.stderr is not None and serving.stderr.readline().startswith("serving")
-    opened = subprocess.Popen(
+    opened = ForkedPopen(
         [*DEP2P, "session", "open", server.peer_id, "feed"], env=client.environment, stdout=pipe, text=True
     )
     client.children.append(opened)

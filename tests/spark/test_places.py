@@ -16,6 +16,7 @@ from dep2p.spark_analytics.output import check_out
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.places import batch_place, committed
 from dep2p.testing import Scenario, simulate
+from tests.spark.followed import one_round
 
 STRANGE = "a b ü 日本 100%25 [x] {a,b} *? #&'\\"
 
@@ -64,7 +65,7 @@ def test_what_is_no_silver_is_not_written_over(spark: Any, traces: Path, tmp_pat
 
 
 def test_silver_that_a_stream_made_and_that_is_gone_is_said(traces: Path, tmp_path: Path) -> None:
-    follow(LocalEngine(), [str(traces)], tmp_path, ReportOptions(), FollowOptions(once=True, files_per_batch=3))
+    one_round(traces, tmp_path, files_per_batch=3)
     (day,) = committed(tmp_path)
     shutil.rmtree(batch_place(tmp_path, day))
     with pytest.raises(InputError, match=rf"batch={day} is gone.*remove .*checkpoint and .*silver to read"):

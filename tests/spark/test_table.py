@@ -31,23 +31,26 @@ def _dates(table):
     return sorted(path.name[5:] for path in Path(table).glob("part=messages/date=*"))
 
 
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory):
+    return _report(_table(tmp_path_factory.mktemp("whole"))).figures
+
+
 def test_each_event_is_in_the_directory_of_its_date(tmp_path):
     rows = dataset.dataset(_table(tmp_path), partitioning="hive").to_table(columns=["t", "date"])
     assert rows["date"].to_pylist() == [str(at.date()) for at in rows["t"].cast(pa.timestamp("us")).to_pylist()]
     assert len(set(rows["date"].to_pylist())) == 6
 
 
-def test_more_dates_than_open_files_change_no_figure(tmp_path, monkeypatch):
-    whole = _report(_table(tmp_path)).figures
+def test_more_dates_than_open_files_change_no_figure(whole, tmp_path, monkeypatch):
     monkeypatch.setattr(compact, "OPEN_FILES_MAX", 2)
     monkeypatch.setattr(compact, "GROUP_ROWS", 1)
-    assert _report(_table(tmp_path / "again")).figures == whole
+    assert _report(_table(tmp_path)).figures == whole
     assert whole["topics"][0]["expected"] == 22
 
 
-def test_silver_of_0_2_0_gives_the_same_report_and_expires(tmp_path):
+def test_silver_of_0_2_0_gives_the_same_report_and_expires(whole, tmp_path):
     table = _table(tmp_path)
-    whole = _report(table).figures
     as_of_0_2_0(Path(table))
     assert _report(table).figures == whole
     assert expire(table, 2) == [], "its files also hold recent events"
