@@ -72,6 +72,7 @@ def test_a_generated_certificate_names_the_machine_and_stays_when_its_address_ch
 
 @pytest.mark.real
 @pytest.mark.timeout(600)
+@pytest.mark.unforked  # a daemon loads these listeners only on demand
 def test_a_daemon_answers_probes_and_takes_new_certificates_and_logins(tmp_path_factory):
     root = tmp_path_factory.mktemp("pod")
     secret, ports = root / "secret", {each: free_port() for each in ("control.tls", "mqtt.tls", "nsq.https")}

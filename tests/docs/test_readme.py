@@ -48,6 +48,7 @@ def commands(block: str) -> list[list[str]]:
 
 
 @pytest.mark.real
+@pytest.mark.unforked
 @pytest.mark.timeout(300)
 def test_the_commands_of_two_people_run_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -52,6 +52,7 @@ def reader(client: Client, max_in_flight: int = 1, **options: object) -> NsqProc
     return client(topic="t", channel="c", max_in_flight=max_in_flight, **options)
 
 
+@pytest.mark.unforked  # a daemon loads its NSQ listener only on demand
 def test_publish_subscribe_finish(client: Client, daemon: NsqDaemon) -> None:
     writer, taker = client(), reader(client, 10)
     assert writer.publish("t", "one") is None

@@ -33,6 +33,7 @@ def test_a_half_close_is_told_from_a_close(has_pollrdhup, monkeypatch):
         assert peer_state(ours.fileno()) == "closed"
 
 
+@pytest.mark.unforked  # the other platform shows only to modules that load after it is set up
 def test_a_daemon_without_the_names_of_linux_serves_commands(tmp_path):
     as_on_macos = [sys.executable, OTHER_PLATFORM, "darwin"]
     with Person(tmp_path, "mac", as_on_macos) as mac, Person(tmp_path, "laptop", as_on_macos) as laptop:

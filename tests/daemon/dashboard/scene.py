@@ -9,7 +9,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import anyio
@@ -24,6 +24,7 @@ from dep2p.protocols.messaging.incoming import Request
 from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId
 from tests.daemon.processes import DaemonProcess
+from tests.forks.popen import without_forks
 
 MARKUP = '"><img src=x onerror=alert(1)>'
 WAIT_S = 60.0
@@ -62,7 +63,8 @@ class Scene:
         arguments = [word for setting in settings for word in ("--set", setting)]
         if name in ("ann", "carol"):
             arguments += ["--set", "node.listen="]
-        daemon = self.daemons[name] = DaemonProcess(self._root / name, *arguments)
+        with without_forks() if name == "ann" else nullcontext():  # she must load the dashboard on demand
+            daemon = self.daemons[name] = DaemonProcess(self._root / name, *arguments)
         self._stack.callback(daemon.close)
         return daemon
 
