@@ -209,7 +209,7 @@ def test_failures_have_their_exit_codes(people: tuple[Person, Person]) -> None:
 def test_sigterm_ends_reply_with_143_and_what_it_started(people: tuple[Person, Person], tmp_path: Path) -> None:
     ann, bob = people
     replying = bob.background("reply", "slow", "-c", f"echo $$ > {tmp_path}/pid; exec sleep 50")
-    asking = subprocess.Popen(
+    asking = ForkedPopen(
         [*DEP2P, "request", bob.peer_id, "slow"],
         env=ann.environment,
         stdout=subprocess.DEVNULL,

@@ -13,6 +13,7 @@ import pytest
 
 from dep2p.client import Client
 from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other, wait_for
+from tests.forks.popen import ForkedPopen
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -81,9 +82,7 @@ def test_lines_are_sent_as_they_come(people: Three) -> None:
     ann, bob, _ = people
     reader = bob.background("subscribe", "live", "-n", "2", "--raw")
     subscribed(ann, "live", bob)
-    writer = subprocess.Popen(
-        [*DEP2P, "publish", "live", "--lines"], env=ann.environment, stdin=subprocess.PIPE, bufsize=0
-    )
+    writer = ForkedPopen([*DEP2P, "publish", "live", "--lines"], env=ann.environment, stdin=subprocess.PIPE, bufsize=0)
     assert writer.stdin is not None and reader.stdout is not None
     writer.stdin.write(b"first\n")
     assert reader.stdout.read(5) == "first", "it came while the command still runs"

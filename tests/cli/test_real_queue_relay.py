@@ -14,6 +14,7 @@ from dep2p.api.sql.relay_database import OutboxDatabase
 from dep2p.cli import tree
 from dep2p.sync import Client, create_outbox, publish_in
 from tests.daemon.processes import DaemonProcess
+from tests.forks.popen import ForkedPopen
 
 pytestmark = pytest.mark.real
 
@@ -34,7 +35,7 @@ def test_it_publishes_reports_a_refused_row_and_exits_when_another_relay_takes_o
             create_outbox(db, table="mail")
             for queue in ("jobs", "missing"):
                 publish_in(db, queue, b"1", table="mail")
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as relay:
+        with ForkedPopen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as relay:
             try:
                 assert json.loads(relay.stdout.readline()) == {"event": "relaying", "table": "mail"}
                 assert "'missing' refuses message 2" in json.loads(relay.stdout.readline())["reason"]

@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Generator, Iterator
@@ -22,10 +23,12 @@ import trio
 
 from dep2p.testing import FaultProxy
 from tests.cli.test_real_daemons import DEP2P, Person, see_each_other, wait_for
+from tests.forks.popen import ForkedPopen
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 _CUT_S = float(os.environ.get("DEP2P_TEST_SESSION_CUT_S", "1"))
+_VIA_PROXY = [sys.executable, "-P", str(Path(__file__).with_name("via_proxy.py"))]
 
 
 class ProxyThread:
@@ -84,12 +87,9 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     routes.write_text("")
     with ExitStack() as stack:
         proxy = stack.enter_context(running_proxy())
-        ann, bob = (stack.enter_context(Person(root, name)) for name in ("ann", "bob"))
+        ann, bob = (stack.enter_context(Person(root, name, _VIA_PROXY)) for name in ("ann", "bob"))
         for person in (ann, bob):
-            person.environment |= {
-                "DEP2P_TEST_ROUTES": str(routes),
-                "PYTHONPATH": str(Path(__file__).parent / "via_proxy"),
-            }
+            person.environment["DEP2P_TEST_ROUTES"] = str(routes)
             person.start()
         lines = [f"{port} {proxy.forward(port)}" for port in (_port(ann), _port(bob))]
         routes.write_text("\n".join(lines) + "\n")
@@ -109,7 +109,7 @@ class Serving:
     """`dep2p session serve` with its input in our hand."""
 
     def __init__(self, person: Person, name: str, *options: str) -> None:
-        self.child = subprocess.Popen(
+        self.child = ForkedPopen(
             [*DEP2P, "session", "serve", name, *options],
             env=person.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
@@ -137,7 +137,7 @@ def _pipe(pipe: IO[str] | None) -> IO[str]:
 
 
 def opened(person: Person, *words: str) -> "subprocess.Popen[str]":
-    child = subprocess.Popen(
+    child = ForkedPopen(
         [*DEP2P, "session", "open", *words],
         env=person.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip

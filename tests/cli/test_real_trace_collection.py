@@ -9,6 +9,7 @@ import pytest
 from dep2p.traces.files import read_events, trace_files
 from tests.cli.test_real_daemons import DEP2P, WAIT_S, Person, finish, see_each_other, wait_for
 from tests.cli.test_real_pubsub import subscribed
+from tests.forks.popen import ForkedPopen
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 MESSAGES = 300
@@ -27,7 +28,7 @@ def test_every_event_is_collected_once_though_the_collector_and_a_member_are_kil
 
     def collector(*more):
         words = [*DEP2P, "trace", "collect", str(folder), "--start", "--every", "200ms", *more]
-        ann.children.append(subprocess.Popen(words, env=ann.environment, stdout=subprocess.PIPE, text=True))
+        ann.children.append(ForkedPopen(words, env=ann.environment, stdout=subprocess.PIPE, text=True))
         return ann.children[-1]
 
     def exchange():

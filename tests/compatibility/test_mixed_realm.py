@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,6 +15,7 @@ from dep2p import Realm
 from dep2p.client import Client
 from dep2p.protocols.realm.handshake import OLDEST_RELEASE, too_old_text
 from tests.compatibility.mixed_realm_program import until
+from tests.forks.popen import ForkedPopen
 
 PROGRAM = Path(__file__).with_name("mixed_realm_program.py")
 
@@ -25,7 +27,10 @@ def test_every_pattern_removal_and_rotation_work_between_two_releases(previous_r
         folders = [Path(root, name) for name in ("old", "new", "old-guest", "new-guest", "leaf")]
         for tree, folder in zip([tree_of(OLDEST_RELEASE), THIS_TREE] * 2 + [THIS_TREE], folders, strict=True):
             env = plain_environment() | ({"DEP2P_LEAF": "true"} if folder.name == "leaf" else {})
-            daemon = stack.enter_context(subprocess.Popen(daemon_command(tree, folder), env=env))
+            command = daemon_command(tree, folder)
+            if tree == THIS_TREE:  # without a PYTHONPATH, it can be a fork
+                command = [sys.executable, *command[len(python_of(tree)) :]]
+            daemon = stack.enter_context(ForkedPopen(command, env=env, cwd=tree))
             stack.callback(daemon.kill)
         command = [*python_of(previous_release), PROGRAM, *folders]
         done = subprocess.run(command, env=plain_environment(), capture_output=True, text=True, check=False)

@@ -20,7 +20,7 @@ from unittest.mock import patch
 _SET_CHILD_SUBREAPER = 36
 _READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_")
 """The beginnings of variables that a running interpreter has already read."""
-_KNOWN_OPTIONS = {"stdin", "stdout", "stderr", "env", "cwd", "text"}
+_KNOWN_OPTIONS = {"stdin", "stdout", "stderr", "env", "cwd", "text", "bufsize"}
 _CHILD_SIGNATURE = inspect.signature(subprocess.Popen._execute_child)
 _FIRST_ENVIRONMENT = dict(os.environ)
 _turn = threading.Lock()
@@ -66,6 +66,9 @@ def without_forks():
 
 def _request_for(command, options):
     program, *arguments = map(os.fspath, command)
+    namespace = None
+    if [program, *arguments[:2]] == ["ip", "netns", "exec"]:  # a fork gets its network, but not its view of /sys
+        namespace, program, *arguments = arguments[2:]
     environment = dict(os.environ if options.get("env") is None else options["env"])
     if program != sys.executable or options.keys() - _KNOWN_OPTIONS:
         return None
@@ -76,7 +79,7 @@ def _request_for(command, options):
     elif arguments[0] != "-m":
         return None
     directory = Path(options.get("cwd") or Path.cwd()).resolve(strict=True)
-    return {"arguments": arguments, "directory": directory, "environment": environment}
+    return {"arguments": arguments, "directory": directory, "environment": environment, "namespace": namespace}
 
 
 def _start_settings(environment):

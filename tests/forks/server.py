@@ -1,10 +1,11 @@
 """Loads dep2p once, and then forks a process for each request on its standard input, which is a socket.
 
-A request is JSON with the program's arguments, directory and environment, and carries its three standard descriptors.
-The reply is the process id. The server ends when the socket closes.
+A request is JSON with the program's arguments, directory, environment and network namespace, and carries its three
+standard descriptors. The reply is the process id. The server ends when the socket closes.
 """
 
 import atexit
+import ctypes
 import io
 import json
 import os
@@ -16,11 +17,13 @@ import threading
 from importlib import import_module
 
 from dep2p.base.concurrency.imports import lasting_objects
+from dep2p.cli import tree
 from dep2p.host.libp2p_import import import_libp2p
 
 _PACKAGES = "cli.commands client daemon delivery messaging node pubsub queues realm sessions storage.sqlite tracing"
-_MODULES = ["dep2p.cli.tree", "dep2p.host.host", "anyio._backends._asyncio", "anyio._backends._trio", "unittest.mock"]
+_MODULES = ["dep2p.host.host", "anyio._backends._asyncio", "anyio._backends._trio", "unittest.mock"]
 _REQUEST_BYTES_MAX = 1 << 20
+_CLONE_NEWNET = 0x40000000
 
 
 def _load():
@@ -32,6 +35,8 @@ def _load():
         for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if not each.name.endswith("__main__") and ".top." not in each.name:  # `top` loads all of Textual
                 import_module(each.name)
+    for command in tree._MODULES:  # building a command's parser takes longer than most commands
+        tree._command_for([command])
 
 
 def _fork_for_requests(link):
@@ -68,6 +73,10 @@ def _take_surroundings(request, descriptors):
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["environment"])
+    if namespace := request["namespace"]:
+        with open(f"/run/netns/{namespace}") as file:
+            if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), _CLONE_NEWNET):
+                raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
 
 
 def _reopened(stream):

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.forks.popen import ForkedPopen, run_forked
+from tests.network.conftest import lab  # noqa: F401
 
 pytestmark = [pytest.mark.real, pytest.mark.skipif(not ForkedPopen.may_fork, reason="needs Linux, without coverage")]
 
@@ -49,6 +50,12 @@ def test_a_signal_ends_it(script):
 def test_dep2p_is_loaded_unless_the_interpreter_gets_other_settings(script):
     assert run_forked(script(IS_LOADED), timeout_s=60).stdout == "True\n"
     assert run_forked(script(IS_LOADED), timeout_s=60, env=os.environ | {"PYTHONHASHSEED": "77"}).stdout == "False\n"
+
+
+def test_it_runs_on_its_machine_of_a_laboratory(script, lab):  # noqa: F811
+    host = lab.machine("ann")
+    command = host.command(*script(f"{IS_LOADED}; import os; print(os.readlink('/proc/self/ns/net'))"))
+    assert run_forked(command, timeout_s=60).stdout == "True\n" + host.run("readlink", "/proc/self/ns/net").stdout
 
 
 @pytest.mark.unforked

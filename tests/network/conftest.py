@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator
 from functools import cache
+from types import SimpleNamespace
 
 import pytest
 
 from bench.network.lab import Lab, why_not
+from tests.forks.popen import ForkedPopen, run_forked
 
 _reason = cache(why_not)
 
@@ -18,3 +20,15 @@ def lab() -> Iterator[Lab]:
         pytest.skip(f"no network laboratory: {reason}")
     with Lab() as made:
         yield made
+
+
+@pytest.fixture(autouse=True)
+def forked_lab_daemons(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `LabDaemon` fork. In `long` tests, daemons and commands start at the pace that a user sees."""
+    if request.node.get_closest_marker("long"):
+        return
+
+    def run(command, *, env, input, timeout, **_options):
+        return run_forked(command, env=env, data=input, timeout_s=timeout)
+
+    monkeypatch.setattr("bench.network.daemons.subprocess", SimpleNamespace(Popen=ForkedPopen, run=run))

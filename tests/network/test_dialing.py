@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from bench.network.lab import Host, Lab
+from tests.forks.popen import ForkedPopen, run_forked
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(90)]
 
@@ -18,15 +19,17 @@ DEAD = ("/ip6/2001:db8::99/tcp/4001", "/ip4/192.0.2.99/tcp/4001")
 def reached_at(dialer: Host, peer: Host, listen: str, addrs: Sequence[str]) -> str:
     """Return the address at which the peer is reached, when one machine dials the other at some addresses."""
     script = str(_ROOT / "tests/host/peer_process.py")
-    with subprocess.Popen(
-        peer.command(sys.executable, script, "01" * 32, listen), stdout=subprocess.PIPE, text=True, cwd=_ROOT
+    with ForkedPopen(
+        peer.command(sys.executable, "-P", script, "01" * 32, listen), stdout=subprocess.PIPE, text=True, cwd=_ROOT
     ) as serving:
         try:
             assert serving.stdout is not None
             peer_id = serving.stdout.readline().strip().rpartition("/")[2]
-            done = dialer.run(sys.executable, "-m", "tests.network.dialing_process", peer_id, *addrs)
+            command = dialer.command(sys.executable, "-m", "tests.network.dialing_process", peer_id, *addrs)
+            done = run_forked(command, cwd=_ROOT, timeout_s=30)
         finally:
             serving.kill()
+    assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
 

@@ -1,20 +1,18 @@
 """Starts two daemons from the data directories of a release, and takes every message out of every channel."""
 
 import json
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.compatibility.data_directories.daemons import ENVIRONMENT, STRANGER, b64, facts, meet, unpack, until
-
-RELAY = """
 import trio
+
 from dep2p.client import Client
-async def main():
-    async with Client.open(data_dir="ann") as client, client.queues.relay("app.db") as relay:
-        await relay.flush()
-trio.run(main)
-"""
+from tests.compatibility.data_directories.daemons import STRANGER, b64, facts, meet, unpack, until
+
+
+async def relay_app_outbox(root):
+    with trio.fail_after(90):
+        async with Client.open(data_dir=root / "ann") as client, client.queues.relay(str(root / "app.db")) as relay:
+            await relay.flush()
 
 
 def check(archive, root, ann, bob):  # noqa: C901 - one inner function for each kind of data
@@ -121,10 +119,7 @@ def check(archive, root, ann, bob):  # noqa: C901 - one inner function for each 
         until(lambda: bob.peer in ann.members_up("lab"), "bob is in the lab by the old invite")
 
     def app_outbox():
-        done = subprocess.run(
-            [sys.executable, "-c", RELAY], cwd=root, env=ENVIRONMENT, capture_output=True, text=True, timeout=90
-        )
-        same("the relay of the app's outbox", done.stderr[-300:] if done.returncode else "", "")
+        trio.run(relay_app_outbox, root)
         rows = [facts(m) for m in ann.call("GET", "/v1/queues/relayed/messages")["messages"]]
         same(
             "rows of the app's outbox",

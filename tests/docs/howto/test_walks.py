@@ -17,6 +17,7 @@ from tests.cli.conftest import Outcome
 from tests.cli.test_real_daemons import DEP2P, WAIT_S, Person, wait_for
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import Cli, HowtoReader
+from tests.forks.popen import ForkedPopen, run_forked
 from tests.services.servers import free_port
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
@@ -263,7 +264,7 @@ def test_a_session_is_served(office: Office) -> None:
     with ExitStack() as stack:
         prices = stack.enter_context(subprocess.Popen(ticker, stdout=subprocess.PIPE))
         serve = [*DEP2P, *page.take("session serve")]
-        server = stack.enter_context(subprocess.Popen(serve, stdin=prices.stdout, stderr=subprocess.PIPE))
+        server = stack.enter_context(ForkedPopen(serve, stdin=prices.stdout, stderr=subprocess.PIPE))
         stack.callback(server.kill)
         assert server.stderr and server.stderr.readline().startswith(b"serving")
         assert "17" in page.run("session open", "--count", "1", *at(office.bob)).out
@@ -280,7 +281,7 @@ def test_files_are_transferred(office: Office) -> None:
     @contextmanager
     def receiving() -> Iterator[subprocess.Popen[bytes]]:
         command = [*DEP2P, *page.take("stream receive"), *at(office.bob)]
-        with subprocess.Popen(command, stderr=subprocess.PIPE) as receiver, ExitStack() as stack:
+        with ForkedPopen(command, stderr=subprocess.PIPE) as receiver, ExitStack() as stack:
             stack.callback(receiver.terminate)
             assert receiver.stderr and receiver.stderr.readline().startswith(b"waiting for files")
             yield receiver
@@ -331,7 +332,7 @@ def test_a_daemon_is_used_from_afar(cli: Cli, monkeypatch: pytest.MonkeyPatch) -
             shown = page.run("token show", "--data-dir", "bob")
             (page.meant["5f3ad1…"],) = re.findall(r"--fingerprint (\w+)", shown.out + shown.err)
             page.run("context add", stdin=shown.out.split()[-1])
-            second = subprocess.run([*DEP2P, *page.take("daemon --listen")[:-1]], capture_output=True, text=True)
+            second = run_forked([*DEP2P, *page.take("daemon --listen")[:-1]], timeout_s=60)
             assert second.returncode == 6 and str(daemon.pid) in second.stderr  # this test has started it
             page.finish()
 

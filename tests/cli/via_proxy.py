@@ -1,4 +1,4 @@
-"""In daemons of tests/cli/test_real_sessions.py: TCP connections go where a file says, for example through a proxy.
+"""Runs `dep2p` with TCP connections that go where a file says, for example through a proxy.
 
 The file that DEP2P_TEST_ROUTES names has lines "PORT OTHER_PORT". Nodes tell each other their real addresses, so this
 is the only way to keep a proxy between them that they do not know of.
@@ -8,6 +8,8 @@ import os
 import socket
 from pathlib import Path
 from typing import Any
+
+from dep2p.cli.main import main
 
 _routes = os.environ.get("DEP2P_TEST_ROUTES")
 _connect = socket.socket.connect
@@ -23,5 +25,6 @@ def _by_route(self: socket.socket, address: Any) -> None:
     _connect(self, address)
 
 
-if _routes:
+if __name__ == "__main__":
     socket.socket.connect = _by_route  # type: ignore[assignment, method-assign]
+    main()
