@@ -37,7 +37,8 @@ class Captured:
         def kept():
             return daemon.call("GET", "/v1/queues/history?realm=farm").get("kept", 0)
 
-        bodies = [body, *[bytes(15_000)] * (70 * body.endswith((b"early", b"unlucky", b"late")))]
+        # A block holds 1 MiB and needs over 64 messages, even if it ends a whole segment early.
+        bodies = [body, *[bytes(10_000)] * (105 * body.endswith((b"early", b"unlucky", b"late")))]
         expected = kept() + len(bodies)
         for each in bodies:
             daemon.call("POST", "/v1/topics/log.a/messages", {"data": b64(each)})
