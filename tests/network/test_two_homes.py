@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["strict", "symmetric"])
-@pytest.mark.unforked
 def test_the_readme_s_two_people_sit_in_two_homes(
     lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: Kind
 ) -> None:

@@ -1,12 +1,13 @@
 """Opens a stream to a member, also at the moment in which its connection is replaced."""
 
+from contextlib import suppress
 from typing import Final
 
 import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import StreamClosedError
-from dep2p.host.interface import ByteStream
+from dep2p.host.interface import ByteStream, Connection
 from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId
 
@@ -21,9 +22,20 @@ async def open_member_stream(gate: RealmGate, peer: PeerId, protocol: str, limit
     what `RealmGate.connect` and `Connection.open_stream` raise.
     """
     connection = await gate.connect(peer, timeout_s=gate.dial_timeout_s)
-    try:
-        return await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)
-    except StreamClosedError:
-        await trio.sleep(_ENDING_S)
+    with suppress(StreamClosedError):
+        stream = await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)
+        if not connection.is_closed:
+            return stream
+        stream.reset()  # the peer's answer has crossed this side's goodbye
+    await _until_replaced(gate, connection, limits)
     connection = await gate.connect(peer, timeout_s=gate.dial_timeout_s)
     return await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)
+
+
+async def _until_replaced(gate: RealmGate, connection: Connection, limits: Limits) -> None:
+    """A relayed connection outlasts its goodbye, and stays in use until the peer is verified on the direct one."""
+    with trio.move_on_after(limits.stream_open_timeout_s):
+        while True:
+            await trio.sleep(_ENDING_S)
+            if not connection.is_superseded or gate.verified_connection(connection.peer) is not connection:
+                return

@@ -1,6 +1,7 @@
 """A stream to a member is opened a second time when its connection is replaced, and no more often."""
 
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ class FailingGate:
     """A gate and its connection; each step takes a second, and the first streams fail with ``errors``."""
 
     dial_timeout_s = 10.0
+    is_superseded = is_closed = False
 
     def __init__(self, *errors: Exception) -> None:
         self.errors = list(errors)
@@ -53,3 +55,21 @@ async def test_a_cancelled_caller_leaves_no_stream(autojump_clock: Any, after_s:
     with trio.move_on_after(after_s):
         await open_at(gate)
     assert gate.opened == 0 and trio.current_time() == pytest.approx(after_s)
+
+
+async def test_a_connection_that_has_said_goodbye_is_not_tried_again_while_its_successor_is_verified(autojump_clock):
+    relayed = Mock(is_superseded=True, open_stream=AsyncMock(side_effect=StreamClosedError("goodbye")))
+    direct = Mock(open_stream=AsyncMock())
+
+    def in_use(_peer, **_options):
+        return relayed if trio.current_time() < 2 else direct
+
+    await open_at(Mock(connect=AsyncMock(side_effect=in_use), verified_connection=in_use))
+    assert (relayed.open_stream.await_count, direct.open_stream.await_count) == (1, 1)
+
+
+async def test_a_stream_that_opens_while_this_side_closes_its_connection_is_opened_again(autojump_clock):
+    closed, direct = (Mock(is_closed=each, open_stream=AsyncMock(return_value=Mock())) for each in (True, False))
+    gate = Mock(connect=AsyncMock(side_effect=[closed, direct]))
+    assert await open_member_stream(gate, PeerId("peer"), "/x/1", Limits()) is direct.open_stream.return_value
+    closed.open_stream.return_value.reset.assert_called_once()
