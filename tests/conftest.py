@@ -19,7 +19,10 @@ from tests.effort import IS_FULL_RUN, examples
 from tests.forks.popen import without_forks
 from tests.jumping_clock import waiting_for_threads
 from tests.memory_disk import folder_in_memory, has_memory_disk
+from tests.object_store import bucket, s3_endpoint
 from tests.seeding import RUN_SEED, seeded_entropy, seeded_runs
+
+__all__ = ["bucket", "s3_endpoint"]
 
 
 def _prefer_bundled_node() -> None:

@@ -1,4 +1,4 @@
-"""An S3 server on loopback for tests: moto, which `make spark` installs. Import both fixtures to use ``bucket``."""
+"""An S3 server on loopback for tests: moto, which `make spark` installs."""
 
 import os
 import subprocess

@@ -64,7 +64,7 @@ def test_each_queue_operation_of_the_previous_release_keeps_its_fields_and_requi
 @pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(400)
-async def test_a_daemon_of_0_4_0_is_refused_until_it_is_upgraded_and_then_gets_what_has_waited(tree_of) -> None:
+async def test_a_daemon_of_0_5_0_is_refused_until_it_is_upgraded_and_then_gets_what_has_waited(tree_of) -> None:
     with tempfile.TemporaryDirectory(prefix="dep2p-") as root, ExitStack() as stack:
         old_folder, new_folder = Path(root, "old"), Path(root, "new")
 

@@ -17,6 +17,8 @@ import threading
 from pathlib import Path
 from unittest.mock import patch
 
+from tests.effort import IS_FULL_RUN
+
 _SET_CHILD_SUBREAPER = 36
 _READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "COVERAGE_")
 """The beginnings of variables that a running interpreter has already read."""
@@ -71,6 +73,8 @@ def _request_for(command, options):
         namespace, program, *arguments = arguments[2:]
     environment = dict(os.environ if options.get("env") is None else options["env"])
     if program != sys.executable or options.keys() - _KNOWN_OPTIONS:
+        return None
+    if IS_FULL_RUN and {"daemon", "dep2p.daemon"} & set(arguments):  # so that they load their modules on demand
         return None
     if _start_settings(environment) != _start_settings(_FIRST_ENVIRONMENT):
         return None

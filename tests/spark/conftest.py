@@ -15,9 +15,7 @@ _NEEDS_SPARK = [path.name for path in Path(__file__).parent.glob("test_*.py") if
 collect_ignore = _NEEDS_SPARK if find_spec("pyspark") is None else []
 
 _FEW_ROWS_CONF = {
-    "spark.sql.codegen.wholeStage": "false",  # compiling a query costs more than running it
     "spark.sql.ui.explainMode": "simple",  # each query describes its plan, even without a web page
-    "spark.sql.icu.caseMappings.enabled": "false",  # the first `lower` would build tables for two seconds
     "spark.python.sql.dataFrameDebugging.enabled": "false",  # each column would send its call site to the JVM
     "spark.buffer.pageSize": "1m",  # each join and sort takes a whole page
 }

@@ -14,10 +14,7 @@ from dep2p.spark_analytics.ingest.silver import delta_files
 from dep2p.spark_analytics.job import ReportOptions
 from dep2p.spark_analytics.request import AnalysisRequest, InputError, JobError
 from dep2p.spark_analytics.table import compaction, delta
-from tests.object_store import bucket, s3_endpoint
 from tests.spark.followed import CollectedMember, rows_in
-
-__all__ = ["bucket", "s3_endpoint"]
 
 
 @pytest.fixture

@@ -27,10 +27,7 @@ from dep2p.spark_analytics.table.places import committed
 from dep2p.testing import Scenario, simulate
 from dep2p.traces.files import read_events, trace_files
 from dep2p.traces.places import open_place
-from tests.object_store import bucket, s3_endpoint
 from tests.spark.edited import write_files
-
-__all__ = ["bucket", "s3_endpoint"]
 
 KILLS = int(os.environ.get("DEP2P_TEST_SPARK_KILLS", "1"))
 _WAIT_S = 180.0

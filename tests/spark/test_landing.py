@@ -24,10 +24,9 @@ from dep2p.spark.landing.rows import table_rows
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import INITIAL_OFFSET
 from tests.cli.conftest import cli, home
-from tests.object_store import bucket, s3_endpoint
 from tests.spark.queue_hub import hub
 
-__all__ = ["bucket", "cli", "home", "hub", "s3_endpoint"]
+__all__ = ["cli", "home", "hub"]
 
 pytestmark = pytest.mark.real
 needs_limits = pytest.mark.skipif(not find_spec("pyspark.sql.streaming.datasource"), reason="needs Spark 4.2")

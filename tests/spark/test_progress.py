@@ -15,10 +15,7 @@ from dep2p.spark_analytics.follow import FollowOptions, follow
 from dep2p.spark_analytics.job import ReportOptions
 from dep2p.traces.hours import HourLog, OpenHour, readers_of, write_hours
 from dep2p.traces.places import open_place
-from tests.object_store import bucket, s3_endpoint
 from tests.spark.followed import CollectedMember, one_round, rounds, rows_in
-
-__all__ = ["bucket", "s3_endpoint"]
 
 
 @pytest.fixture

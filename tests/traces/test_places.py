@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from dep2p.traces.places import PlaceError, open_place
-from tests.object_store import bucket, s3_endpoint  # noqa: F401
 
 
 def check_files(where):
@@ -42,13 +41,13 @@ def test_no_name_leaves_its_directory(tmp_path, name):
 
 @pytest.mark.real
 @pytest.mark.spark
-def test_a_bucket_holds_files(bucket):  # noqa: F811
+def test_a_bucket_holds_files(bucket):
     check_files(f"{bucket}/some traces/")
 
 
 @pytest.mark.real
 @pytest.mark.spark
-def test_a_large_write_is_one_request_so_a_failure_leaves_no_part(bucket, monkeypatch):  # noqa: F811
+def test_a_large_write_is_one_request_so_a_failure_leaves_no_part(bucket, monkeypatch):
     requests = []
 
     class Throttling(BaseHTTPRequestHandler):

@@ -18,7 +18,6 @@ from dep2p.traces.files import partition_of, read_events, trace_sizes
 from dep2p.traces.hours import acknowledge, is_registered, read_hours
 from dep2p.traces.merged import read_piece, without_merged
 from dep2p.traces.places import DirectoryPlace, open_place
-from tests.object_store import bucket, s3_endpoint  # noqa: F401
 from tests.tracing.scripted_member import collect_answers, frame
 
 HOUR_S, DAY_S, START_S = 3_600, 86_400, 1_800_000_000

@@ -8,7 +8,6 @@ from dep2p.api.trace_collector.folder import CollectorFolder
 from dep2p.protocols.traces.collection import RunPosition
 from dep2p.traces.files import read_events, trace_files
 from dep2p.traces.places import open_place
-from tests.object_store import bucket, s3_endpoint  # noqa: F401
 from tests.tracing.scripted_member import collect_answers, frame
 
 START = RunPosition(7, 0, 0)
@@ -54,7 +53,7 @@ async def test_no_name_of_a_member_leaves_the_folder(tmp_path):
 
 @pytest.mark.real
 @pytest.mark.spark
-async def test_a_bucket_gets_each_event_once_and_has_one_collector(bucket):  # noqa: F811
+async def test_a_bucket_gets_each_event_once_and_has_one_collector(bucket):
     url, first, second = f"{bucket}/traces", frame(0, 1), frame(2)
     place = open_place(url)
     await collect_answers(url, (START, first))
