@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from difflib import get_close_matches
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from dep2p.base.text.member_names import is_member_name
 from dep2p.cli.framework.errors import CliError
@@ -16,9 +16,14 @@ if TYPE_CHECKING:
     from dep2p.api.control.replies import RealmSummary
     from dep2p.client import Client
 
+_WHOLE_ID_CHARS_MIN: Final = 46
+"""The end of an id can be a valid multihash by itself, as ``1mGs`` is."""
+
 
 def whole_peer_id(text: str) -> PeerId | None:
     """The text when it is a whole peer id."""
+    if len(text) < _WHOLE_ID_CHARS_MIN:
+        return None
     try:
         return parse_peer_id(text)
     except ValueError:

@@ -150,6 +150,13 @@ def test_unknown_and_ambiguous_peers_are_distinguished(cli: Callable[..., Any], 
     assert "request" not in [verb for verb, _ in fake.calls]
 
 
+def test_a_short_id_that_is_also_a_multihash_names_its_member(cli: Callable[..., Any], fake: Any) -> None:
+    peer = fake.answers["members"][-1]["peer"] = f"{PEER[:-4]}1mGs"
+    fake.answers["request"] = b""
+    assert cli("request", "1mGs", "greet", "hello").code == 0
+    assert dict(fake.calls)["request"][0] == peer
+
+
 def test_a_bug_is_reported_without_a_traceback_unless_asked(
     cli: Callable[..., Any], fake: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
