@@ -52,7 +52,7 @@ class TopicReader:
     def __init__(self, transport: Transport, reader_id: str) -> None:
         self._transport = transport
         self._id = reader_id
-        self.received = 0
+        self.received: int = 0
         self.is_asked: bool = False
         """Whether the daemon waits for a confirmation."""
         self.taken: str = ""
