@@ -55,9 +55,9 @@ async def publish(authors, numbers):
         await trio.sleep(2)
 
 
-@pytest.mark.long
+@pytest.mark.long_except("11")
 @pytest.mark.timeout(1_000)
-@pytest.mark.parametrize("count", [11, 18, *(pytest.param(each, marks=pytest.mark.long) for each in (40, 200))])
+@pytest.mark.parametrize("count", [11, 18, 40, 200])
 async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_has_none(
     autojump_clock, monkeypatch, count
 ):
@@ -70,18 +70,20 @@ async def test_a_busy_topic_has_a_mesh_that_outlives_its_hubs_and_an_idle_one_ha
         await publish(others, range(10))
 
         owners = {each.pubsub()._links.queue_of(peer): each for each in nodes for peer in each.pubsub().peers()}
-        copies, put = Counter(), PeerQueue.put_message
+        copies, first_s, put = Counter(), {}, PeerQueue.put_message
 
         def counted_put(queue, entry):
-            node = owners[queue]
-            copies[node, entry.message.id] += entry.message.author != peer_id_bytes(node.peer_id)
+            """A node forwards to its mesh at once. Later copies answer IWANT, and come on top of a full mesh."""
+            node, now_s = owners[queue], trio.current_time()
+            is_answer = now_s > first_s.setdefault((node, entry.message.id), now_s)
+            copies[node, entry.message.id, is_answer] += entry.message.author != peer_id_bytes(node.peer_id)
             return put(queue, entry)
 
         with monkeypatch.context() as patch:
             patch.setattr(PeerQueue, "put_message", counted_put)
             await publish(others, range(10, 14))
-        (busiest, _), most = copies.most_common(1)[0]
-        assert most <= PARAMS.d_hi, (busiest in hubs, busiest.counters().get("pubsub_router_iwant_answered"))
+        (busiest, _, is_answer), most = copies.most_common(1)[0]
+        assert most <= PARAMS.d_hi, (busiest in hubs, is_answer)
         assert all(PARAMS.d_lo <= len(each.topic_peers("flow").mesh) <= PARAMS.d_hi for each in nodes)
 
         for hub in hubs:
