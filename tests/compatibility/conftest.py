@@ -6,8 +6,15 @@ from bench.harness.processes import WorkerError
 from bench.upgrade.releases import PREVIOUS_RELEASE, export_commit
 from tests.once import made_once
 
-COMMITS = {"0.2.0": "9748b4f", "0.3.0": "acfc474e", "0.4.0": "b3a55692", "0.5.0": "861a32a0", "0.6.0": PREVIOUS_RELEASE}
-"""The releases whose clients and files the tests use. Only nodes of the last one can share a realm with this tree."""
+COMMITS = {
+    "0.2.0": "9748b4f",
+    "0.3.0": "acfc474e",
+    "0.4.0": "b3a55692",
+    "0.5.0": "861a32a0",
+    "0.6.0": "3bec8bd3",
+    "0.7.0": PREVIOUS_RELEASE,
+}
+"""The releases whose clients and files the tests use. Nodes from `OLDEST_RELEASE` on share a realm with this tree."""
 
 
 @pytest.fixture(scope="session")

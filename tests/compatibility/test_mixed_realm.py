@@ -1,4 +1,4 @@
-"""Daemons of the previous release and of this tree work in one realm, driven by each earlier release's client."""
+"""Daemons of an earlier release and of this tree work in one realm, driven by each earlier release's client."""
 
 import json
 import subprocess
@@ -14,6 +14,7 @@ from bench.upgrade.releases import THIS_TREE, daemon_command, plain_environment,
 from dep2p import Realm
 from dep2p.client import Client
 from dep2p.protocols.realm.handshake import OLDEST_RELEASE, too_old_text
+from tests.compatibility.conftest import COMMITS
 from tests.compatibility.mixed_realm_program import until
 from tests.forks.popen import ForkedPopen
 
@@ -23,9 +24,11 @@ PROGRAM = Path(__file__).with_name("mixed_realm_program.py")
 @pytest.mark.real
 @pytest.mark.timeout(400)
 def test_every_pattern_removal_and_rotation_work_between_two_releases(previous_release: Path, tree_of) -> None:
+    latest = tree_of(list(COMMITS)[-1])
+    old = latest if previous_release == latest else tree_of(OLDEST_RELEASE)
     with tempfile.TemporaryDirectory(prefix="dep2p-") as root, ExitStack() as stack:
         folders = [Path(root, name) for name in ("old", "new", "old-guest", "new-guest", "leaf")]
-        for tree, folder in zip([tree_of(OLDEST_RELEASE), THIS_TREE] * 2 + [THIS_TREE], folders, strict=True):
+        for tree, folder in zip([old, THIS_TREE] * 2 + [THIS_TREE], folders, strict=True):
             env = plain_environment() | ({"DEP2P_LEAF": "true"} if folder.name == "leaf" else {})
             command = daemon_command(tree, folder)
             if tree == THIS_TREE:  # without a PYTHONPATH, it can be a fork
@@ -50,7 +53,7 @@ print(json.dumps({
 
 @pytest.mark.real
 def test_each_queue_operation_of_the_previous_release_keeps_its_fields_and_requires_no_more(tree_of) -> None:
-    previous_release = tree_of(OLDEST_RELEASE)
+    previous_release = tree_of(list(COMMITS)[-1])
     before, now = (
         json.loads(subprocess.check_output([*python_of(tree), "-c", ADMIN_FIELDS], env=plain_environment()))
         for tree in (previous_release, THIS_TREE)

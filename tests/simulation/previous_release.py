@@ -34,12 +34,7 @@ def previous_daemon():
         import_module(PACKAGE)
     finally:
         sys.path.remove(str(folder))
-
-    class Daemon(import_module(f"{PACKAGE}.simulated")._Daemon):
-        def accept_link(self, pipe, _opening):
-            super().accept_link(pipe)
-
-    return Daemon
+    return import_module(f"{PACKAGE}.simulated")._Daemon
 
 
 def _rename_package(tree):

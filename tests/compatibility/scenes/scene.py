@@ -55,8 +55,8 @@ class Scene(contextlib.ExitStack):
     def run(self, name, *words):
         return Daemon(self.root, name).soon_after(self._archive).command(*words)
 
-    def start(self, name, *flags):
-        site = Site(self.root, name).soon_after(self._archive)
+    def start(self, name, *flags, port=None):
+        site = Site(self.root, name, port or free_port()).soon_after(self._archive)
         self.callback(site.kill)
         return site.start(f"--set=mqtt.listen=127.0.0.1:{site.port}", *flags).ready()
 
@@ -67,9 +67,9 @@ class Scene(contextlib.ExitStack):
 
 
 class Site(Daemon):
-    def __init__(self, root, name):
+    def __init__(self, root, name, port):
         super().__init__(root, name)
-        self.port = free_port()
+        self.port = port
         self.client = Client(data_dir=root / name)
 
     @property
