@@ -92,6 +92,7 @@ class Serving(NamedTuple):
     realm: RealmChoice
     concurrency: int
     rate_per_s: float
+    replace: bool = False
 
 
 @checked_by_subclasses
@@ -519,6 +520,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         realm: RealmChoice = None,
         concurrency: int = HANDLER_CONCURRENCY,
         rate_per_s: float = 0.0,
+        replace: bool = False,
         **service: Unpack[ServiceOptions],
     ) -> Callable[[AnsweringHandler], AnsweringHandler]:
         """Decorator: answer requests named ``name`` from verified members, in every realm or in the given one.
@@ -531,18 +533,28 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         With ``group`` it is a service: it is announced to all members, :meth:`request_any` may choose it, and the
         node's handlers with the same group, ``version``, ``schema`` and ``metadata`` share the requests.
 
-        A `Node` registers the handler at once, and raises ``ValueError`` if the name is taken or the node offers too
-        many services. A client registers it in the background, and ``await client.handlers_ready()`` waits for that. If
-        the daemon refuses it (ControlError D5012: the name is taken), the client's block ends with that error.
+        With ``replace`` it takes the place of the handlers that this client or `Node` has for the name, so that a
+        notebook's cell can run again. Without it, a second handler that cannot share the name raises ``ValueError``,
+        which in a client is also a ControlError D5012, and the first one keeps running.
+
+        A `Node` registers the handler at once, and raises ``ValueError`` if it offers too many services. A client
+        registers it in the background, and ``await client.handlers_ready()`` waits for that. If the daemon refuses it
+        (ControlError D5012: another program has the name), the client's block ends with that error.
         """
         check_decorated(name)
         drop_unknown_options("on_request", service, ServiceOptions)
-        register = self._on_request(Serving(name, realm, concurrency, rate_per_s), service)
+        register = self._on_request(Serving(name, realm, concurrency, rate_per_s, replace), service)
         return self._decorator("request", name, register)
 
     @unchecked
     def on_notify(
-        self, name: str, *, realm: RealmChoice = None, concurrency: int = NOTIFY_CONCURRENCY, rate_per_s: float = 0.0
+        self,
+        name: str,
+        *,
+        realm: RealmChoice = None,
+        concurrency: int = NOTIFY_CONCURRENCY,
+        rate_per_s: float = 0.0,
+        replace: bool = False,
     ) -> Callable[[TakingHandler], TakingHandler]:
         """Decorator: handle notifications named ``name`` from verified members, in order per peer. Several programs of
         one daemon may handle the same name. See :meth:`on_request`.
@@ -551,7 +563,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         message is rejected; for a HandlerError, the sender receives the error's text.
         """
         check_decorated(name)
-        at = Serving(name, realm, concurrency, rate_per_s)
+        at = Serving(name, realm, concurrency, rate_per_s, replace)
         return self._decorator("notify", name, partial(self._on_notify, at))
 
     @unchecked
@@ -561,6 +573,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         *,
         realm: RealmChoice = None,
         concurrency: int = HANDLER_CONCURRENCY,
+        replace: bool = False,
         **service: Unpack[ServiceOptions],
     ) -> Callable[[Callable[[StreamT], Awaitable[None]]], Callable[[StreamT], Awaitable[None]]]:
         """Decorator: serve streams named ``name`` that verified members open. With ``group`` it is a service, which
@@ -568,11 +581,11 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         check_decorated(name)
         check_options("on_stream", service, ServiceOptions)
         return self._decorator(
-            "stream", name, partial(self._on_stream, Serving(name, realm, concurrency, 0.0), service)
+            "stream", name, partial(self._on_stream, Serving(name, realm, concurrency, 0.0, replace), service)
         )
 
     @unchecked
-    def on_message(
+    def on_message(  # noqa: PLR0913
         self,
         topic: str,
         *,
@@ -582,6 +595,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         group: str | None = None,
         realm: RealmChoice = None,
         public: bool = False,
+        replace: bool = False,
         **history: Unpack[HistoryOptions],
     ) -> Callable[[TakingHandler], TakingHandler]:
         """Decorator: handle the messages of a topic or a pattern, one at a time and in order. The options are those of
@@ -591,6 +605,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         delivered again, unless a ``durable`` handler has ``retry_delay_s``: it then gets the same message after that
         many seconds, until it returns or raises HandlerError. Later messages wait meanwhile.
 
+        With ``replace`` it takes the place of the handlers that this client or `Node` has for the topic, apart from
+        those with another ``durable`` name. A handler with the same topic and durable name is always replaced.
+
         It subscribes in the background, and ``await client.handlers_ready()`` waits for that. An error of the
         subscription ends the block of the node or the client.
         """
@@ -599,7 +616,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         retry_delay_s = history.pop("retry_delay_s", None)
         catch_up = catch_up_of(history, group=group, public=public)
         at, reading = TopicChoice(topic, realm, public), ReaderOptions(buffer_items, buffer_bytes, on_full, group)
-        register = partial(self._on_message, at, reading, catch_up)
+        register = partial(self._on_message, at, reading, catch_up, replace=replace)
         if retry_delay_s is None:
             return self._decorator("topic", topic, register)
         check_number(retry_delay_s, "retry_delay_s")
@@ -729,7 +746,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
 
     @abstractmethod
     def _on_message(
-        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler
+        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler, *, replace: bool
     ) -> None: ...
 
     @abstractmethod

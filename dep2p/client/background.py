@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from threading import Thread
+from types import TracebackType
 from typing import Final
 
 import anyio
@@ -114,6 +115,7 @@ class Background:
         """Each waits until a buffer is sent."""
         self.error: BaseException | None = None
         """The error that ended the block."""
+        self._trace: TracebackType | None = None
 
     @property
     def stopping(self) -> anyio.Event:
@@ -126,6 +128,21 @@ class Background:
         """Whether it can start tasks."""
         return self._group is not None
 
+    @property
+    def failure(self) -> Exception | None:
+        """The error that ended the block, unless that was an exit. It has the traceback of its first raise."""
+        return self.error.with_traceback(self._trace) if isinstance(self.error, Exception) else None
+
+    def fail(self, error: BaseException) -> None:
+        """Note the error that ends the block, unless an earlier one has."""
+        if self.error is None:
+            self.error, self._trace = error, error.__traceback__
+
+    def raise_error(self) -> None:
+        """Raise the error that ended the block, if there is one."""
+        if (failure := self.failure) is not None:
+            raise failure
+
     def start(self, work: Work, *, drains: bool = False, limit_s: float | None = None) -> Callable[[], None]:
         """Run ``work`` in the background; return a function that cancels it.
 
@@ -133,7 +150,7 @@ class Background:
         cancelled if that takes longer than ``limit_s``, which is the client's time limit by default.
         """
         if (group := self._group) is None:
-            raise RuntimeError("a handler needs an open client with an event loop")
+            raise self.failure or RuntimeError("a handler needs an open client with an event loop")
         scope, started, ended = anyio.CancelScope(), anyio.Event(), anyio.Event()
 
         def has_started() -> None:
@@ -145,7 +162,7 @@ class Background:
                 with scope:
                     await work(has_started)
             except Exception as error:  # re-raised unwrapped at the end of the block, not in an exception group
-                self.error = self.error or error
+                self.fail(error)
                 group.cancel_scope.cancel()
             finally:
                 has_started()
@@ -163,6 +180,7 @@ class Background:
         """Wait until every handler that was added is registered at the daemon."""
         for started in list(self._starting):
             await started.wait()
+        self.raise_error()
 
     # The end
 
@@ -171,8 +189,7 @@ class Background:
         with stop_signals(_setter_for_signals(self.stopping)):
             await self.stopping.wait()
         await self.drain()
-        if isinstance(self.error, Exception):
-            raise self.error
+        self.raise_error()
 
     async def drain(self) -> None:
         """Take no new work, finish what is in hand, and send what is buffered. The time limit counts from the first

@@ -4,6 +4,7 @@ A task group must end in the task that began it, but pytest-asyncio's fixtures a
 and leave it in another. So on asyncio a host task holds the group, and the program's task only tells it when to leave.
 """
 
+import logging
 import math
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -16,11 +17,14 @@ import anyio.lowlevel
 from dep2p.client.background import runs_in_trio
 from dep2p.client.handler_tasks import is_shielded
 from dep2p.client.signals import is_interrupted
+from dep2p.errors.outside_text import one_line
 
 if TYPE_CHECKING:
     import asyncio
 
 T = TypeVar("T")
+
+_logger = logging.getLogger("dep2p.client")
 
 _INTERRUPT_AGAIN_S: Final = 0.5
 """A task can swallow a cancellation, or be shielded from it."""
@@ -32,19 +36,23 @@ class ProgramEndingError(Exception):
     """What a hosted block sees when Ctrl-C or ``sys.exit`` ends the program's block."""
 
 
-def hosted(manager: AbstractAsyncContextManager[T]) -> AbstractAsyncContextManager[T]:
-    """Enter ``manager`` for a program's block. If it cancels itself, the block ends and raises its error."""
-    return _Hosted(manager)
+def hosted(manager: AbstractAsyncContextManager[T], what: str = "the client") -> AbstractAsyncContextManager[T]:
+    """Enter ``manager`` for a program's block. If it cancels itself, the block ends and raises its error.
+
+    ``what`` names it in the log, which gets the error if the task that entered the block has ended.
+    """
+    return _Hosted(manager, what)
 
 
 class _Hosted(Generic[T]):
     """Not a generator: a closing event loop would finalise it while an outer generator is leaving it."""
 
-    def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
+    def __init__(self, manager: AbstractAsyncContextManager[T], what: str) -> None:
         self._manager = manager
+        self._what = what
 
     async def __aenter__(self) -> T:
-        self._manager = _in_this_task(self._manager) if runs_in_trio() else _HostTask(self._manager)
+        self._manager = _in_this_task(self._manager) if runs_in_trio() else _HostTask(self._manager, self._what)
         return await self._manager.__aenter__()
 
     async def __aexit__(
@@ -78,10 +86,11 @@ def _ends_program(error: BaseException) -> bool:
 
 
 class _HostTask(Generic[T]):
-    def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
+    def __init__(self, manager: AbstractAsyncContextManager[T], what: str) -> None:
         import asyncio  # a trio program does not load it
 
         self._manager = manager
+        self._what = what
         self._loop = asyncio.get_running_loop()
         self._owner = asyncio.current_task()
         self._scope = anyio.CancelScope()
@@ -164,6 +173,13 @@ class _HostTask(Generic[T]):
         _hosts.discard(task)
         self._entered.set()
         self._ended.set()
+        if self._error is not None and self._is_in_block and self._owner is not None:
+            self._owner.add_done_callback(self._log_unraised_error)
+
+    def _log_unraised_error(self, _owner: object) -> None:
+        """The task that entered the block has ended without leaving it, so no task is there to raise its error."""
+        if self._is_in_block:
+            _logger.error("%s has ended: %s", self._what, one_line(str(self._error)), exc_info=self._error)
 
 
 async def despite_cancellation(event: anyio.Event) -> None:

@@ -1,13 +1,12 @@
-"""The feed of a handler. When its client stops, the daemon sends no new messages and marks the end of the others."""
+"""The feed of a handler. When it stops, the daemon sends no new messages and marks the end of the others."""
 
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
-import anyio
-
 from dep2p.api.control.link import HANDLER_FEEDS
 from dep2p.base.seams import entropy
 from dep2p.client.background import tasks
+from dep2p.client.handler_table import HandlerEntry
 from dep2p.client.reconnection.feeds import Feed, FeedCall, JsonLines, opened_feed
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError
@@ -22,11 +21,11 @@ def end_if_withdrawn(line: Mapping[str, object]) -> None:
 
 
 @asynccontextmanager
-async def handler_feed(transport: Transport, stopping: anyio.Event, call: FeedCall) -> AsyncGenerator[Feed, None]:
-    """Open a feed that is withdrawn once ``stopping`` is set. Its reader passes each line to `end_if_withdrawn`."""
+async def handler_feed(transport: Transport, entry: HandlerEntry, call: FeedCall) -> AsyncGenerator[Feed, None]:
+    """Open a feed that is withdrawn when its handler stops. Its reader passes each line to `end_if_withdrawn`."""
     source = _WithdrawableSource(transport)
     async with opened_feed(source, call) as feed, tasks() as group:
-        group.start_soon(source.withdraw_at, stopping, feed)
+        group.start_soon(source.withdraw_at_stop, entry, feed)
         yield feed
 
 
@@ -58,11 +57,12 @@ class _WithdrawableSource:
                 if self._withdrawn is not None:  # a lost connection must not be opened again
                     self._withdrawn.stop_reading()
 
-    async def withdraw_at(self, stopping: anyio.Event, feed: Feed) -> None:
-        await stopping.wait()
+    async def withdraw_at_stop(self, entry: HandlerEntry, feed: Feed) -> None:
+        await entry.stopping.wait()
         self._withdrawn = feed
         if self._open_id is not None:
             with suppress(Dep2pError):
                 await self._transport.call("DELETE", f"/v1/feeds/{self._open_id}")
+                entry.withdrawn.set()
                 return
         feed.stop_reading()

@@ -19,7 +19,8 @@ from dep2p.api.control.encoding import encode_headers, fields_of
 from dep2p.api.control.errors import DaemonUnreachableError, too_late
 from dep2p.api.control.link import ANSWER_HEADERS, HANDLER_FEEDS, STREAM_SERVICES, ReplyOp
 from dep2p.api.control.replies import CancelledLine, NotifyLine, RequestLine, StreamLine, parse_reply
-from dep2p.api.node import NotifyHandler, RequestHandler
+from dep2p.api.handler_names import HandlerName
+from dep2p.api.node import NotifyHandler, RequestHandler, Serving
 from dep2p.api.topics import handle_messages
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.encoding.json_values import received_headers
@@ -29,8 +30,9 @@ from dep2p.base.handler_path import HandlerKind, handler_failures, report_failur
 from dep2p.client.background import Background, tasks
 from dep2p.client.confirmation import confirm
 from dep2p.client.handler_feed import end_if_withdrawn, handler_feed
+from dep2p.client.handler_table import HandlerEntry, HandlerTable
 from dep2p.client.handler_tasks import HandlerTasks, handler_tasks
-from dep2p.client.models import EventStream, FeedLines, NoticingEventStream, line_or_lag
+from dep2p.client.models import EventStream, FeedLines, NoticingEventStream, line_or_lag, realm_text
 from dep2p.client.reconnection.feeds import Feed, FeedCall, opened_feed
 from dep2p.client.streams import ClientStream, has_ended_with
 from dep2p.client.topics import ClientSubscription
@@ -127,17 +129,18 @@ class Incoming:
     def __init__(self, transport: Transport, background: Background) -> None:
         self._transport = transport
         self._background = background
+        self._handlers = HandlerTable(background)
 
-    def _open(self, call: FeedCall, *, for_handler: bool) -> AbstractAsyncContextManager[Feed]:
-        if for_handler:
-            return handler_feed(self._transport, self._background.stopping, call)
+    def _open(self, call: FeedCall, *, for_handler: HandlerEntry | None) -> AbstractAsyncContextManager[Feed]:
+        if for_handler is not None:
+            return handler_feed(self._transport, for_handler, call)
         return opened_feed(self._transport, call)
 
     # By iterating
 
     @asynccontextmanager
     async def listen(
-        self, name: str, realm: str | None, rate_per_s: float = 0.0, *, for_handler: bool = False
+        self, name: str, realm: str | None, rate_per_s: float = 0.0, *, for_handler: HandlerEntry | None = None
     ) -> AsyncGenerator[NotifyStream, None]:
         """See `Client.listen`."""
         rate = f"{rate_per_s:g}" if rate_per_s else None
@@ -236,20 +239,14 @@ class Incoming:
 
     # By handlers
 
-    def on_request(
-        self,
-        name: str,
-        handler: RequestHandler,
-        realm: str | None,
-        concurrency: int,
-        rate_per_s: float,
-        service: ServiceOptions,
-    ) -> Callable[[], None]:
-        """Answer requests by a handler, until the returned function is called."""
+    def on_request(self, at: Serving, service: ServiceOptions, handler: RequestHandler) -> None:
+        """Answer requests by a handler."""
+        name, realm = at.name, realm_text(at.realm)
+        entry = HandlerEntry(HandlerName("request", name, realm), service, replace=at.replace)
 
         async def work(started: Callable[[], None]) -> None:
-            call = self._requests(name, realm, concurrency, rate_per_s, service)
-            async with self._open(call, for_handler=True) as lines, handler_tasks() as running:
+            call = self._requests(name, realm, at.concurrency, at.rate_per_s, service)
+            async with self._open(call, for_handler=entry) as lines, handler_tasks() as running:
                 started()
                 async for line in NoticingEventStream(lines, _request_line):
                     if type(line) is RequestLine:
@@ -262,7 +259,7 @@ class Incoming:
                     await running.wait()
                     group.cancel_scope.cancel()
 
-        return self._background.start(work, drains=True)
+        self._handlers.start(entry, work)
 
     async def _answer(self, handler: RequestHandler, request: Request, request_id: str, running: HandlerTasks) -> None:
         """Call a handler, and send its answer. The daemon does not confirm it; the log gets a refusal."""
@@ -296,10 +293,10 @@ class Incoming:
             return "the handler has ended its program"
         return report_failure(logger, kind, name, error)
 
-    def on_notify(
-        self, name: str, handler: NotifyHandler, realm: str | None, concurrency: int, rate_per_s: float
-    ) -> Callable[[], None]:
-        """Handle notifies, in order per peer, until the returned function is called."""
+    def on_notify(self, at: Serving, handler: NotifyHandler) -> None:
+        """Handle notifies, in order per peer."""
+        name, realm = at.name, realm_text(at.realm)
+        entry = HandlerEntry(HandlerName("notify", name, realm), replace=at.replace)
 
         async def one(notification: Notification, message_id: str | None) -> None:
             text = None
@@ -314,8 +311,11 @@ class Incoming:
                 await self._confirm(message_id, text)
 
         async def work(started: Callable[[], None]) -> None:
-            async with self.listen(name, realm, rate_per_s, for_handler=True) as notifications, _finished() as group:
-                lanes = _Lanes(one, concurrency, group)
+            async with (
+                self.listen(name, realm, at.rate_per_s, for_handler=entry) as notifications,
+                _finished() as group,
+            ):
+                lanes = _Lanes(one, at.concurrency, group)
                 started()
                 async for notification in notifications:
                     if isinstance(notification, Lagged):
@@ -326,13 +326,13 @@ class Incoming:
                     else:
                         await lanes.put(notification, notifications.take())
 
-        return self._background.start(work, drains=True)
+        self._handlers.start(entry, work)
 
-    def on_stream(
-        self, name: str, handler: ClientStreamHandler, realm: str | None, concurrency: int, service: ServiceOptions
-    ) -> Callable[[], None]:
-        """Serve streams by a handler, until the returned function is called."""
-        slots = anyio.Semaphore(concurrency)
+    def on_stream(self, at: Serving, service: ServiceOptions, handler: ClientStreamHandler) -> None:
+        """Serve streams by a handler."""
+        name, realm = at.name, realm_text(at.realm)
+        entry = HandlerEntry(HandlerName("stream", name, realm), service, replace=at.replace)
+        slots = anyio.Semaphore(at.concurrency)
         in_hand: dict[str, _StreamWork] = {}
 
         async def one(stream: ClientStream, its: _StreamWork) -> None:
@@ -347,8 +347,8 @@ class Incoming:
                 del in_hand[stream.id]
 
         async def work(started: Callable[[], None]) -> None:
-            call = await self._streams(name, realm, concurrency, service)
-            async with tasks() as uploads, self._open(call, for_handler=True) as lines, _finished() as group:
+            call = await self._streams(name, realm, at.concurrency, service)
+            async with tasks() as uploads, self._open(call, for_handler=entry) as lines, _finished() as group:
                 started()
                 async for line in EventStream(lines, _stream_line):
                     if isinstance(line, StreamLine):
@@ -358,7 +358,7 @@ class Incoming:
                     elif line.cancelled in in_hand:
                         in_hand[line.cancelled].abandon()
 
-        return self._background.start(work, drains=True)
+        self._handlers.start(entry, work)
 
     async def _serve_stream(self, handler: ClientStreamHandler, stream: ClientStream) -> None:
         try:
@@ -371,12 +371,15 @@ class Incoming:
                 await self._transport.call("DELETE", f"/v1/streams/{stream.id}", params=params)
             await stream.aclose()
 
-    def on_message(self, topic: str, handler: Handler, subscription: ClientSubscription) -> Callable[[], None]:
-        """Handle the messages of a topic, until the returned function is called."""
-        subscription._open_feed = partial(self._open, for_handler=True)  # pyright: ignore[reportPrivateUsage]
+    def on_message(
+        self, name: HandlerName, handler: Handler, subscription: ClientSubscription, *, replace: bool
+    ) -> None:
+        """Handle the messages of a topic."""
+        topic, entry = name.name, HandlerEntry(name, replace=replace)
+        subscription._open_feed = partial(self._open, for_handler=entry)  # pyright: ignore[reportPrivateUsage]
 
         async def work(started: Callable[[], None]) -> None:
-            subscription._stopping = self._background.stopping  # pyright: ignore[reportPrivateUsage]
+            subscription._stopping = entry.stopping  # pyright: ignore[reportPrivateUsage]
             try:
                 async with subscription as messages:
                     started()
@@ -384,7 +387,7 @@ class Incoming:
             except _EXITS as error:
                 self._background.exit(error)
 
-        return self._background.start(work, drains=True)
+        self._handlers.start(entry, work)
 
 
 @asynccontextmanager

@@ -92,7 +92,8 @@ class PublishBuffer:
         if kind is None:
             await self.flush()
             return
-        if self.is_busy and issubclass(kind, Exception):
+        self._notify()
+        if self.is_busy and issubclass(kind, Exception) and self._background.failure is None:
             with anyio.move_on_after(_LAST_BATCH_S):
                 await self.sent()
         first, failed = self._take_failures()
@@ -102,6 +103,8 @@ class PublishBuffer:
 
     def add(self, topic: str, body: bytes, options: Options) -> bool:
         """Take a message. Returns False when the caller must `make_room`. Raises as `raise_failure_of`."""
+        if self._background.error is not None:
+            self._background.raise_error()
         if self._current_task is None:
             self._current_task = task_getter()
         task = self._current_task()
@@ -192,6 +195,7 @@ class PublishBuffer:
         return taken[0][0] if taken else None, sum(count for _error, count in taken)
 
     async def _changed(self) -> None:
+        self._background.raise_error()  # no task sends any more
         self._progress = self._progress or anyio.Event()
         await self._progress.wait()
 

@@ -124,6 +124,8 @@ class Transport:
         self._unstarted: dict[_UnstartedCall, None] = {}
         self._cut_ids: list[bytes] = []
         """The ids of links whose connection failed. The daemon may not have noticed their end."""
+        self.ending_error: Callable[[], Exception | None] = lambda: None
+        """Returns the error that has ended the client. Once the transport is closed, calls raise that error."""
 
     async def aclose(self) -> None:
         """Close the link; its open calls end."""
@@ -268,6 +270,8 @@ class Transport:
 
     async def _open_link(self, budget: "_TimeBudget") -> LinkShell:
         """Return the open link, or open one. Raises DaemonUnreachableError, and the daemon's refusal."""
+        if self.watch.is_closed and (cause := self.ending_error()) is not None:
+            raise cause
         while (link := self._link) is not None and link.takes_calls:
             if link.core.welcome is None:  # another task opens it
                 budget.start(link)
@@ -322,6 +326,8 @@ class Transport:
 
     def _failure(self, error: Exception, *, was_sent: bool = True) -> Exception:
         """Convert a link's error into the one that the caller gets."""
+        if self.watch.is_closed and (cause := self.ending_error()) is not None:
+            return cause
         if isinstance(error, Dep2pError) or not isinstance(error, OSError):
             return error
         if self._member is not None and isinstance(error, TimeoutError | LinkLostError):  # the local daemon was reached

@@ -81,6 +81,9 @@ async def embedded_client(
                     except Exception:
                         background.abort()
                         raise
+                    finally:
+                        if node.error is not None:
+                            background.fail(node.error)
                     await background.drain()  # first, since the handlers may still call the node
                     await client.flush()
                     await drain(node)

@@ -13,6 +13,7 @@ from trio.lowlevel import checkpoint_if_cancelled
 
 from dep2p.api.control.defaults import NETCHECK_TIMEOUT_S
 from dep2p.api.control.replies import ConnectedPeer, MemberSummary, PeerSummary, RealmSummary, TopicPeers, TopicSummary
+from dep2p.api.handler_names import HandlerName, durable_name
 from dep2p.api.node import BaseNode, Broadcast, NotifyHandler, RequestHandler, Serving, TopicChoice
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.aliases.hooks import OldKeywords, given_body, has_old_names, reads_old_keywords
@@ -20,6 +21,7 @@ from dep2p.base.arguments import WrongTypeError, check_options, checks_arguments
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.encoding.bodies import Payload, encode_message
 from dep2p.base.encoding.typed_handlers import Handler
+from dep2p.base.handler_path import HandlerKind
 from dep2p.base.limits import HANDLER_CONCURRENCY, Limits
 from dep2p.base.seams import entropy
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
@@ -51,7 +53,7 @@ from dep2p.node.outbox import Outbox
 from dep2p.node.parts import NodeParts
 from dep2p.node.pubsub_networks import PubSubs
 from dep2p.node.queue_store import NodeQueueStore
-from dep2p.node.registrations import Registrations
+from dep2p.node.registrations import Register, Registrations
 from dep2p.node.services import NodeServices, OutboxKind, RealmParts, RealmServices
 from dep2p.node.sessions import Sessions
 from dep2p.node.summaries import (
@@ -134,7 +136,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         host.avoid_relays(lambda peer: any(each.membership.is_removed(peer) for each in self._joined.values()))
         self._joining: dict[RealmId, trio.Event] = {}
         self._registrations = Registrations()
-        self._topic_handlers = TopicHandlers(nursery)
+        self._topic_handlers = TopicHandlers(nursery, limits.drain_timeout_s)
         self._member_listeners: dict[object, Callable[[RealmId, MemberEvent], None]] = {}
         self._rng = entropy.rng()
         self._responder = RealmResponder(host, identity.peer_id, limits, rng=self._rng)
@@ -160,7 +162,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         """Starts and stops the trace of this node, and collects the traces of other members."""
         self._shared_trace = share_trace(host.peer_id, self.tracer, None, None, None)
         self._draining = False
-        self._drained = trio.Event()
+        self._stopping, self._drained = trio.Event(), trio.Event()
         self._is_open = True
         self._is_transient = False
         self._is_leaf = self._is_intermittent = False
@@ -305,6 +307,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
                     await node._shared_trace.finish("the node stopped", limits.drain_timeout_s)
                 finally:
                     node._is_open = False
+                    node._stopping.set()
                     node._realms_changed()
                     nursery.cancel_scope.cancel()
 
@@ -881,27 +884,43 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
     _opening = "node"
 
     def _on_request(self, at: Serving, service: ServiceOptions) -> Callable[[RequestHandler], object]:
-        (name, realm, concurrency, rate), offered = at, offered_service(at.name, service)
-        return lambda handler: self.handle(
-            realm, lambda m: m.on_request(name, handler, concurrency=concurrency, rate_per_s=rate, service=offered)
+        name, concurrency, rate, offered = at.name, at.concurrency, at.rate_per_s, offered_service(at.name, service)
+        return lambda handler: self._handle_named(
+            "request",
+            at,
+            lambda m: m.on_request(name, handler, concurrency=concurrency, rate_per_s=rate, service=offered),
         )
 
     def _on_notify(self, at: Serving, handler: NotifyHandler) -> None:
-        self.handle(
-            at.realm, lambda m: m.on_notify(at.name, handler, concurrency=at.concurrency, rate_per_s=at.rate_per_s)
+        self._handle_named(
+            "notify", at, lambda m: m.on_notify(at.name, handler, concurrency=at.concurrency, rate_per_s=at.rate_per_s)
         )
 
     def _on_stream(self, at: Serving, service: ServiceOptions, handler: StreamHandler) -> None:
         offered = offered_service(at.name, service)
-        self.handle(at.realm, lambda m: m.on_stream(at.name, handler, concurrency=at.concurrency, service=offered))
+        self._handle_named(
+            "stream", at, lambda m: m.on_stream(at.name, handler, concurrency=at.concurrency, service=offered)
+        )
 
-    def _on_message(self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler) -> None:
-        self._topic_handlers.add(at.topic, self._subscribe(at, reading, catch_up), handler)
+    def _on_message(
+        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler, *, replace: bool
+    ) -> None:
+        opening = self._subscribe(at, reading, catch_up)
+        realm_id = None if at.public else self._id_of(at.realm)
+        name = HandlerName("topic", at.topic, realm_id, at.public, durable_name(catch_up))
+        self._topic_handlers.add(name, opening, handler, replace=replace)
+
+    def _handle_named(self, kind: HandlerKind, at: Serving, register: Register) -> None:
+        only = self._id_of(at.realm)
+        name = HandlerName(kind, at.name, only)
+        self._registrations.add_named(name, only, register, self._joined.values(), replace=at.replace)
+
+    def _id_of(self, realm: RealmChoice) -> RealmId | None:
+        return None if realm is None else self._pick(realm).realm.realm_id
 
     def handle(self, realm: RealmChoice, register: Callable[[Messaging], Callable[[], None]]) -> Callable[[], None]:
         """Register a handler on every realm joined now or later (or the given one); returns a function that ends it."""
-        only = None if realm is None else self._pick(realm).realm.realm_id
-        return self._registrations.add(only, register, self._joined.values())
+        return self._registrations.add(self._id_of(realm), register, self._joined.values())
 
     async def handlers_ready(self) -> None:
         """Return when every added handler is registered. In a node, only topic handlers take a moment."""
@@ -912,7 +931,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
     ) -> AbstractAsyncContextManager[AsyncIterator[IncomingRequest]]:
         from dep2p.node import incoming
 
-        return incoming.reply(self, *at, offered_service(at.name, service))
+        return incoming.reply(self, at.name, at.realm, at.concurrency, at.rate_per_s, offered_service(at.name, service))
 
     def listen(
         self, name: str, *, realm: RealmChoice = None, rate_per_s: float = 0.0
@@ -951,12 +970,27 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         """True once :meth:`drain` has been called."""
         return self._draining
 
+    async def serve(self) -> None:
+        """Run the handlers until Ctrl-C, SIGTERM, :meth:`drain` or the end of the node's block, and then drain.
+
+        It returns when the work in progress is done, or after ``limits.drain_timeout_s``. The node then accepts no new
+        work. A second signal does not wait. See docs/howto/handlers.md.
+        """
+        from dep2p.client.signals import stop_signals
+
+        token = trio.lowlevel.current_trio_token()
+        with stop_signals(lambda: token.run_sync_soon(self._stopping.set)):
+            await self._stopping.wait()
+        if self._is_open:
+            await self.drain()
+
     async def drain(self) -> None:
         """Stop accepting work and wait at most ``limits.drain_timeout_s`` for work in flight. Happens only once."""
         if self._draining:
             await self._drained.wait()
             return
         self._draining = True
+        self._stopping.set()
         self._services.begin_stop()
         try:
             with trio.move_on_after(self.limits.drain_timeout_s):

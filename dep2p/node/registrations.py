@@ -1,8 +1,9 @@
 """The handlers of a node, each for one realm or for all that it joins now or later."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
+from dep2p.api.handler_names import HandlerName
 from dep2p.messaging.service import Messaging
 from dep2p.node.joined_realm import Joined
 from dep2p.types import RealmId
@@ -23,11 +24,20 @@ class _Registration:
             self.undo[realm_id] = self.register(joined.messaging)
 
 
+@dataclass(slots=True, eq=False)
+class _NamedHandler:
+    name: HandlerName
+    realm_id: RealmId | None
+    register: Register
+    unregister: Callable[[], None]
+
+
 class Registrations:
     """Keeps the handlers in step with the realms."""
 
     def __init__(self) -> None:
         self._all: dict[_Registration, None] = {}
+        self._named: list[_NamedHandler] = []
 
     def add(self, only: RealmId | None, register: Register, realms: Iterable[Joined]) -> Callable[[], None]:
         """Register in each of the realms that applies, or in none; return a function that ends it."""
@@ -47,6 +57,25 @@ class Registrations:
             raise
         self._all[registration] = None
         return unregister
+
+    def add_named(
+        self, name: HandlerName, only: RealmId | None, register: Register, realms: Collection[Joined], *, replace: bool
+    ) -> None:
+        """Do as `add` for a handler that a later one can replace. If it is refused, the earlier handlers stay."""
+        namesakes = [each for each in self._named if name.replaces(each.name, is_asked=True)]
+        replaced = namesakes if replace else []
+        for each in replaced:
+            each.unregister()
+        try:
+            unregister = self.add(only, register, realms)
+        except Exception as error:
+            for each in replaced:
+                each.unregister = self.add(each.realm_id, each.register, realms)
+            if namesakes and not replace and type(error) is ValueError:
+                raise ValueError(f"{error}; replace=True replaces the earlier handler") from None
+            raise
+        self._named = [each for each in self._named if each not in replaced]
+        self._named.append(_NamedHandler(name, only, register, unregister))
 
     def joined(self, joined: Joined) -> None:
         """Give a new realm its handlers."""

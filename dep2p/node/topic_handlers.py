@@ -5,6 +5,7 @@ from contextlib import AbstractAsyncContextManager
 
 import trio
 
+from dep2p.api.handler_names import HandlerName
 from dep2p.api.topics import handle_messages
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.pubsub.subscription import Subscription
@@ -12,38 +13,79 @@ from dep2p.pubsub.subscription import Subscription
 _logger = logging.getLogger("dep2p.messaging")
 
 
+class _TopicHandlerTask:
+    """The task of one handler."""
+
+    def __init__(self, name: HandlerName) -> None:
+        self.name = name
+        self.scope = trio.CancelScope()
+        self.started, self.ended = trio.Event(), trio.Event()
+        self.messages: Subscription | None = None
+
+    async def stop(self) -> None:
+        """Take no new messages. The buffered ones are still handled."""
+        if not self.started.is_set():
+            await self.started.wait()
+        assert self.messages is not None
+        self.messages.close()
+
+
 class TopicHandlers:
     """Runs them in the node's nursery, so that an error of a subscription ends the node's block."""
 
-    def __init__(self, nursery: trio.Nursery) -> None:
+    def __init__(self, nursery: trio.Nursery, drain_timeout_s: float) -> None:
         self._nursery = nursery
-        self._started: list[trio.Event] = []
-        self._ended: dict[Subscription, trio.Event] = {}
+        self._drain_timeout_s = drain_timeout_s
+        self._tasks: list[_TopicHandlerTask] = []
 
-    def add(self, topic: str, opening: AbstractAsyncContextManager[Subscription], handler: Handler) -> None:
-        """Subscribe in the background, and call ``handler`` with each message."""
-        started, ended = trio.Event(), trio.Event()
+    def add(
+        self, name: HandlerName, opening: AbstractAsyncContextManager[Subscription], handler: Handler, *, replace: bool
+    ) -> None:
+        """Subscribe in the background, and call ``handler`` with each message.
+
+        The handlers that it replaces stop once it has subscribed, so that no message falls between them. A durable one
+        stops first, since its position keeps the messages.
+        """
+        task = _TopicHandlerTask(name)
+        predecessors = [each for each in self._tasks if name.replaces(each.name, is_asked=replace)]
 
         async def run() -> None:
-            async with opening as messages:
-                self._ended[messages] = ended
-                started.set()
-                await handle_messages(messages, handler, topic, _logger)
-            self._ended.pop(messages).set()
+            if name.durable:
+                await self._retire(predecessors)
+            with task.scope:
+                async with opening as messages:
+                    await self._retire(predecessors)
+                    task.messages = messages
+                    task.started.set()
+                    await handle_messages(messages, handler, name.name, _logger)
+            if task.scope.cancelled_caught:
+                _logger.warning(
+                    "the replaced handler %r did not finish within drain_timeout_s, and is cancelled", name.name
+                )
+            self._tasks.remove(task)
+            task.ended.set()
 
-        self._started.append(started)
+        self._tasks.append(task)
         self._nursery.start_soon(run)
+
+    async def _retire(self, predecessors: list[_TopicHandlerTask]) -> None:
+        while predecessors:
+            earlier = predecessors.pop()
+            await earlier.stop()
+            earlier.scope.deadline = min(earlier.scope.deadline, trio.current_time() + self._drain_timeout_s)
+            if earlier.name.durable:
+                await earlier.ended.wait()
 
     async def all_started(self) -> None:
         """Wait until each handler has its subscription."""
         await trio.lowlevel.checkpoint()
-        for started in self._started:
-            await started.wait()
+        for task in list(self._tasks):
+            await task.started.wait()
 
     async def drain(self) -> None:
         """Take no new messages, and wait until the buffered ones are handled."""
         await self.all_started()
-        for messages in self._ended:
-            messages.close()
-        for ended in list(self._ended.values()):
-            await ended.wait()
+        for task in list(self._tasks):
+            await task.stop()
+        for task in list(self._tasks):
+            await task.ended.wait()

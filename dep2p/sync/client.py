@@ -254,10 +254,7 @@ class BlockingClient(Blocking):
             method = self._hand_over.flush
         if name.startswith("publish"):
             await self._hand_over.move()
-        result = await super()._perform(name, method, arguments, keywords)
-        if name == "handlers_ready" and isinstance(refusal := _background_of(self._target).error, Exception):
-            raise refusal  # the end of the client has not reached this task yet
-        return result
+        return await super()._perform(name, method, arguments, keywords)
 
 
 def embedded_beside(shared: LoopThread, opener: Opener) -> BlockingClient:

@@ -138,7 +138,7 @@ class LoopThread:
         self.is_inherited: bool = False
         """Whether this process is a forked child, in which the thread does not exist."""
         self.raises_at_end: bool = False
-        """Whether the program will get the error that ends the client; otherwise the log does."""
+        """Whether the program will get an error of opening or closing the client; otherwise the log does."""
 
     def start(self) -> None:
         """Start the thread."""
@@ -159,7 +159,9 @@ class LoopThread:
             self._end()
 
     def _end(self) -> None:
-        if self.root.error is not None and not self.raises_at_end:
+        # Nothing interrupts the program's thread, which may stay in its block for days without another call.
+        has_ended_itself = self.root.value is not None and not self.root.was_left
+        if self.root.error is not None and (has_ended_itself or not self.raises_at_end):
             _logger.error("the blocking client has ended: %s", one_line(str(self.root.error)))
         self.handlers.close()
         _running.discard(self)

@@ -10,6 +10,8 @@ OTHER_PARAMETERS = {
     "a daemon takes the options of sessions from its settings": ("Sessions.open", "Sessions.serve", "Sessions.start"),
     "a daemon takes the settings of its trace from [trace]": ("Tracer.start", "Tracer.stop"),
 }
+TESTED_APART = {"Node.serve"}
+"""It ends the node that these tests share. See tests/node/test_serve.py and tests/sync/test_real_shutdown.py."""
 
 
 def parameters(function):
@@ -19,7 +21,9 @@ def parameters(function):
 def test_every_shared_call_has_a_test():
     modules = [import_module(f"tests.openings.{path.stem}") for path in Path(__file__).parent.glob("test_*.py")]
     covered = {name for module in modules for test in vars(module).values() for name in getattr(test, "covered", ())}
-    assert not sorted(shared_calls().keys() - covered), "test these in tests/openings/, and name them in @covers"
+    assert not sorted(shared_calls().keys() - covered - TESTED_APART), (
+        "test these in tests/openings/, and name them in @covers"
+    )
 
 
 def test_shared_calls_have_the_same_parameters_and_defaults():

@@ -161,6 +161,14 @@ def unexpected_answer(detail: str) -> ControlError:
     return ControlError({"code": "D3007", "status": 502, "detail": f"unexpected response: {detail}"})
 
 
+def name_taken(detail: str) -> ControlError:
+    """Return the error with which the daemon refuses a second handler of a name."""
+    info = ERRORS["D5012"]
+    return _RefusedArgumentError(
+        {"code": info.code, "title": info.title, "status": info.http_status, "detail": detail, "try": info.what_to_try}
+    )
+
+
 def too_late(detail: str) -> ControlError:
     """Return the error of an answer to a request whose caller no longer waits."""
     return ControlError({"code": "D5011", "status": 404, "detail": detail})

@@ -8,7 +8,7 @@ import anyio
 from msgspec import UNSET, structs
 
 from dep2p.api.control.calls import AskSession, OpenSessionCall, PushToSessions, TakePushes, base64_text
-from dep2p.api.control.errors import DaemonUnreachableError, error_from_problem
+from dep2p.api.control.errors import DaemonUnreachableError, error_from_problem, name_taken
 from dep2p.api.control.replies import (
     PushedToSessions,
     PushLine,
@@ -286,6 +286,8 @@ class ClientSessions:
         self._transport = transport
         self._background = background
         self._live: dict[str, ClientServedSession] = {}
+        self._serving: dict[str, Callable[[], None]] = {}
+        """The function that stops each name of `serve`."""
 
     def serve(
         self,
@@ -302,10 +304,23 @@ class ClientSessions:
         the pushes in flight and then the session ends. Returns a function that stops serving and ends the sessions in
         progress.
 
-        If another program serves the name, the client's block fails with ``ControlError`` D5012; see
-        `Client.on_request`.
+        Raises ``ControlError`` D5012 if this client already serves the name. If another program does, the client's
+        block fails with that error; see `Client.on_request`.
         """
-        return self._background.start(lambda started: self._serve(name, handler, on_request, realm, started))
+        self._background.raise_error()
+        if name in self._serving:
+            raise name_taken(
+                f"a program already serves sessions {name!r}: first call the function that serve() returned"
+            )
+        cancel = self._background.start(lambda started: self._serve(name, handler, on_request, realm, started))
+
+        def stop() -> None:
+            if self._serving.get(name) is stop:
+                del self._serving[name]
+            cancel()
+
+        self._serving[name] = stop
+        return stop
 
     async def _serve(
         self,

@@ -389,7 +389,7 @@ _ROWS: Final = (
         "D5012",
         "that name is taken",
         "A program is already answering requests or accepting streams under that name on this node.",
-        "Stop the other one, or use another name.",
+        "Stop the other one, or use another name. A Python program replaces its own handler with replace=True.",
         409,
         EXIT_REFUSED,
     ),

@@ -1,0 +1,34 @@
+"""What a handler is registered for, and which earlier handlers of its program it replaces. Pure."""
+
+from typing import NamedTuple
+
+from dep2p.base.handler_path import HandlerKind
+from dep2p.gossipsub.topic_types import CatchUp
+
+
+def durable_name(catch_up: CatchUp | None) -> str | None:
+    """Return the durable name of a subscription, if it has one."""
+    return None if catch_up is None else catch_up.durable or None
+
+
+class HandlerName(NamedTuple):
+    """The messages that one handler takes. A ``realm`` of None stands for any realm."""
+
+    kind: HandlerKind
+    name: str
+    realm: str | None
+    public: bool = False
+    durable: str | None = None
+
+    def shares_realm_with(self, other: "HandlerName") -> bool:
+        """Whether some realm has both handlers."""
+        return self.realm is None or other.realm is None or self.realm == other.realm
+
+    def replaces(self, earlier: "HandlerName", *, is_asked: bool) -> bool:
+        """Whether this handler takes the place of an earlier one. ``is_asked`` is the decorator's ``replace``.
+
+        A durable name has one reader, so its handler is replaced even if the program did not ask for that.
+        """
+        if not (is_asked or self.durable):
+            return False
+        return self._replace(realm=earlier.realm) == earlier and self.shares_realm_with(earlier)

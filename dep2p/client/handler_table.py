@@ -1,0 +1,130 @@
+"""The handlers of one client: which of them exclude each other, and how one takes the place of another.
+
+A handler registers in the background, where a refusal ends the whole client. So a conflict with another handler of the
+same client is raised at the decorator instead. Only the daemon knows the handlers of other programs.
+"""
+
+import logging
+from collections.abc import Callable
+
+import anyio
+
+from dep2p.api.control.errors import name_taken
+from dep2p.api.handler_names import HandlerName
+from dep2p.client.background import Background, Work, tasks
+from dep2p.protocols.services.options import ServiceOptions
+
+_logger = logging.getLogger("dep2p.client")
+
+
+class HandlerEntry:
+    """One handler, and the steps of its end."""
+
+    def __init__(self, name: HandlerName, service: ServiceOptions | None = None, *, replace: bool) -> None:
+        self.name = name
+        self.replace = replace
+        self.offer: dict[str, object] = {option: value for option, value in (service or {}).items() if value}
+        """The group, version, schema and metadata of a service; empty for any other handler."""
+        self.replaced: anyio.Event = anyio.Event()
+        self.stopping: anyio.Event = anyio.Event()
+        """Set when the handler must take no new work, because it is replaced or its client stops."""
+        self.withdrawn: anyio.Event = anyio.Event()
+        """Set when the daemon has freed its name."""
+        self.ended: anyio.Event = anyio.Event()
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether the daemon may refuse a second handler of its name."""
+        return self.name.kind in ("request", "stream")
+
+    def conflict_with(self, earlier: "HandlerEntry") -> str | None:
+        """Return why the daemon would refuse this handler beside an earlier one, or None if it may accept both."""
+        name, is_same_kind = self.name.name, self.name.kind == earlier.name.kind
+        if name != earlier.name.name or not (self.is_exclusive and earlier.is_exclusive):
+            return None
+        if is_same_kind and not (self.offer or earlier.offer):  # the daemon gives such a name out once for all realms
+            activity = "answers requests" if self.name.kind == "request" else "accepts streams"
+            return f"a program already {activity} {name!r}"
+        if not self.name.shares_realm_with(earlier.name):
+            return None
+        if is_same_kind and self.offer != earlier.offer:
+            return f"{name!r} already has a handler with another group, version, schema or metadata"
+        if not is_same_kind and self.offer and earlier.offer:
+            return f"the service {name!r} cannot take both requests and streams"
+        return None
+
+    def replaces(self, earlier: "HandlerEntry") -> bool:
+        """Whether it takes the place of an earlier handler."""
+        if self.replace and self.conflict_with(earlier) is not None:
+            return True
+        return self.name.replaces(earlier.name, is_asked=self.replace)
+
+
+class HandlerTable:
+    """Runs the handlers of a client in its background."""
+
+    def __init__(self, background: Background) -> None:
+        self._background = background
+        self._entries: dict[HandlerEntry, None] = {}
+        """The handlers that have neither ended nor got a successor."""
+
+    def start(self, entry: HandlerEntry, work: Work) -> None:
+        """Run a handler's ``work``, which returns soon after ``entry.stopping`` is set.
+
+        Raises ControlError D5012 if another handler of this client excludes it, and then changes nothing.
+        """
+        self._background.raise_error()
+        predecessors = [earlier for earlier in self._entries if entry.replaces(earlier)]
+        for earlier in self._entries:
+            if earlier not in predecessors and (conflict := entry.conflict_with(earlier)):
+                raise name_taken(f"{conflict}: pass replace=True to replace this client's earlier handler")
+        self._background.start(lambda started: self._run(entry, work, predecessors, started), drains=True)
+        for earlier in predecessors:
+            del self._entries[earlier]
+        self._entries[entry] = None
+
+    async def _run(
+        self, entry: HandlerEntry, work: Work, predecessors: list[HandlerEntry], started: Callable[[], None]
+    ) -> None:
+        """Where the daemon allows it, register before the predecessors stop, so that no message falls between them."""
+
+        async def finish_start() -> None:
+            await _retire(predecessors)
+            started()
+
+        try:
+            if entry.is_exclusive or entry.name.durable:
+                await _retire(predecessors)
+            async with tasks() as group:
+                group.start_soon(self._stop_with_client, entry)
+                group.start_soon(self._stop_when_replaced, entry, predecessors, group.cancel_scope)
+                await work(lambda: group.start_soon(finish_start))
+        finally:
+            self._entries.pop(entry, None)
+            entry.withdrawn.set()
+            entry.ended.set()
+
+    async def _stop_with_client(self, entry: HandlerEntry) -> None:
+        await self._background.stopping.wait()
+        entry.stopping.set()
+
+    async def _stop_when_replaced(
+        self, entry: HandlerEntry, predecessors: list[HandlerEntry], scope: anyio.CancelScope
+    ) -> None:
+        await entry.replaced.wait()
+        await _retire(predecessors)  # if it is replaced before it has started
+        entry.stopping.set()
+        await anyio.sleep(self._background.drain_timeout_s)
+        _logger.warning(
+            "the replaced handler %r did not finish within drain_timeout_s, and is cancelled", entry.name.name
+        )
+        scope.cancel()
+
+
+async def _retire(predecessors: list[HandlerEntry]) -> None:
+    """Stop handlers, and wait until they get no new messages. A durable one must also have saved its position."""
+    for earlier in predecessors:
+        earlier.replaced.set()
+    for earlier in predecessors:
+        await (earlier.ended if earlier.name.durable else earlier.withdrawn).wait()
+    predecessors.clear()
