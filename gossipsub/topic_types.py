@@ -232,6 +232,20 @@ class HistoryOptions(TypedDict, total=False):
     """Only for ``on_message`` with ``durable``: seconds after which a handler that raised gets its message again."""
 
 
+OrderBy = Literal["topic", "sender"]
+
+
+class TopicHandlerOptions(HistoryOptions, total=False):
+    """Further keyword arguments of ``on_message``."""
+
+    concurrency: int
+    """How many messages the handler may work on at once: 1 by default, at most 1,024, and 1 in a ``group``."""
+    order_by: OrderBy | None
+    """With ``concurrency``: messages with the same topic, or the same sender, still run one at a time and in order."""
+    replace: bool
+    """Take the place of this program's earlier handlers of the topic."""
+
+
 class CatchUp(Struct, frozen=True):
     """Checked `HistoryOptions`."""
 

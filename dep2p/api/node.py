@@ -11,12 +11,12 @@ from functools import partial
 from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
 
 from dep2p.api.realms import RealmChoice
-from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, retrying
+from dep2p.api.topic_handlers import HandlingRules, TopicHandler
+from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT
 from dep2p.base.aliases.hooks import drop_unknown_options, given_body, reads_old_keywords
 from dep2p.base.arguments import (
     check_decorated,
     check_handler,
-    check_number,
     check_options,
     check_text,
     checked_by_subclasses,
@@ -43,6 +43,7 @@ from dep2p.gossipsub.topic_types import (
     PublishedMany,
     PublishResult,
     RetainOptions,
+    TopicHandlerOptions,
     TopicMessage,
     WaitFor,
     catch_up_of,
@@ -585,7 +586,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         )
 
     @unchecked
-    def on_message(  # noqa: PLR0913
+    def on_message(
         self,
         topic: str,
         *,
@@ -595,15 +596,18 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         group: str | None = None,
         realm: RealmChoice = None,
         public: bool = False,
-        replace: bool = False,
-        **history: Unpack[HistoryOptions],
+        **history: Unpack[TopicHandlerOptions],
     ) -> Callable[[TakingHandler], TakingHandler]:
         """Decorator: handle the messages of a topic or a pattern, one at a time and in order. The options are those of
         :meth:`subscribe`, and the handler's annotation selects its argument as for :meth:`on_request`.
 
+        With ``concurrency``, it handles up to that many messages at once, and ``order_by`` keeps the order within each
+        "topic" or "sender". A message is confirmed only when its handler has ended. The handler gets at most 16 times
+        ``concurrency`` messages ahead of the oldest unfinished one, and a restart may repeat those.
+
         A failure is logged, and sent to an author who gathers answers or has published reliably. The message is not
         delivered again, unless a ``durable`` handler has ``retry_delay_s``: it then gets the same message after that
-        many seconds, until it returns or raises HandlerError. Later messages wait meanwhile.
+        many seconds, until it returns or raises HandlerError. It occupies one unit of ``concurrency`` meanwhile.
 
         With ``replace`` it takes the place of the handlers that this client or `Node` has for the topic, apart from
         those with another ``durable`` name. A handler with the same topic and durable name is always replaced.
@@ -612,19 +616,16 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         subscription ends the block of the node or the client.
         """
         check_decorated(topic)
-        check_options("on_message", history, HistoryOptions)
-        retry_delay_s = history.pop("retry_delay_s", None)
+        check_options("on_message", history, TopicHandlerOptions)
+        replace = history.pop("replace", False)
+        rules = HandlingRules(
+            history.pop("concurrency", 1), history.pop("order_by", None), history.pop("retry_delay_s", None)
+        )
         catch_up = catch_up_of(history, group=group, public=public)
+        rules.check(is_durable=catch_up is not None and bool(catch_up.durable), group=group)
         at, reading = TopicChoice(topic, realm, public), ReaderOptions(buffer_items, buffer_bytes, on_full, group)
         register = partial(self._on_message, at, reading, catch_up, replace=replace)
-        if retry_delay_s is None:
-            return self._decorator("topic", topic, register)
-        check_number(retry_delay_s, "retry_delay_s")
-        if not 0 < retry_delay_s <= 86_400:
-            raise ValueError(f"retry_delay_s is {retry_delay_s}: give more than 0 and at most 86400 seconds")
-        if catch_up is None or not catch_up.durable:
-            raise ValueError("retry_delay_s needs a durable name, which keeps the messages that wait: add durable")
-        return self._decorator("topic", topic, lambda handler: register(retrying(handler, topic, retry_delay_s)))
+        return self._decorator("topic", topic, lambda handler: register(TopicHandler(topic, handler, rules)))
 
     def _decorator(self, kind: HandlerKind, name: str, register: Callable[[Handler], object]) -> Callable[[H], H]:
         def decorate(handler: H) -> H:
@@ -746,7 +747,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
 
     @abstractmethod
     def _on_message(
-        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler, *, replace: bool
+        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: TopicHandler, *, replace: bool
     ) -> None: ...
 
     @abstractmethod

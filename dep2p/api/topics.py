@@ -1,27 +1,21 @@
 """Topic handles and subscriptions: what those of a node and of a client share."""
 
-import inspect
-import logging
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, Unpack, overload
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar, Unpack, overload
 
 from dep2p.api.receipts import ReliablePublish
 from dep2p.base.aliases.hooks import given_body, reads_old_keywords
 from dep2p.base.arguments import checked_by_subclasses, unchecked
 from dep2p.base.encoding.bodies import Payload, T, decoder_of, encode_message
-from dep2p.base.encoding.typed_handlers import Handler
-from dep2p.base.handler_path import report_failure
-from dep2p.errors import Dep2pError, HandlerError, NotInRealmError, is_deliberate
-from dep2p.errors.outside_text import one_line, sendable
+from dep2p.errors import NotInRealmError
+from dep2p.errors.outside_text import sendable
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
     BUFFER_ITEMS,
     Acknowledgement,
     AcknowledgementOptions,
     DecodedMessages,
-    HistoryGap,
     Lagged,
     OnFull,
     OnNoPeers,
@@ -173,6 +167,26 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
     def _subscribe(self, reading: ReaderOptions) -> SubscriptionT: ...
 
 
+class HandlerFailure(NamedTuple):
+    """Why a handler has not handled its message."""
+
+    reason: str
+    is_deliberate: bool
+    """Whether the handler has decided against the message. A durable name counts that as handled."""
+
+
+class MessageHold(Protocol):
+    """A message that stays unconfirmed while its subscription reads on."""
+
+    def finish(self, failure: HandlerFailure | None) -> None:
+        """Record the message's outcome. Only the first call counts."""
+        ...
+
+    async def report(self) -> None:
+        """Wait until the node has that outcome, unless an earlier message is still held or the node is gone."""
+        ...
+
+
 class BaseSubscription(ABC):
     """An iterator over the messages of a topic."""
 
@@ -188,6 +202,27 @@ class BaseSubscription(ABC):
         """
         return DecodedMessages[Any](self, decoder_of(body_type))
 
+    def hold(self) -> Callable[[], Awaitable[None]]:
+        """Keep the message that the loop has just got unconfirmed, although the loop reads on. Use it to collect a
+        batch, or to start a task: ``confirm = messages.hold()``, and ``await confirm()`` once the work is done.
+
+        Holds may be confirmed in any order, by any task, inside the subscription's block. If the block or the program
+        ends first, the message is delivered again, and so may be the later ones. Raises ``RuntimeError`` if the last
+        item was no message or is held already, and in a ``group``.
+        """
+        if self._is_in_group():
+            raise RuntimeError(
+                "hold() cannot be used in a group, whose readers get one message at a time: "
+                "open several subscriptions, or consume a queue"
+            )
+        hold = self._hold()
+
+        async def confirm() -> None:
+            hold.finish(None)
+            await hold.report()
+
+        return confirm
+
     def __aiter__(self) -> Self:
         return self
 
@@ -195,65 +230,25 @@ class BaseSubscription(ABC):
     async def __anext__(self) -> TopicMessage | Lagged: ...
 
     @abstractmethod
-    async def _reject(self, reason: str) -> None:
-        """Fail the receipt of the message in hand, if it was published reliably."""
+    def _hold(self) -> MessageHold:
+        """Take over the confirmation of the message that the loop has just got. Raises `nothing_to_hold`."""
 
-    async def _skip(self, reason: str) -> None:
-        """Do `_reject` for a handler that has decided against its message. A durable name counts that as handled."""
-        await self._reject(reason)
+    @abstractmethod
+    def _is_in_group(self) -> bool: ...
+
+    def _is_leaving(self) -> bool:
+        """Whether it is durable and about to end, so that unstarted messages should go to the name's next holder."""
+        return False
+
+
+def nothing_to_hold() -> RuntimeError:
+    """Return the error for a misplaced call of `BaseSubscription.hold`."""
+    return RuntimeError(
+        "there is no message to hold: call hold() once for a message, in the loop that reads it, before you start "
+        "its task. A gap (Lagged) cannot be held"
+    )
 
 
 def rejection_reason(text: str) -> str:
     """Shorten the text of a handler's failure, since the node remembers those of thousands of messages."""
     return sendable(text, 256) or "the handler failed"
-
-
-def retrying(handler: Handler, topic: str, delay_s: float) -> Handler:
-    """Return a topic's handler that is called again after each failure. A HandlerError gives its message up."""
-    import anyio  # a daemon does not load it
-
-    async def handle(message: TopicMessage) -> object:
-        failures = 0
-        while True:
-            try:
-                return await handler(message)
-            except HandlerError:
-                raise
-            except Exception:
-                failures += 1
-                if failures.bit_count() == 1:  # at growing intervals
-                    logging.getLogger("dep2p.pubsub").exception(
-                        "the topic handler %r failed in attempt %d, and is retried every %g s", topic, failures, delay_s
-                    )
-            await anyio.sleep(delay_s)
-
-    return handle
-
-
-async def handle_messages(messages: BaseSubscription, handler: Handler, topic: str, logger: logging.Logger) -> None:
-    """Call a topic's handler with one message after the other, until the subscription ends."""
-    take = inspect.unwrap(type(messages).__anext__)  # without the span that dep2p.otel gives to a program's own loop
-    while True:
-        try:
-            message: TopicMessage | Lagged = await take(messages)
-        except StopAsyncIteration:
-            return
-        if isinstance(message, HistoryGap):
-            logger.warning("the topic handler %r misses a part of the history: %s", topic, one_line(message.reason))
-        elif isinstance(message, Lagged):
-            if message.count:  # without, the daemon was away, and the log says so
-                logger.warning(
-                    "the topic handler %r missed %d messages: it is too slow, or they were lost in transit",
-                    topic,
-                    message.count,
-                )
-        else:
-            try:
-                await handler(message)
-            except Exception as error:
-                text = report_failure(logger, "topic", topic, error)
-                give_up = messages._skip if is_deliberate(error) else messages._reject  # pyright: ignore[reportPrivateUsage]
-                await give_up(rejection_reason(text))
-                if message.wants_answer:
-                    with suppress(Dep2pError):  # the author is gone
-                        await message.fail(text)

@@ -70,6 +70,14 @@ def check_number(value: object, what: str) -> None:
         raise error.kind(f"{what} {error}") from None
 
 
+def check_whole_number(value: object, what: str) -> None:
+    """Raises `WrongTypeError` for anything but an int, ``ValueError`` for one of more than 64 bits."""
+    try:
+        _int(value)
+    except _WrongArgument as error:
+        raise error.kind(f"{what} {error}") from None
+
+
 def check_options(call: str, given: Mapping[str, object], options: type) -> None:
     """Raises ``TypeError`` for a keyword argument that is not a key of the `TypedDict` ``options``."""
     known = options.__annotations__.keys()

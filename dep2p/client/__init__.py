@@ -162,6 +162,7 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
     from dep2p.gossipsub.topic_types import PublishedMany as PublishedMany
     from dep2p.gossipsub.topic_types import PublishResult as PublishResult
     from dep2p.gossipsub.topic_types import RetainOptions as RetainOptions
+    from dep2p.gossipsub.topic_types import TopicHandlerOptions as TopicHandlerOptions
     from dep2p.gossipsub.topic_types import TopicMessage as TopicMessage
     from dep2p.protocols.delivery.states import DeliveryState as DeliveryState
     from dep2p.protocols.delivery.states import DeliveryStatus as DeliveryStatus

@@ -21,11 +21,11 @@ from dep2p.api.control.link import ANSWER_HEADERS, HANDLER_FEEDS, STREAM_SERVICE
 from dep2p.api.control.replies import CancelledLine, NotifyLine, RequestLine, StreamLine, parse_reply
 from dep2p.api.handler_names import HandlerName
 from dep2p.api.node import NotifyHandler, RequestHandler, Serving
-from dep2p.api.topics import handle_messages
+from dep2p.api.topic_handlers import TopicHandler
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.encoding.json_values import received_headers
 from dep2p.base.encoding.responses import answer_headers
-from dep2p.base.encoding.typed_handlers import Handler, answer_bytes
+from dep2p.base.encoding.typed_handlers import answer_bytes
 from dep2p.base.handler_path import HandlerKind, handler_failures, report_failure
 from dep2p.client.background import Background, tasks
 from dep2p.client.confirmation import confirm
@@ -372,10 +372,10 @@ class Incoming:
             await stream.aclose()
 
     def on_message(
-        self, name: HandlerName, handler: Handler, subscription: ClientSubscription, *, replace: bool
+        self, name: HandlerName, handler: TopicHandler, subscription: ClientSubscription, *, replace: bool
     ) -> None:
         """Handle the messages of a topic."""
-        topic, entry = name.name, HandlerEntry(name, replace=replace)
+        entry = HandlerEntry(name, replace=replace)
         subscription._open_feed = partial(self._open, for_handler=entry)  # pyright: ignore[reportPrivateUsage]
 
         async def work(started: Callable[[], None]) -> None:
@@ -383,7 +383,7 @@ class Incoming:
             try:
                 async with subscription as messages:
                     started()
-                    await handle_messages(messages, handler, topic, logger)
+                    await handler.run(messages, logger, self._background.exit)
             except _EXITS as error:
                 self._background.exit(error)
 

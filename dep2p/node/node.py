@@ -15,12 +15,12 @@ from dep2p.api.control.defaults import NETCHECK_TIMEOUT_S
 from dep2p.api.control.replies import ConnectedPeer, MemberSummary, PeerSummary, RealmSummary, TopicPeers, TopicSummary
 from dep2p.api.handler_names import HandlerName, durable_name
 from dep2p.api.node import BaseNode, Broadcast, NotifyHandler, RequestHandler, Serving, TopicChoice
+from dep2p.api.topic_handlers import TopicHandler
 from dep2p.api.topics import ReaderOptions
 from dep2p.base.aliases.hooks import OldKeywords, given_body, has_old_names, reads_old_keywords
 from dep2p.base.arguments import WrongTypeError, check_options, checks_arguments, unchecked
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.encoding.bodies import Payload, encode_message
-from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.handler_path import HandlerKind
 from dep2p.base.limits import HANDLER_CONCURRENCY, Limits
 from dep2p.base.seams import entropy
@@ -903,7 +903,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         )
 
     def _on_message(
-        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: Handler, *, replace: bool
+        self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None, handler: TopicHandler, *, replace: bool
     ) -> None:
         opening = self._subscribe(at, reading, catch_up)
         realm_id = None if at.public else self._id_of(at.realm)

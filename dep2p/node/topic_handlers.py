@@ -6,8 +6,7 @@ from contextlib import AbstractAsyncContextManager
 import trio
 
 from dep2p.api.handler_names import HandlerName
-from dep2p.api.topics import handle_messages
-from dep2p.base.encoding.typed_handlers import Handler
+from dep2p.api.topic_handlers import TopicHandler
 from dep2p.pubsub.subscription import Subscription
 
 _logger = logging.getLogger("dep2p.messaging")
@@ -39,7 +38,12 @@ class TopicHandlers:
         self._tasks: list[_TopicHandlerTask] = []
 
     def add(
-        self, name: HandlerName, opening: AbstractAsyncContextManager[Subscription], handler: Handler, *, replace: bool
+        self,
+        name: HandlerName,
+        opening: AbstractAsyncContextManager[Subscription],
+        handler: TopicHandler,
+        *,
+        replace: bool,
     ) -> None:
         """Subscribe in the background, and call ``handler`` with each message.
 
@@ -57,7 +61,7 @@ class TopicHandlers:
                     await self._retire(predecessors)
                     task.messages = messages
                     task.started.set()
-                    await handle_messages(messages, handler, name.name, _logger)
+                    await handler.run(messages, _logger)
             if task.scope.cancelled_caught:
                 _logger.warning(
                     "the replaced handler %r did not finish within drain_timeout_s, and is cancelled", name.name

@@ -28,7 +28,7 @@ from dep2p.client.traces import TraceOptions
 from dep2p.embedded.options import EmbeddedOptions
 from dep2p.errors import AccessDeniedError, AlreadyRespondedError, ChannelNotFoundError, CollectorTakenError, ConfigError, DeliveryExpiredError, DeliveryFailedError, DeliveryQueueFullError, DeliveryUnknownError, Dep2pError, GovernanceError, HandlerError, HeadersTooLargeError, IdentityError, InvalidBodyError, ListenError, LockLostError, MessageTooLargeError, NoHandlerError, NoPeersSubscribedError, NotCapturedError, NotInFlightError, NotInRealmError, NotMemberError, NotOwnerError, OverloadedError, PartitionMovedError, PeerNotFoundError, ProtocolError, ProtocolNotSupportedError, PublishRefusedError, QueueAccessError, QueueConsumerClosedError, QueueExistsError, QueueFullError, QueueIsDistributedError, QueueMessageNotFoundError, QueueNotFoundError, QueuePartlyPublishedError, RateLimitedError, RealmFileError, RealmSecretError, RejectMessage, RemoteError, RequestTimeoutError, RetryMessage, SealedContentError, ServiceNotFoundError, ServiceUnavailableError, SessionClosedError, SessionFailedError, SessionFullError, SessionGapError, SessionNotFoundError, SessionResetError, SessionTokenError, StoreBehindError, StoreError, StoreFullError, StoreLockedError, StoreUnknownError, StreamClosedError, SubscriptionTakenError, TooManyTopicsError, TopicNotFoundError, TraceError, TraceRunningError, WireError
 from dep2p.gossipsub.headers import MessageHeaders
-from dep2p.gossipsub.topic_types import AcknowledgementOptions, CaughtUp, HistoryGap, HistoryOptions, InvalidMessage, Lagged, MatchedTopicsFull, OnFull, OnNoPeers, PublishResult, PublishedMany, RetainOptions, WaitFor
+from dep2p.gossipsub.topic_types import AcknowledgementOptions, CaughtUp, HistoryGap, HistoryOptions, InvalidMessage, Lagged, MatchedTopicsFull, OnFull, OnNoPeers, PublishResult, PublishedMany, RetainOptions, TopicHandlerOptions, WaitFor
 from dep2p.identity import Identity
 from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
 from dep2p.protocols.messaging.answers import GatherOptions, GatherResult, TopicAnswer
@@ -93,10 +93,10 @@ __all__ = ['AccessDeniedError', 'AcknowledgementOptions', 'AlreadyRespondedError
     'ServiceUnavailableError', 'SessionClosedError', 'SessionFailedError', 'SessionFullError', 'SessionGapError',
     'SessionNotFoundError', 'SessionResetError', 'SessionTokenError', 'StoreBehindError', 'StoreError',
     'StoreFullError', 'StoreLockedError', 'StoreUnknownError', 'StreamClosedError', 'SubscriptionTakenError', 'Timing',
-    'TokenSummary', 'TooManyTopicsError', 'TopicAnswer', 'TopicMessage', 'TopicNotFoundError', 'TopicPeers',
-    'TopicSummary', 'TraceError', 'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError', 'add_handler_hook',
-    'code_of', 'create_outbox', 'create_outbox_async', 'decode_body', 'encode_body', 'publish_in', 'publish_in_async',
-    'timeout']
+    'TokenSummary', 'TooManyTopicsError', 'TopicAnswer', 'TopicHandlerOptions', 'TopicMessage', 'TopicNotFoundError',
+    'TopicPeers', 'TopicSummary', 'TraceError', 'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError',
+    'add_handler_hook', 'code_of', 'create_outbox', 'create_outbox_async', 'decode_body', 'encode_body', 'publish_in',
+    'publish_in_async', 'timeout']
 
 class AnyReceipt(Protocol):
     @property
@@ -196,7 +196,7 @@ class BaseNode(Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicPublis
     def on_request(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., rate_per_s: float=0.0, replace: bool=False, **service: Unpack[ServiceOptions]) -> Callable[[AnsweringHandler], AnsweringHandler]: ...
     def on_notify(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., rate_per_s: float=0.0, replace: bool=False) -> Callable[[TakingHandler], TakingHandler]: ...
     def on_stream(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., replace: bool=False, **service: Unpack[ServiceOptions]) -> Callable[[Callable[[StreamT], None]], Callable[[StreamT], None]]: ...
-    def on_message(self, topic: str, *, buffer_items: int=..., buffer_bytes: int=..., on_full: OnFull='drop_oldest', group: str | None=None, realm: RealmChoice=None, public: bool=False, replace: bool=False, **history: Unpack[HistoryOptions]) -> Callable[[TakingHandler], TakingHandler]: ...
+    def on_message(self, topic: str, *, buffer_items: int=..., buffer_bytes: int=..., on_full: OnFull='drop_oldest', group: str | None=None, realm: RealmChoice=None, public: bool=False, **history: Unpack[TopicHandlerOptions]) -> Callable[[TakingHandler], TakingHandler]: ...
     def reply(self, name: str, *, realm: RealmChoice=None, concurrency: int=..., rate_per_s: float=0.0, **service: Unpack[ServiceOptions]) -> AbstractContextManager[Iterator[IncomingRequest]]: ...
 
 class ClientReceipt:
@@ -241,6 +241,7 @@ class BaseSubscription:
     def decoded(self, body_type: type[T]) -> Iterator[TopicMessage[T] | Lagged]: ...
     @overload
     def decoded(self, body_type: object) -> Iterator[TopicMessage[Any] | Lagged]: ...
+    def hold(self) -> Callable[[], None]: ...
     def __iter__(self) -> Self: ...
     def __next__(self) -> TopicMessage | Lagged: ...
 

@@ -8,7 +8,8 @@ import trio
 from msgspec import msgpack
 
 from dep2p import Lagged
-from dep2p.client.confirmation import HandledMessages, TopicReader
+from dep2p.api.topics import HandlerFailure
+from dep2p.client.confirmation import ClientHold, HandledMessages, TopicReader
 from dep2p.client.topics import ClientSubscription, TopicPlace
 from dep2p.daemon.api.caller_names import subscriber_of
 from dep2p.errors import StoreFullError
@@ -142,20 +143,35 @@ async def test_a_client_skips_what_it_has_handled_on_a_lost_connection(fleet):
     async with fleet.hub.subscribe("a.>") as messages:
         await publish(fleet, SENT)
         got = [await anext(messages) for _ in SENT]
-    lost, handled = TopicReader(None, "id"), HandledMessages()
+    lost, handled = TopicReader(None, "id", int), HandledMessages()
     lost.add(got[:3])
     handled.add(lost)
-    assert handled.skip(got[1:]) == got[3:]
+    assert handled.skip(got[1:], TopicReader(None, "next", int)) == got[3:]
+
+
+def test_a_message_that_is_held_through_a_reconnection_is_neither_repeated_nor_confirmed():
+    got = [Mock(id=b"%d" % number) for number in range(4)]
+    lost, new, handled = TopicReader(None, "id", int), TopicReader(None, "next", int), HandledMessages()
+    lost.add(got)
+    finished, running, failed = holds = [ClientHold(each.id, is_durable=False) for each in got[1:]]
+    for number, hold in enumerate(holds, 2):
+        lost.hold(hold, number)
+    lost.close()
+    handled.add(lost)
+    finished.finish(None)
+    failed.finish(HandlerFailure("no", is_deliberate=False))
+    assert handled.skip(got[1:], new) == got[3:]
+    assert (new.holds, running.reader) == ({running: 2}, new)
 
 
 @pytest.mark.parametrize("is_public", [False, True])
 def test_a_client_skips_nothing_on_the_public_network_where_equal_bodies_may_share_an_id(is_public):
     place, message = TopicPlace(topic="lamp", realm=None, public=is_public), Mock(id=b"the hash of 'on'")
     messages = ClientSubscription(Mock(), place, 10, 1_000, "drop_oldest")
-    messages._reader = TopicReader(None, "id")
+    messages._reader = TopicReader(None, "id", int)
     messages._reader.add([message])
     messages._forget_reader()
-    assert messages._handled.skip([message]) == ([message] if is_public else [])
+    assert messages._handled.skip([message], Mock()) == ([message] if is_public else [])
 
 
 @in_a_fleet

@@ -221,3 +221,35 @@ async def test_history_has_its_authors_times_and_an_end(program, peer):
         assert (await anext(messages)).published_at_s == pytest.approx(time.time(), abs=600)
         assert await anext(messages) == CaughtUp(0)
     await peer.queues.of().delete("said")
+
+
+@covers(Subscription="hold")
+async def test_a_held_message_is_acknowledged_when_it_is_confirmed(program, peer):
+    async with program.subscribe("held") as messages:
+        await until_subscribed(peer, "held")
+        receipts = [await peer.publish_reliably("held", body) for body in BODIES[:2]]
+        confirms = []
+        for _ in receipts:
+            await anext(messages)
+            confirms.append(await messages.hold())
+        assert await is_cancelled(anext(messages))
+        for receipt, confirm in zip(receipts, confirms, strict=True):
+            assert await is_cancelled(receipt.wait())
+            await confirm()
+            await receipt.wait()
+
+
+@covers(Node="on_message")
+async def test_a_handler_works_on_several_messages_at_once(program, peer):
+    begun = []
+
+    async def handle(message):
+        begun.append(message.body)
+        await until(lambda: len(begun) >= 4)
+
+    await (await program.on_message("together", concurrency=4))(handle)
+    await program.handlers_ready()
+    await until_subscribed(peer, "together")
+    for receipt in [await peer.publish_reliably("together", body) for body in BODIES]:
+        await receipt.wait()
+    assert sorted(begun, key=int) == BODIES

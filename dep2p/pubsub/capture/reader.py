@@ -79,7 +79,8 @@ _OVERLAP_S: Final = 5.0
 _LIVE_PAGES_PER_S: Final = 50.0
 """A page and its confirmation cost as much as twenty messages. So a busy log is followed at this pace."""
 _ROWS_PER_STEP: Final = 128
-_STEPS_MAX: Final = 131_072
+_STEPS_MAX: Final = 100_000
+"""Reading waits while a durable name is so far behind it. That is less than `Unconfirmed` can remember."""
 _CROSSED_S: Final = 15.0
 """How long a reader waits for logs to repair each other when each lacks another message."""
 _OTHER_LANE_S: Final = 1.0
@@ -169,6 +170,10 @@ class Reader:
         """By log and author: the seqno up to which it has looked for such messages."""
         self._handed_over_at_s = math.inf
         self._scope = trio.CancelScope()
+
+    @property
+    def is_durable(self) -> bool:
+        return bool(self._name)
 
     # Life
 

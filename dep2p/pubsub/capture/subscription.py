@@ -4,6 +4,7 @@ from typing import Final, Protocol, Self
 
 import trio
 
+from dep2p.api.topics import HandlerFailure
 from dep2p.errors import SubscriptionTakenError
 from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, OnFull, TopicMessage
 from dep2p.pubsub.subscription import Subscription
@@ -16,12 +17,19 @@ _READ_AHEAD_ITEMS: Final = 2_048
 class Feeder(Protocol):
     """The part that fills a subscription."""
 
+    @property
+    def is_durable(self) -> bool: ...
+
     async def start(self) -> None:
         """Find the position, and begin to read."""
         ...
 
     async def stop(self) -> None:
         """End the reading, and save the position."""
+        ...
+
+    async def save(self) -> None:
+        """Save the position now."""
         ...
 
     def handled(self, *message_ids: bytes) -> None:
@@ -92,8 +100,12 @@ class HistorySubscription(Subscription):
         with trio.CancelScope(shield=True):
             await self._feeder.stop()
 
-    async def _skip(self, reason: str) -> None:
-        """Let the message count as handled: no receipt waits for a reader of history."""
+    def _reports(self, failure: HandlerFailure) -> bool:
+        """A deliberate failure is no loss, and no receipt waits for a reader of history."""
+        return not failure.is_deliberate
+
+    def _is_leaving(self) -> bool:
+        return self._is_over and self._feeder.is_durable
 
     def take_away(self, error: SubscriptionTakenError) -> None:
         """End it without the buffered messages, which the name's next holder gets. A gap before them stays."""
@@ -109,10 +121,14 @@ class HistorySubscription(Subscription):
 
     def note_progress(self) -> None:
         """Set `released` if the name is taken, and the program has finished all that it got."""
-        if self.taken is None or self._given or self._given_batch:
+        if self.taken is None or self._given or self._given_batch or self._held:
             return
         if self._unconfirmed is None or self._unconfirmed.is_empty:
             self.released.set()
+
+    async def save_position(self) -> None:
+        """Save what the program has confirmed so far."""
+        await self._feeder.save()
 
     async def room(self) -> None:
         """Wait until the buffer takes more. A closed one never does, so that its reader comes to an end."""

@@ -118,11 +118,12 @@ class TopicTable:
         except ValueError as error:
             raise Problem("D1005", f"'handled' {error}", field="handled") from None
 
-    def confirmed(self, reader: str) -> MessagesConfirmed:
+    async def confirmed(self, reader: str) -> MessagesConfirmed:
         """Return the reply to a confirmation. It overtakes the feed, in which a backlog may precede the error."""
         history = self.histories.get(reader)
         if history is None or history.taken is None:
             return MessagesConfirmed()
+        await history.save_position()  # an embedded node stops as soon as its program raises that error
         return MessagesConfirmed(taken=str(history.taken))
 
     def handle(self, name: str | None) -> TopicInterface | None:

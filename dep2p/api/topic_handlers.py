@@ -1,0 +1,138 @@
+"""Calls a program's handler with the messages of a subscription, in the same way for a node and a client."""
+
+import inspect
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple, get_args
+
+from dep2p.api.topics import BaseSubscription, HandlerFailure, rejection_reason
+from dep2p.base.arguments import check_number, check_whole_number
+from dep2p.base.encoding.typed_handlers import Handler
+from dep2p.base.handler_path import report_failure
+from dep2p.errors import Dep2pError, HandlerError, is_deliberate
+from dep2p.errors.outside_text import one_line
+from dep2p.gossipsub.topic_types import HistoryGap, Lagged, OrderBy, TopicMessage
+
+_CONCURRENCY_MAX: Final = 1_024
+_RETRY_DELAY_MAX_S: Final = 86_400
+
+
+class HandlingRules(NamedTuple):
+    """The options of ``on_message`` that concern the handler, and not its subscription."""
+
+    concurrency: int = 1
+    order_by: OrderBy | None = None
+    retry_delay_s: float | None = None
+
+    def check(self, *, is_durable: bool, group: str | None) -> None:
+        """Raises ``TypeError`` and ``ValueError``."""
+        check_whole_number(self.concurrency, "concurrency")
+        if not 1 <= self.concurrency <= _CONCURRENCY_MAX:
+            raise ValueError(f"concurrency is {self.concurrency}: give a number from 1 to {_CONCURRENCY_MAX}")
+        if self.concurrency > 1 and group is not None:
+            raise ValueError(
+                "concurrency cannot be combined with group, whose handlers get one message at a time: "
+                "register the handler several times, or consume a queue"
+            )
+        if self.order_by not in (None, *get_args(OrderBy)):
+            raise ValueError(f'order_by is {self.order_by!r}: give "topic", "sender" or None')
+        if (delay_s := self.retry_delay_s) is None:
+            return
+        check_number(delay_s, "retry_delay_s")
+        if not 0 < delay_s <= _RETRY_DELAY_MAX_S:
+            raise ValueError(f"retry_delay_s is {delay_s}: give more than 0 and at most {_RETRY_DELAY_MAX_S} seconds")
+        if not is_durable:
+            raise ValueError("retry_delay_s needs a durable name, which keeps the messages that wait: add durable")
+
+
+class TopicHandler:
+    """A program's handler of one topic or pattern."""
+
+    def __init__(self, topic: str, handler: Handler, rules: HandlingRules) -> None:
+        self._topic = topic
+        self._rules = rules
+        self._call = handler if rules.retry_delay_s is None else _retrying(handler, topic, rules.retry_delay_s)
+
+    async def run(
+        self,
+        messages: BaseSubscription,
+        logger: logging.Logger,
+        on_exit: Callable[[BaseException], None] | None = None,
+    ) -> None:
+        """Handle messages until the subscription ends. For ``on_exit``, see `HandlerPool`."""
+        take = inspect.unwrap(type(messages).__anext__)  # without the span that dep2p.otel gives to a program's loop
+
+        async def next_message() -> TopicMessage | None:
+            while True:
+                try:
+                    item: TopicMessage | Lagged = await take(messages)
+                except StopAsyncIteration:
+                    return None
+                if not isinstance(item, Lagged):
+                    return item
+                self._log_gap(logger, item)
+
+        if self._rules.concurrency > 1:
+            from dep2p.api.handler_pool import HandlerPool  # it needs anyio, which a daemon does not load
+
+            handle = partial(self._handle, logger)
+            await HandlerPool(messages, handle, self._rules.concurrency, self._rules.order_by, on_exit).run(
+                next_message
+            )
+            return
+        while (message := await next_message()) is not None:
+            try:
+                await self._call(message)
+            except Exception as error:
+                hold = messages._hold()  # pyright: ignore[reportPrivateUsage]
+                hold.finish(await self._failed(logger, message, error))
+                await hold.report()
+
+    async def _handle(self, logger: logging.Logger, message: TopicMessage) -> HandlerFailure | None:
+        try:
+            await self._call(message)
+        except Exception as error:
+            return await self._failed(logger, message, error)
+        return None
+
+    async def _failed(self, logger: logging.Logger, message: TopicMessage, error: Exception) -> HandlerFailure:
+        """Log a failure, and send it to an author who gathers answers."""
+        text = report_failure(logger, "topic", self._topic, error)
+        if message.wants_answer:
+            with suppress(Dep2pError):  # the author is gone
+                await message.fail(text)
+        return HandlerFailure(rejection_reason(text), is_deliberate(error))
+
+    def _log_gap(self, logger: logging.Logger, gap: Lagged) -> None:
+        if isinstance(gap, HistoryGap):
+            logger.warning("the topic handler %r misses a part of the history: %s", self._topic, one_line(gap.reason))
+        elif gap.count:  # without, the daemon was away, and the log says so
+            logger.warning(
+                "the topic handler %r missed %d messages: it is too slow, or they were lost in transit",
+                self._topic,
+                gap.count,
+            )
+
+
+def _retrying(handler: Handler, topic: str, delay_s: float) -> Handler:
+    """Return a topic's handler that is called again after each failure. A HandlerError gives its message up."""
+    import anyio  # a daemon does not load it
+
+    async def handle(message: TopicMessage) -> object:
+        failures = 0
+        while True:
+            try:
+                return await handler(message)
+            except HandlerError:
+                raise
+            except Exception:
+                failures += 1
+                if failures.bit_count() == 1:  # at growing intervals
+                    logging.getLogger("dep2p.pubsub").exception(
+                        "the topic handler %r failed in attempt %d, and is retried every %g s", topic, failures, delay_s
+                    )
+            await anyio.sleep(delay_s)
+
+    return handle
