@@ -1,5 +1,7 @@
 """Message ids: golden values of each profile."""
 
+import tracemalloc
+
 import base58
 import pytest
 
@@ -57,8 +59,19 @@ def test_an_unknown_profile_lists_the_known_ones() -> None:
         message_id_profile("golang")
 
 
-def test_hostile_authors_cost_the_rust_profile_nothing() -> None:
+def test_the_rust_profile_encodes_only_the_start_of_an_oversized_author_and_seqno() -> None:
+    """The time of both encodings grows with the square of the length."""
     function = message_id_profile("rust")
-    for number in range(3_000):
-        function(number.to_bytes(4, "big"), b"x" * 1000, "t", b"", b"")
-    function(bytes(1_000_000), b"", "t", b"", b"")
+    assert function(b"a" * 2_000, b"s" * 1_000, "t", b"", b"") == function(b"a" * 128, b"s" * 8, "t", b"", b"")
+
+
+def test_invented_authors_take_little_memory_in_the_rust_profile() -> None:
+    function = message_id_profile("rust")
+    tracemalloc.start()
+    try:
+        for number in range(8_000):
+            function(number.to_bytes(4), SEQNO, "t", b"", b"")
+        held_bytes, _peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 300_000
