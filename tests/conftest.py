@@ -5,6 +5,7 @@ import gc
 import importlib.util
 import os
 import signal
+import tempfile
 import threading
 import warnings
 from collections.abc import Generator, Iterator
@@ -13,14 +14,15 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from bench.harness.memory_disk import memory_disk
 from dep2p.base.concurrency.imports import lasting_objects
 from tests.durations import record_durations
 from tests.effort import IS_FULL_RUN, examples
 from tests.forks.popen import without_forks
 from tests.jumping_clock import waiting_for_threads
-from tests.memory_disk import folder_in_memory, has_memory_disk
 from tests.object_store import bucket, s3_endpoint
 from tests.seeding import RUN_SEED, seeded_entropy, seeded_runs
+from tests.tools import missing
 
 __all__ = ["bucket", "s3_endpoint"]
 
@@ -63,6 +65,14 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "threads: keeps real threads on virtual time, so its seed does not decide all")
     config.addinivalue_line("markers", "unforked: each daemon and command is a new interpreter")
+    config.addinivalue_line("markers", "needs(is_installed, reason): without its tool it is skipped, or fails in CI")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for mark in item.iter_markers("needs"):
+        if not mark.args[0]:
+            missing(mark.kwargs["reason"])
 
 
 @pytest.hookimpl(wrapper=True)
@@ -121,11 +131,12 @@ def tmp_path(request: pytest.FixtureRequest) -> Iterator[Path]:
     # xdist sets the option itself in each worker.
     words = (*request.config.invocation_params.args, os.environ.get("PYTEST_ADDOPTS", ""))
     is_on_disk = IS_FULL_RUN or any("--basetemp" in str(each) for each in words)
-    if is_on_disk or _marks_of(request.node) & {"real", "interop"} or not has_memory_disk():
+    parent = None if is_on_disk or _marks_of(request.node) & {"real", "interop"} else memory_disk()
+    if parent is None or os.statvfs(parent).f_flag & os.ST_NOEXEC:  # some tests run a file that they have written
         yield request.getfixturevalue("tmp_path")
     else:
-        with folder_in_memory() as folder:
-            yield folder
+        with tempfile.TemporaryDirectory(prefix="dep2p-test-", dir=parent, ignore_cleanup_errors=True) as folder:
+            yield Path(folder)
 
 
 @pytest.fixture

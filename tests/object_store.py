@@ -10,6 +10,8 @@ from importlib.util import find_spec
 
 import pytest
 
+from tests.tools import missing
+
 _SERVER = """
 import sys
 from moto.server import ThreadedMotoServer
@@ -32,7 +34,7 @@ _SETTINGS = {
 def s3_endpoint() -> Iterator[str]:
     """The URL of the server. It ends when its standard input is closed, so also when the tests are killed."""
     if not (find_spec("moto") and find_spec("pyarrow")):
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("needs moto and pyarrow: make spark")
+        missing("needs moto and pyarrow: make spark")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     with subprocess.Popen([sys.executable, "-c", _SERVER], env=os.environ | _SETTINGS, **pipes) as server:
         yield f"http://127.0.0.1:{int(server.stdout.readline())}"

@@ -13,18 +13,25 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, simulate]
+        target: [test-long, simulate, test-dependencies]
     runs-on: ubuntu-latest
     timeout-minutes: 300
     container:
       image: debian:12
       options: --privileged --init --shm-size 4g  # the tests make network namespaces, and simulate disks in memory
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git make procps python3
+      - run: apt-get update && apt-get install -y binutils ca-certificates git make procps python3
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # the tests run earlier releases
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
+      # It installs kubo, Home Assistant and the Python for Wine. A test whose tool is missing fails, since CI=true.
+      - if: matrix.target == 'test-long'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       # The date gives each night's sweep its own seeds.
       - run: make ${{ matrix.target }} SEED="$(date -u +%y%m%d)000" SEEDS=500

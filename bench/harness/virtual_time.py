@@ -1,6 +1,5 @@
 """Makes runs of many whole nodes in one process cheaper."""
 
-import os
 import tempfile
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
@@ -11,10 +10,10 @@ from unittest.mock import patch
 
 import nacl.bindings
 
+from bench.harness.memory_disk import memory_disk
 from dep2p.testing.virtual_time import VirtualClocks, run_with_clocks
 
 T = TypeVar("T")
-_MEMORY_DISK: Final = "/dev/shm"
 _verify_once: Final = lru_cache(4_096)(nacl.bindings.crypto_sign_open)
 
 
@@ -30,6 +29,5 @@ def verifying_once() -> Generator[None, None, None]:
 
 def run_in_folder(main: Callable[[Path], Awaitable[T]], seed: int, clocks: VirtualClocks) -> T:
     """Run ``main`` in virtual time, and pass it a folder for the nodes' files, in memory where possible."""
-    parent = _MEMORY_DISK if os.access(_MEMORY_DISK, os.W_OK) else None
-    with tempfile.TemporaryDirectory(prefix="dep2p-virtual-", dir=parent) as root, verifying_once():
+    with tempfile.TemporaryDirectory(prefix="dep2p-virtual-", dir=memory_disk()) as root, verifying_once():
         return run_with_clocks(lambda: main(Path(root)), seed, clocks)

@@ -7,7 +7,7 @@ from bench.peers.benchmark import P2PD, peers
 
 
 @pytest.mark.interop
-@pytest.mark.skipif(not P2PD.exists(), reason="go-libp2p's daemon is not installed: run `make interop-peer`")
+@pytest.mark.needs(P2PD.exists(), reason="go-libp2p's daemon is not installed: run `make interop-peer`")
 @pytest.mark.long
 async def test_each_work_is_measured_beside_go_libp2p() -> None:
     results = await peers(Run(TINY))

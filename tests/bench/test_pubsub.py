@@ -100,7 +100,7 @@ async def test_without_node_the_error_says_what_to_install(monkeypatch: pytest.M
 
 
 @pytest.mark.real
-@pytest.mark.skipif(not _HAS_JS, reason="needs Node and the packages of tests/interop/install.sh")
+@pytest.mark.needs(_HAS_JS, reason="needs Node and the packages of tests/interop/install.sh")
 @pytest.mark.long
 @pytest.mark.timeout(_TIMEOUT_S + 20)
 def test_the_last_line_is_the_object_of_the_contract() -> None:

@@ -17,6 +17,7 @@ from dep2p.base.limits import Limits
 from dep2p.host.host import HostOptions, LibP2PHost
 from dep2p.host.interface import ByteStream
 from dep2p.identity import Identity
+from tests.tools import missing
 
 FOLDER = Path(__file__).parent
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
@@ -165,9 +166,9 @@ OpenJsPeer = Callable[[], AbstractAsyncContextManager[JsPeer]]
 def js_peer() -> OpenJsPeer:
     """Skips where the peer is not installed."""
     if shutil.which("node") is None:
-        pytest.skip("node is not installed")
+        missing("node is not installed")
     if not (FOLDER / "node_modules").is_dir():
-        pytest.skip("the js-libp2p peer is not installed: run `make interop-peer`")
+        missing("the js-libp2p peer is not installed: run `make interop-peer`")
     return lambda: run_js("peer.mjs")
 
 

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import base58
-import pytest
 import trio
 from multiaddr import Multiaddr
 
 from dep2p.base.encoding.protobuf import encode_field
 from dep2p.base.encoding.varint import encode_varint
 from dep2p.types import PeerId
+from tests.tools import missing
 
 READER = Path(__file__).parent / "go_reader.py"
 FIRST = ["nice", "-n", "-10"] if os.geteuid() == 0 else []
@@ -277,7 +277,7 @@ async def go_daemon(
     subscriber does not take at once.
     """
     if not P2PD.exists():
-        pytest.skip("go-libp2p's daemon is not installed: run `make interop-peer`")
+        missing("go-libp2p's daemon is not installed: run `make interop-peer`")
     folder = tempfile.mkdtemp(prefix="p2pd")
     socket = f"{folder}/control"
     arguments = [*FIRST, str(P2PD), "-listen", f"/unix{socket}", "-hostAddrs", listen, "-pubsub", *options]

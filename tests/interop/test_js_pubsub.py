@@ -14,6 +14,7 @@ from dep2p.gossipsub.signing.policy import SigningPolicy
 from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
 from dep2p.types import PeerId
 from tests.interop.conftest import FOLDER, JsPeer, run_js
+from tests.tools import missing
 
 pytestmark = [pytest.mark.interop, pytest.mark.real, pytest.mark.timeout(120)]
 
@@ -24,9 +25,9 @@ KEY = "07" * 32
 async def js_pubsub(*options: str) -> AsyncGenerator[JsPeer, None]:
     """A js node; skips where it is not installed."""
     if shutil.which("node") is None:
-        pytest.skip("node is not installed")
+        missing("node is not installed")
     if not (FOLDER / "node_modules/@libp2p/gossipsub").is_dir():
-        pytest.skip("the js-libp2p peer is not installed: run `make interop-peer`")
+        missing("the js-libp2p peer is not installed: run `make interop-peer`")
     async with run_js("pubsub_peer.mjs", *options) as peer:
         yield peer
 

@@ -1,6 +1,5 @@
 """Unchanged NSQ clients on a real daemon: pynsq from PyPI and nsqjs from npm (tests/interop/nsq/install.sh)."""
 
-import os
 import re
 import subprocess
 import time
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.interop.nsq_clients import COMMANDS, FOLDER, INSTALLED, NsqDaemon, NsqProcess
+from tests.tools import missing
 
 pytestmark = pytest.mark.interop
 
@@ -21,10 +21,7 @@ GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "nsq-clients.md"
 def kind(request: pytest.FixtureRequest) -> str:
     name = str(request.param)
     if not INSTALLED[name].exists():
-        message = f"{name} is not installed: run tests/interop/nsq/install.sh"
-        if os.environ.get("CI"):
-            pytest.fail(message)
-        pytest.skip(message)
+        missing(f"{name} is not installed: run tests/interop/nsq/install.sh")
     return name
 
 
@@ -187,7 +184,7 @@ def test_kill_9_with_messages_in_flight(client: Client, daemon: NsqDaemon) -> No
 def test_the_examples_of_the_guide_run_as_written(daemon: NsqDaemon, language: str, topic: str) -> None:
     kind = {"python": "pynsq", "js": "nsqjs"}[language]
     if not INSTALLED[kind].exists():
-        pytest.skip(f"{kind} is not installed: run tests/interop/nsq/install.sh")
+        missing(f"{kind} is not installed: run tests/interop/nsq/install.sh")
     (example,) = re.findall(rf"```{language}\n(.*?)```", GUIDE.read_text(), re.DOTALL)
     port = daemon.address.rpartition(":")[2]
     program = [COMMANDS[kind][0], "-c" if language == "python" else "-e", example.replace("4150", port)]

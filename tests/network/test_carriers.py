@@ -45,7 +45,7 @@ def test_an_ipv4_address_is_dialed_through_nat64(lab, transport, prefix, answer)
     run_in(machine.namespace, lambda: trio.run(body))
 
 
-@pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed")
+@pytest.mark.needs(shutil.which("nft"), reason="nftables is not installed")
 @pytest.mark.parametrize("transport", ["tcp/4001", "tcp/4001/ws"])
 @pytest.mark.parametrize("direction", ["dport", "sport"])
 @pytest.mark.parametrize("device_interval_s", [1, 3])

@@ -21,7 +21,7 @@ pytestmark = [
     pytest.mark.interop,
     pytest.mark.real,
     pytest.mark.timeout(180),
-    pytest.mark.skipif(not KUBO.exists(), reason="kubo is not installed: run `make interop-peer`, with micromamba"),
+    pytest.mark.needs(KUBO.exists(), reason="kubo is not installed: run `make interop-peer`, with micromamba"),
 ]
 
 

@@ -23,7 +23,7 @@ CARRIER = "100.64.0.1"
 pytestmark = [
     pytest.mark.real,
     pytest.mark.timeout(180),
-    pytest.mark.skipif(not (MINIUPNPD and NFT), reason="miniupnpd or nft is not installed: run packaging/services.sh"),
+    pytest.mark.needs(MINIUPNPD and NFT, reason="miniupnpd or nft is not installed: run packaging/services.sh"),
 ]
 
 RULES = """

@@ -12,6 +12,7 @@ import pytest
 from bench.network.daemons import daemons_on
 from bench.network.lab import Lab
 from tests.interop.nsq_clients import FOLDER, INSTALLED, NsqProcess
+from tests.tools import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.interop, pytest.mark.timeout(300)]
 
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.real, pytest.mark.interop, pytest.mark.timeout(300)]
 @pytest.fixture(autouse=True)
 def installed() -> None:
     if not all(each.exists() for each in INSTALLED.values()):
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("run tests/interop/nsq/install.sh")
+        missing("run tests/interop/nsq/install.sh")
 
 
 @pytest.mark.long

@@ -1,6 +1,5 @@
 """Members in networks that allow only a proxy, or have only IPv6."""
 
-import os
 import re
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,6 +12,7 @@ from bench.network.daemons import daemons_on
 from dep2p.client import Client
 from dep2p.daemon.http.certificate import make_certificate
 from tests.compatibility import mixed_realm_program as patterns
+from tests.tools import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 HOWTO = Path(__file__).parents[2] / "docs/howto/port-443.md"
@@ -45,8 +45,8 @@ def exchange(chosen, one, other, stage):
 
 def test_members_behind_proxies_join_through_nginx_and_every_pattern_works(lab, tmp_path, monkeypatch) -> None:
     """The offices have no route to the internet and no DNS. The hub is set up as the how-to says."""
-    if (missing := web.missing_programs()) and os.environ.get("CI") != "true":
-        pytest.skip(f"{missing} are not installed: make services")
+    if absent := web.missing_programs():
+        missing(f"{absent} are not installed: make services")
     switch = lab.switch("net")
     server = lab.host("hub", [f"{HUB}/24"], switch)
     gateway = lab.host("gateway", ["192.0.0.65/24", "10.1.0.1/24", "10.2.0.1/24"], switch)

@@ -48,7 +48,7 @@ def test_the_uses_work_on_linux():
     assert subprocess.run([sys.executable, *USE], cwd=ROOT).returncode == 0
 
 
-@pytest.mark.skipif(not (WINE / "locked").exists(), reason="run `make wine`")
+@pytest.mark.needs((WINE / "locked").exists(), reason="run `make wine`")
 def test_the_uses_work_on_windows(tmp_path_factory):
     top = tmp_path_factory.mktemp("wine")
     clone_without_links(clone := top / "a clone")

@@ -1,22 +1,12 @@
 """Database servers for tests: skipped with the reason where they are not installed; where CI=true that fails."""
 
-import os
 from collections.abc import Callable
-from typing import NoReturn
-
-import pytest
 
 from bench.harness import servers
 from bench.harness.servers import NotInstalledError, Server, free_port
+from tests.tools import missing
 
 __all__ = ["Server", "free_port", "mariadb", "missing", "of_kind", "pgbouncer", "postgres", "redis"]
-
-
-def missing(reason: str) -> NoReturn:
-    """Skips, with the reason; where CI=true it fails."""
-    if os.environ.get("CI") == "true":
-        pytest.fail(reason)
-    pytest.skip(reason)
 
 
 def postgres() -> Server:

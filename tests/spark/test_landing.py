@@ -377,7 +377,7 @@ def test_a_job_that_ends_before_its_next_trigger_is_not_behind(hub, spark, cli, 
 @needs_limits
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
-@pytest.mark.skipif(not (shutil.which("faketime") and shutil.which("mosquitto_pub")), reason="needs both programs")
+@pytest.mark.needs(shutil.which("faketime") and shutil.which("mosquitto_pub"), reason="needs both programs")
 def test_readings_land_once_through_an_outage_and_kills_on_a_cluster():
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("PYSPARK_", "DEP2P_"))}
     done = subprocess.run(

@@ -18,7 +18,7 @@ from tests.daemon.mqtt.test_logins import password_line
 from tests.daemon.mqtt.world import RawClient, connect_packet, open_sites, packet, string
 
 MOSQUITTO = shutil.which("mosquitto") or shutil.which("/usr/sbin/mosquitto")
-pytestmark = [pytest.mark.real, pytest.mark.skipif(not MOSQUITTO, reason="needs Mosquitto")]
+pytestmark = [pytest.mark.real, pytest.mark.needs(MOSQUITTO, reason="needs Mosquitto")]
 WAIT_S = 60
 NAMES = ["a", "b.c", "d é", "*", "+", "#"]
 LEVELS = ["a", "b.c", "d é", "*", "$x"]

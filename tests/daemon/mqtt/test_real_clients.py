@@ -140,7 +140,7 @@ def test_paho_answers_a_request_whose_properties_are_intact(members):
 
 
 @pytest.mark.long_except("mqttv5")
-@pytest.mark.skipif(not shutil.which("mosquitto_pub"), reason="`make services` installs mosquitto-clients")
+@pytest.mark.needs(shutil.which("mosquitto_pub"), reason="`make services` installs mosquitto-clients")
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv5"])
 def test_mosquittos_clients_use_sessions_retained_messages_and_wills(members, version):
     put, get, device = (

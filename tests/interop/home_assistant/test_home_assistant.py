@@ -77,8 +77,9 @@ def expect_states(home, plugs, *, is_cut_off=False):
     pytest.fail(f"Home Assistant does not settle; it differs in {sorted(shown.items() ^ true.items())}")
 
 
+@pytest.mark.needs((INSTALLED / "locked").exists(), reason="run `make home-assistant`")
 def test_home_assistant_ends_with_the_true_state_of_every_plug(tmp_path):
-    if reason := why_not() if (INSTALLED / "locked").exists() else "needs `make home-assistant`":
+    if reason := why_not():
         pytest.skip(reason)
     (tmp_path / "configuration.yaml").touch()
     with Lab() as lab, ExitStack() as stack:
