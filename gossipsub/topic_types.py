@@ -212,7 +212,7 @@ class CaughtUp(Lagged):
 
 
 class HistoryOptions(TypedDict, total=False):
-    """Where in the captured history a subscription begins, as keyword arguments."""
+    """Where a subscription begins, as keyword arguments."""
 
     retained: bool
     """Start with the retained value of each topic, and then a :class:`CaughtUp`. It needs no capturing queue."""
@@ -225,6 +225,11 @@ class HistoryOptions(TypedDict, total=False):
     share their names; any other member, and each token, has its own. A new name starts from ``last`` or ``since_s``, or
     else with all history. A message counts as handled when the loop asks for the next one, or leaves the block without
     an error.
+    """
+    keep_seat: bool | None
+    """Without history: whether unfinished reliable messages wait a minute for the program's next subscription. Pass
+    True in a service, and False in a script that wants only new messages. By default a daemon's client keeps its seat,
+    unless it ends the block by itself within a minute.
     """
     caught_up: bool
     """Yield a :class:`CaughtUp` between the history and the live messages, and again after each reconnect."""

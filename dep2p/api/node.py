@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack,
 
 from dep2p.api.realms import RealmChoice
 from dep2p.api.topic_handlers import HandlingRules, TopicHandler
-from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT
+from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, check_keep_seat
 from dep2p.base.aliases.hooks import drop_unknown_options, given_body, reads_old_keywords
 from dep2p.base.arguments import (
     check_decorated,
@@ -478,9 +478,11 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         from dep2p.api.mqtt_hint import warn_of_mqtt_filter
 
         catch_up = catch_up_of(history, group=group, public=public)
+        keep_seat = history.get("keep_seat")
+        check_keep_seat(keep_seat, group, catch_up, public=public)
         if not public:
             warn_of_mqtt_filter(topic)
-        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group)
+        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat)
         return self._subscribe(TopicChoice(topic, realm, public), reading, catch_up)
 
     def watch_topic_peers(
@@ -623,7 +625,10 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         )
         catch_up = catch_up_of(history, group=group, public=public)
         rules.check(is_durable=catch_up is not None and bool(catch_up.durable), group=group)
-        at, reading = TopicChoice(topic, realm, public), ReaderOptions(buffer_items, buffer_bytes, on_full, group)
+        keep_seat = history.get("keep_seat")
+        check_keep_seat(keep_seat, group, catch_up, public=public)
+        at = TopicChoice(topic, realm, public)
+        reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat)
         register = partial(self._on_message, at, reading, catch_up, replace=replace)
         return self._decorator("topic", topic, lambda handler: register(TopicHandler(topic, handler, rules)))
 

@@ -6,7 +6,7 @@ from typing import Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar, U
 
 from dep2p.api.receipts import ReliablePublish
 from dep2p.base.aliases.hooks import given_body, reads_old_keywords
-from dep2p.base.arguments import checked_by_subclasses, unchecked
+from dep2p.base.arguments import WrongTypeError, checked_by_subclasses, unchecked
 from dep2p.base.encoding.bodies import Payload, T, decoder_of, encode_message
 from dep2p.errors import NotInRealmError
 from dep2p.errors.outside_text import sendable
@@ -15,6 +15,7 @@ from dep2p.gossipsub.topic_types import (
     BUFFER_ITEMS,
     Acknowledgement,
     AcknowledgementOptions,
+    CatchUp,
     DecodedMessages,
     Lagged,
     OnFull,
@@ -32,12 +33,29 @@ TopicPublishT = TypeVar("TopicPublishT", bound=ReliablePublish)
 
 
 class ReaderOptions(NamedTuple):
-    """The buffer of a subscription, and the group with which it shares messages."""
+    """The buffer of a subscription, the group with which it shares messages, and whether it keeps its seat."""
 
     items: int
     size_bytes: int
     on_full: OnFull
     group: str | None
+    keep_seat: bool | None = None
+
+
+def check_keep_seat(keep_seat: object, group: str | None, catch_up: CatchUp | None, *, public: bool) -> None:
+    """Raise ``ValueError`` if the option is given to a subscription that has no seat."""
+    if keep_seat is None:
+        return
+    if not isinstance(keep_seat, bool):
+        raise WrongTypeError(f"keep_seat must be True, False or None, not {type(keep_seat).__name__}")
+    if public:
+        raise ValueError("keep_seat needs a realm: the public network has no reliable messages to keep")
+    if group is not None:
+        raise ValueError("keep_seat cannot be combined with a group, which has no seat: use a queue for jobs that wait")
+    if catch_up is not None and not (catch_up.retained and catch_up.is_live):
+        raise ValueError(
+            "keep_seat cannot be combined with durable, last or since, which say where to begin by themselves: omit it"
+        )
 
 
 @checked_by_subclasses
@@ -122,6 +140,7 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
         buffer_bytes: int = BUFFER_BYTES,
         on_full: OnFull = "drop_oldest",
         group: str | None = None,
+        keep_seat: bool | None = None,
     ) -> SubscriptionT:
         """Subscribe to the messages of others: ``async with topic.subscribe() as messages: async for message in
         messages``.
@@ -137,9 +156,15 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
         ``ValueError``, NotInRealmError (a group on the public network), and TopicNotFoundError when this handle has
         left. Entering it raises ``ValueError`` when the node subscribes in more than 64 groups.
         A daemon also limits the size of the buffer.
+
+        ``keep_seat``: with True, unfinished reliable messages wait a minute for the program's next subscription, as a
+        service needs. With False it inherits no seat and leaves none, as a script that wants a current value needs. By
+        default a daemon's client keeps its seat, unless it ends the block by itself within a minute. The option raises
+        ``ValueError`` with a group, with history, on the public network, and with a daemon before 0.8.0.
         """
         self._check()
-        return self._subscribe(ReaderOptions(buffer_items, buffer_bytes, on_full, group))
+        check_keep_seat(keep_seat, group, None, public=self.realm_id is None)
+        return self._subscribe(ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat))
 
     @property
     @abstractmethod

@@ -825,7 +825,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
     async def _subscribe(
         self, at: TopicChoice, reading: ReaderOptions, catch_up: CatchUp | None
     ) -> AsyncGenerator[Subscription, None]:
-        (topic, realm, public), (items, size, on_full, group) = at, reading
+        (topic, realm, public), (items, size, on_full, group, keep_seat) = at, reading
         if catch_up and catch_up.retained:
             async with self.services(realm).retained.subscribe(topic, reading, is_live=catch_up.is_live) as values:
                 yield values
@@ -835,7 +835,9 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         elif not has_wildcard(topic):
             async with (
                 await self.join(topic, realm=realm, public=public) as joined,
-                joined.subscribe(buffer_items=items, buffer_bytes=size, on_full=on_full, group=group) as messages,
+                joined.subscribe(
+                    buffer_items=items, buffer_bytes=size, on_full=on_full, group=group, keep_seat=keep_seat
+                ) as messages,
             ):
                 yield messages
         elif public:
@@ -844,7 +846,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
             )
         else:
             async with self.pubsub(realm).subscribe_pattern(
-                topic, buffer_items=items, buffer_bytes=size, on_full=on_full, group=group
+                topic, buffer_items=items, buffer_bytes=size, on_full=on_full, group=group, keep_seat=keep_seat
             ) as matching:
                 yield matching
 

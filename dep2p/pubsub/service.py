@@ -196,6 +196,7 @@ class PubSub:
         buffer_bytes: int = BUFFER_BYTES,
         on_full: OnFull = "drop_oldest",
         group: str | None = None,
+        keep_seat: bool | None = None,
     ) -> Subscription:
         """Subscribe to every topic that matches a pattern, those of now and those to come: ``sensors.*.temp``,
         ``sensors.>``. The other arguments are those of :meth:`dep2p.pubsub.topic.Topic.subscribe`.
@@ -206,7 +207,9 @@ class PubSub:
         self.require_subscribe(pattern)
         pattern_tokens(pattern)
         named = None if group is None else group_of(pattern, group, self.realm_id)
-        return Subscription(PatternOwner(self.joined, pattern), buffer_items, buffer_bytes, on_full, group=named)
+        return Subscription(
+            PatternOwner(self.joined, pattern), buffer_items, buffer_bytes, on_full, group=named, keep_seat=keep_seat
+        )
 
     def topics(self) -> list[TopicStatus]:
         """The joined topics and patterns, in the order of joining."""

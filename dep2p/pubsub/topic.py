@@ -309,7 +309,15 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
     def _subscribe(self, reading: ReaderOptions) -> Subscription:
         self._pubsub.require_subscribe(self.name)
         named = None if reading.group is None else group_of(self.name, reading.group, self._pubsub.realm_id)
-        return Subscription(self._state, reading.items, reading.size_bytes, reading.on_full, origin=self, group=named)
+        return Subscription(
+            self._state,
+            reading.items,
+            reading.size_bytes,
+            reading.on_full,
+            origin=self,
+            group=named,
+            keep_seat=reading.keep_seat,
+        )
 
     def peers(self) -> list[PeerId]:
         """List the known subscribers: neighbours, and those that hubs report. A leaf may know only eight."""

@@ -371,11 +371,7 @@ class Excuses:
         return [cause for cause, is_true in holds.items() if is_true]
 
     def _may_leave_seat(self, message, reader, until_s):
-        """Whether another program has confirmed a message, and their node could not keep it through a restart.
-
-        Either its disk was full, or both run one script and have ended. Then the node cannot tell the history in which
-        the quick one returns first from that in which the slow one does.
-        """
+        """Whether another program has confirmed a message, and their node restarted after its disk had no room."""
         for other in self._plan.neighbours_of(reader):
             got_s = next((each.at_s for each in self._events[other.name, "got"] if each.message == message), None)
             if got_s is None:
@@ -384,9 +380,21 @@ class Excuses:
             restarts = self._during(got_s, until_s, set(DAEMON_STEPS) - {"freeze"})
             if all(reader.machine in (each.step.machine for each in faults) for faults in (disks, restarts)):
                 return True
-            if (other.script_name, other.only_topic) == (reader.script_name, reader.only_topic):
-                starts = (self._events[each.name, "subscribed"] for each in (reader, other))
-                if all(any(got_s < each.at_s for each in its) for its in starts):
+        return False
+
+    def _may_be_in_twins_backlog(self, repeat):
+        """Whether a program has subscribed again after its twin had ended without confirming a message.
+
+        The node cannot tell the history in which the quick twin returns first from that in which the slow one does.
+        """
+        reader, tried_s = self._actors[repeat.who], self._tried[repeat.message].at_s
+        if not any(tried_s <= each.at_s <= repeat.at_s for each in self._events[reader.name, "subscribed"]):
+            return False
+        for twin in self._plan.neighbours_of(reader):
+            if (twin.script_name, twin.only_topic) == (reader.script_name, reader.only_topic):
+                got = [each.at_s for each in self._events[twin.name, "got"] if each.message == repeat.message]
+                until_s = min(repeat.at_s, max(got, default=math.inf) + NEWS_S)
+                if any(each.at_s <= until_s for each in self._events[twin.name, "interrupted"]):
                     return True
         return False
 
@@ -435,7 +443,7 @@ class Excuses:
         sender, reader = self._actors[first.message[0]], self._actors[first.who]
         if sender.kind == "mqtt1" and first.message in self._resent:
             return True
-        if self._was_in_old_handler(first) or self._was_in_old_handler(second):
+        if self._was_in_old_handler(first) or self._was_in_old_handler(second) or self._may_be_in_twins_backlog(second):
             return True
         if "calm-day" in self._plan.options:
             return False

@@ -1,7 +1,9 @@
 """Senders and readers that use `Client`. After an error they start again, as a service would."""
 
 import math
+from contextlib import asynccontextmanager
 from functools import partial
+from unittest.mock import patch
 
 import trio
 
@@ -168,6 +170,17 @@ class SendingProgram(User):
             self.note("receipt", message, (number, state, reason))
 
 
+@asynccontextmanager
+async def _ended_by_signal(subscription):
+    """A service is stopped by a signal. All programs share this process, so only its own subscription may see that."""
+    async with subscription:
+        try:
+            yield subscription
+        finally:
+            with patch("dep2p.client.signals.is_terminating", lambda: True):
+                subscription._guess.check_signals()
+
+
 class ReadingProgram(User):
     _token = None
 
@@ -219,7 +232,7 @@ class ReadingProgram(User):
                 case "durable":
                     await self._read(client.subscribe(self._pattern, durable=actor.name))
                 case _:
-                    await self._read(client.subscribe(self._pattern, retained=actor.is_retained))
+                    await self._read(_ended_by_signal(client.subscribe(self._pattern, retained=actor.is_retained)))
         return EXITED if self._is_exiting else ""
 
     async def _serve(self, client):

@@ -41,6 +41,8 @@ class MessagesConfirmed(AcceptedReply, frozen=True, kw_only=True):
 
     taken: str | UnsetType = UNSET
     """Says that the reader has lost its durable name. It should begin no further message, and disconnect."""
+    dropped: int | UnsetType = UNSET
+    """After ``done``: how many reliable messages of the reader's backlog its next run will not get."""
 
 
 class Health(Reply, frozen=True, kw_only=True):

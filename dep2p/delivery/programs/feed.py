@@ -149,7 +149,7 @@ class ProgramFeed:
 
     def left_filters(self) -> list[tuple[str, float]]:
         """Return the filter and the end of each seat that waits for the next process of its script."""
-        seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.owner.process)
+        seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.outlasts_subscription)
         return [(each.log.filter, each.until_s) for each in seats if each.state in (SeatState.CLOSING, SeatState.LEFT)]
 
     def may_be_restarting(self, topic: str) -> bool:

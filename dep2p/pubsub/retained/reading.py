@@ -68,7 +68,9 @@ class RetainedSubscription(Subscription):
         is_resumed: bool = False,
     ) -> None:
         """``is_resumed``: the program may have values from an earlier subscription, so it gets all removals."""
-        super().__init__(owner or _NoTopic(), buffer.items, buffer.size_bytes, buffer.on_full)
+        super().__init__(
+            owner or _NoTopic(), buffer.items, buffer.size_bytes, buffer.on_full, keep_seat=buffer.keep_seat
+        )
         self._keepers = keepers
         self._nursery = nursery
         self._topic = topic

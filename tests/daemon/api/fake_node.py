@@ -515,6 +515,7 @@ class FakeNode:
         buffer_bytes: int,
         on_full: OnFull,
         group: str | None = None,
+        keep_seat: bool | None = None,
     ) -> AsyncGenerator[Subscription, None]:
         pubsub = self.pubsub(realm)
         async with FakeTopic(pubsub, topic).subscribe(

@@ -26,7 +26,7 @@ class FakeTopic:
         self.is_joined = True
 
     def subscribe(
-        self, *, buffer_items: int, buffer_bytes: int, on_full: OnFull, group: str | None = None
+        self, *, buffer_items: int, buffer_bytes: int, on_full: OnFull, group: str | None = None, keep_seat=None
     ) -> Subscription:
         named = None if group is None else TopicGroup(self.name, group)
         return Subscription(self._pubsub, buffer_items, buffer_bytes, on_full, group=named)

@@ -68,6 +68,7 @@ class Reading(Struct, frozen=True):
     feed_id: str | None = None
     resume: str | None = None
     """See `CatchUp.resume`."""
+    keep_seat: bool | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -87,6 +88,7 @@ class _Options(TypedDict):
     buffer_bytes: int
     on_full: OnFull
     group: str | None
+    keep_seat: bool | None
 
 
 class TopicTable:
@@ -118,8 +120,10 @@ class TopicTable:
         except ValueError as error:
             raise Problem("D1005", f"'handled' {error}", field="handled") from None
 
-    async def confirmed(self, reader: str) -> MessagesConfirmed:
+    async def confirmed(self, reader: str, *, is_done: bool) -> MessagesConfirmed:
         """Return the reply to a confirmation. It overtakes the feed, in which a backlog may precede the error."""
+        if is_done and (dropped := self.unconfirmed[reader].give_up_seat()):
+            return MessagesConfirmed(dropped=dropped)
         history = self.histories.get(reader)
         if history is None or history.taken is None:
             return MessagesConfirmed()
@@ -156,11 +160,14 @@ class TopicTable:
             buffer_bytes=reading.buffer_bytes,
             on_full=reading.on_full,
             group=reading.group,
+            keep_seat=reading.keep_seat,
         )
         opening: AbstractAsyncContextManager[TopicMessages]
         async with AsyncExitStack() as stack:
             if (start := reading.catch_up) is not None and start.retained:
-                buffer = ReaderOptions(reading.buffer_items, reading.buffer_bytes, reading.on_full, None)
+                buffer = ReaderOptions(
+                    reading.buffer_items, reading.buffer_bytes, reading.on_full, None, reading.keep_seat
+                )
                 opening = self._node.services(reading.realm).retained.subscribe(
                     reading.topic, buffer, is_live=start.is_live, is_resumed=bool(start.resume)
                 )

@@ -55,7 +55,7 @@ async def lag_of_a_durable_name(client):
     async with client.subscribe("sensors.>", durable="archive") as messages:
         await client.publish_reliably("sensors.temp", b"20")
         assert (await anext(messages)).body == b"20"
-    while "dep2p_durable_lag{" not in await client.metrics():
+    while "dep2p_durable_lag{" not in await client.admin.metrics():
         await asyncio.sleep(0.2)
 
 

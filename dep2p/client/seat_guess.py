@@ -1,0 +1,77 @@
+"""Guesses whether a subscription without ``keep_seat`` belongs to a script that is done, or to a stopping service.
+
+A script's next run wants current messages, and a service's next process wants the backlog. In doubt the seat stays.
+"""
+
+import logging
+import os
+from typing import Final
+
+from dep2p.base.seams import time
+from dep2p.client.signal_watch import StopSignalWatch
+
+_logger = logging.getLogger("dep2p.client")
+_SCRIPT_MAX_S: Final = 60.0
+_TOPICS_MAX: Final = 4_096
+
+
+class _TopicsOfProcess:
+    """A bounded set of topics that forgets the oldest first. A forked child begins with none."""
+
+    def __init__(self) -> None:
+        self._keys: dict[tuple[int, str], None] = {}
+
+    def __contains__(self, topic: str) -> bool:
+        return (os.getpid(), topic) in self._keys
+
+    def add(self, topic: str) -> None:
+        self._keys[os.getpid(), topic] = None
+        if len(self._keys) > _TOPICS_MAX:
+            self._keys.pop(next(iter(self._keys.copy())), None)  # other threads may add meanwhile
+
+
+_left_topics: Final = _TopicsOfProcess()
+_warned_topics: Final = _TopicsOfProcess()
+
+
+class SeatGuess:
+    """Observes one `subscribe` block. Create and `end` it in the program's own thread."""
+
+    def __init__(self, topic: str) -> None:
+        self.is_done: bool = False
+        """Whether the program has ended the block by itself, and so gives up its seat."""
+        self._topic = topic
+        self._began_s = time.monotonic()
+        self._signals = StopSignalWatch()
+        # A process that leaves a topic and subscribes again begins anew, so it relies on no seat.
+        self._may_be_done = self._signals.is_complete or topic in _left_topics
+        self._has_ended = False
+
+    def check_signals(self) -> None:
+        """Look for a stop signal or a new handler now, since a handler may be removed before the block ends."""
+        if self._signals.may_have_been_signalled():
+            self._may_be_done = False
+
+    def end(self, error: BaseException | None, *, is_idle_timeout: bool) -> None:
+        """Set `is_done` from the way in which the block has ended. Only the first call counts."""
+        self.check_signals()
+        self._signals.close()
+        if self._has_ended:
+            return
+        self._has_ended = True
+        is_successful_exit = isinstance(error, SystemExit) and error.code in (None, 0)
+        if error is None or is_idle_timeout or is_successful_exit:
+            self.is_done = self._may_be_done and time.monotonic() - self._began_s < _SCRIPT_MAX_S
+            if not self._signals.is_complete:
+                _left_topics.add(self._topic)
+
+    def log_dropped(self, count: int) -> None:
+        """Report the backlog that went with the seat. A web worker warns only once for each topic."""
+        _logger.log(
+            logging.INFO if self._topic in _warned_topics else logging.WARNING,
+            "the subscription to %r has ended by itself, so its backlog of %d reliable messages is dropped. Pass "
+            "keep_seat=True to keep it for the program's next run, or keep_seat=False if it wants only new messages",
+            self._topic,
+            count,
+        )
+        _warned_topics.add(self._topic)
