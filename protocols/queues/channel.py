@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
 from dep2p.protocols.queues.aging.expiry import Expiry
+from dep2p.protocols.queues.aging.withheld import OVERTAKEN
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage, not_in_flight
 from dep2p.protocols.queues.cursor import PartitionCursor
@@ -37,6 +38,8 @@ _SHARE_ITEMS: Final = 32
 """Messages of a partition that are delivered before it is another one's turn."""
 _DEFERRED_MAX: Final = 1_000_000
 """The most deferred messages in memory. With more, the channel stops reading ahead until some are due."""
+_CLOCK_CHECK_S: Final = 1.0
+"""How often a channel that withholds messages checks whether the clock was corrected or confirmed."""
 
 
 class ChannelRegistry(Protocol):
@@ -117,6 +120,8 @@ class Channel:
         self._order = itertools.count()
         self._turn = 0
         self._run_length = RunLength()
+        self._clock_check_at: float | None = None
+        """Set while it withholds messages."""
 
     # Partitions
 
@@ -289,7 +294,9 @@ class Channel:
 
     def _look_ahead(self, now: float, wall_us: int, wants: dict[int, Read] | None) -> bool:
         """Read ahead until the window is full; return whether any message became ready."""
-        positions = [each for each in self._positions.values() if each.read <= each.log.visible]
+        positions = [
+            each for each in self._positions.values() if each.read <= each.log.visible or each.withheld.seqs.items
+        ]
         if not positions:
             return False
         credit = sum(each.room for each in self.consumers.values() if each.room > 0)
@@ -311,6 +318,8 @@ class Channel:
         self, position: PartitionCursor, most: int, now: float, wall_us: int, wants: dict[int, Read] | None
     ) -> tuple[bool, bool]:
         """Scan messages until this many are ready. Returns whether any became ready, and whether any was scanned."""
+        if position.withheld.seqs.items and position.withheld.next_to_review() is not None:
+            return self._review_next(position, now, wall_us, wants)
         log = position.log
         start = position.read
         ready = 0
@@ -342,11 +351,8 @@ class Channel:
         if seq in position.restored:
             del position.restored[seq]
             return False
-        if 0 < message.expires_us <= wall_us and self.queue.expiry.has_expired(message.expires_us, wall_us):
-            self.counts["expired"] += 1
-            if self.queue.registry.trace is not None:
-                self.report_expired(self.queue.registry.trace, position.log.id, message)
-            self._done(position, seq)
+        is_late = 0 < message.expires_us <= wall_us
+        if is_late and self._expires(position, message, wall_us):
             return False
         if self._is_for_others(message):
             self._done(position, seq)
@@ -355,7 +361,13 @@ class Channel:
             self.counts["filtered"] += 1
             self._done(position, seq)
             return False
+        if is_late:
+            self._withhold(position, message, now)
+            return False
         state = position.states.get(seq)
+        if message.expires_us and self._is_overtaken(position, message):
+            self._die(position, message, 0 if state is None else state.attempts, b"", OVERTAKEN)
+            return False
         if state is None and seq <= position.cursor.delivered_up_to and not message.due_us:
             # Delivered by an earlier run, which ended before it was settled.
             state = position.states[seq] = StateRow(self.id, position.log.id, seq, 1, 0, b"")
@@ -365,7 +377,10 @@ class Channel:
             self._die(position, message, state.attempts, state.history, "its deliveries were used up")
             return False
         if state is None and not message.due_us:
-            position.undelivered[seq] = None
+            if seq + 1 == position.read:
+                position.undelivered[seq] = None
+            else:  # it was withheld, and `undelivered` must stay in rising order
+                self._set_state(position, seq, 0, 0, b"")
         if self.is_exclusive and not self._takes_turn(position, message, state):
             return False
         due_us = message.due_us if state is None else state.due_us
@@ -435,16 +450,68 @@ class Channel:
                 return
             wants[log.id] = log.want(seq)
 
+    # Expiry
+
+    def _expires(self, position: PartitionCursor, message: QueuedMessage, wall_us: int) -> bool:
+        """Finish a message that is past its time to live, unless the clock is in doubt. Returns whether it did."""
+        if not self.queue.expiry.has_expired(message.expires_us, wall_us):
+            return False
+        self.counts["expired"] += 1
+        if self.queue.registry.trace is not None:
+            self.report_expired(self.queue.registry.trace, position.log.id, message)
+        self._done(position, message.seq)
+        return True
+
+    def _withhold(self, position: PartitionCursor, message: QueuedMessage, now: float) -> None:
+        position.undelivered.pop(message.seq, None)
+        position.withheld.add(message)
+        if self._clock_check_at is None:
+            self._clock_check_at = now + _CLOCK_CHECK_S
+            self.queue.registry.active[self] = None
+
+    def _check_clock(self, now: float, wall_us: int) -> None:
+        """Review the withheld messages once the clock was put back, or is no longer in doubt."""
+        if self._clock_check_at is None:
+            return
+        all_withheld = [each.withheld for each in self._positions.values() if each.withheld.seqs]
+        self._clock_check_at = now + _CLOCK_CHECK_S if all_withheld else None
+        for withheld in all_withheld:
+            expires_us = withheld.expires_us
+            if expires_us and (wall_us < expires_us or self.queue.expiry.has_expired(expires_us, wall_us)):
+                withheld.begin_review()
+
+    def _review_next(
+        self, position: PartitionCursor, now: float, wall_us: int, wants: dict[int, Read] | None
+    ) -> tuple[bool, bool]:
+        """Do `_look_in` for the next withheld message."""
+        seq = position.withheld.next_to_review()
+        assert seq is not None
+        if not self._is_open(position.log.id, seq):
+            position.withheld.take(seq)
+            return False, True
+        message = position.log.rows.get(seq)
+        if message is None and wants is not None:
+            self._want(position, seq, wants)
+        if message is None or self._is_blocked(position, message):
+            return False, False
+        position.withheld.take(seq)
+        return self._look_at(position, message, now, wall_us), True
+
+    def _is_overtaken(self, position: PartitionCursor, message: QueuedMessage) -> bool:
+        """Whether delivering a message that was withheld would break the order of an exclusive channel."""
+        return False
+
     # Delivering
 
     def pump(self, now: float, wall_us: int) -> list[Read]:
         """Assign ready messages to the consumers that have room, fairly. Returns the pages that are missing for it."""
         self.is_awake = False
         self._undefer(now)
+        self._check_clock(now, wall_us)
         if self.is_paused or self.queue.is_paused or not self.queue.move.delivers:
             return []
         self._run_length.observe(self.counts["finished"], len(self.consumers), now)
-        if self._pass_through(now):
+        if self._clock_check_at is None and self._pass_through(now):
             return []
         wants: dict[int, Read] = {}
         # Pages of ready messages come first: pages further ahead would push them out of the cache again and again.
@@ -478,7 +545,7 @@ class Channel:
                     self._put_back(key)
                     self._want(position, key[1], wants)
                     break
-                if self._drops(position, message):
+                if self._skips(position, message, now):
                     continue
                 if position.states and self._must_be_alone(position, key[1], consumer):
                     if not self._deliver_alone(position, message, hungry, now):
@@ -511,6 +578,15 @@ class Channel:
         self.pace.spend(1)
         if consumer.room <= 0:
             hungry.remove(consumer)
+        return True
+
+    def _skips(self, position: PartitionCursor, message: QueuedMessage, now: float) -> bool:
+        """Take out a ready message that must not be delivered after all, and return whether it is one."""
+        wall_us = self.queue.registry.wall_us
+        if not 0 < message.expires_us <= wall_us:
+            return self._drops(position, message)
+        if not self._expires(position, message, wall_us):
+            self._withhold(position, message, now)
         return True
 
     def _drops(self, position: PartitionCursor, message: QueuedMessage) -> bool:
@@ -551,11 +627,13 @@ class Channel:
         ready = self._ready
         if not ready or self._urgent:
             return 0
-        position = self._positions[ready[0][0]]
+        position, wall_us = self._positions[ready[0][0]], self.queue.registry.wall_us
         seqs = position.undelivered_run(itertools.islice(ready, min(most, consumer.room, RUN_ITEMS)))
         room_bytes = consumer.bytes_max - consumer.held_bytes
         run = position.log.run_of(seqs, room_bytes, self.queue.registry.dropped_authors) if len(seqs) > 1 else None
         if run is None:
+            return 0
+        if self.queue.options.ttl_s and any(0 < each.expires_us <= wall_us for each in run.messages.values()):
             return 0
         for _ in run.messages:
             del position.undelivered[ready.popleft()[1]]
@@ -579,7 +657,8 @@ class Channel:
         seq = message.seq
         state = position.states.get(seq)
         undelivered = position.undelivered
-        if state is None and not message.due_us and undelivered and next(iter(undelivered)) == seq:
+        is_next = next(iter(undelivered), None) == seq and not position.withheld.seqs.items
+        if state is None and not message.due_us and is_next:
             # In order: the cursor alone says that it was delivered.
             del undelivered[seq]
             position.note_delivered()
@@ -752,7 +831,7 @@ class Channel:
         """Return when `on_deadline` has work to do."""
         deadlines = [each.next_deadline() for each in self.consumers.values()]
         deadlines += [each.isolation_ends_at for each in self.consumers.values()]
-        deadlines += [self._deferred.next_deadline(), self.pace.resume_at]
+        deadlines += [self._deferred.next_deadline(), self.pace.resume_at, self._clock_check_at]
         return min([each for each in deadlines if each is not None], default=None)
 
     def on_deadline(self, now: float) -> None:
@@ -768,6 +847,9 @@ class Channel:
                 self.counts["timed_out"] += 1
                 self._back(key, held, now, 0.0, CONSUMER_GONE if consumer.is_gone else OVERDUE)
             self._settled(consumer)
+        if self._clock_check_at is not None and self._clock_check_at <= now:
+            self._clock_check_at = now + _CLOCK_CHECK_S
+            self.wake()
         if self.pace.resumes(now) or self._deferred.is_due(now):
             self.wake()
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from dep2p.protocols.queues.aging.withheld import WithheldMessages
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import Cursor, CursorChange, StateRow
@@ -10,7 +11,18 @@ from dep2p.protocols.queues.records import Cursor, CursorChange, StateRow
 class PartitionCursor:
     """The position of a channel in one partition."""
 
-    __slots__ = ("_reported", "change", "cursor", "done", "log", "read", "restored", "states", "undelivered")
+    __slots__ = (
+        "_reported",
+        "change",
+        "cursor",
+        "done",
+        "log",
+        "read",
+        "restored",
+        "states",
+        "undelivered",
+        "withheld",
+    )
 
     def __init__(self, log: PartitionLog, cursor: Cursor) -> None:
         self.log: PartitionLog = log
@@ -24,6 +36,8 @@ class PartitionCursor:
         """Ready messages that were never delivered; in rising order."""
         self.restored: dict[int, None] = {}
         """Messages from `read` on that a consumer has kept through a restart. The reading passes over them."""
+        self.withheld: WithheldMessages = WithheldMessages()
+        """While there are any, `note_delivered` would count them as delivered, so each delivery gets a state."""
         self.change: CursorChange | None = None
         self._reported = cursor.ack_floor
         """The ack floor at the last `take_finished`."""
@@ -48,6 +62,8 @@ class PartitionCursor:
         """Return the first ready numbers, as far as the cursor alone can say that they were delivered."""
         partition = self.log.id
         first = end = next(iter(self.undelivered), 0)
+        if self.withheld.seqs.items:
+            return range(0)
         if not self.states and first > max(self.cursor.ack_floor, self.log.trimmed, self.done.last):
             for key, seq in zip(ready, self.undelivered, strict=False):
                 if seq != end or key[1] != seq or key[0] != partition:
@@ -114,6 +130,7 @@ class PartitionCursor:
         self.states.clear()
         self.undelivered.clear()
         self.restored.clear()
+        self.withheld = WithheldMessages()
         self.cursor.ack_floor = self.cursor.delivered_up_to = ack_floor
         self._reported = min(self._reported, ack_floor)
         self.read = ack_floor + 1
@@ -125,6 +142,7 @@ class PartitionCursor:
             self.skip_to(max(high, self.cursor.ack_floor))
             return
         self.done.add_range(low, high)
+        self.withheld.seqs.remove_range(low, high)
         change.done_added.append((low, high))
         for seq in [each for each in self.states if low <= each <= high]:
             del self.states[seq]
@@ -135,6 +153,7 @@ class PartitionCursor:
     def skip_to(self, up_to: int) -> None:
         """Mark everything up to a number as done."""
         self.done.drop_up_to(up_to)
+        self.withheld.seqs.drop_up_to(up_to)
         ack_floor = self.cursor.ack_floor = self.done.take_after(up_to)
         self.cursor.delivered_up_to = max(self.cursor.delivered_up_to, ack_floor)
         for seq in [each for each in self.states if each <= ack_floor]:

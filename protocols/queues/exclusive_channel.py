@@ -10,10 +10,11 @@ from functools import partial
 from typing import Final, Protocol
 
 from dep2p.errors import LockLostError, QueueExistsError
+from dep2p.protocols.queues.aging.withheld import OvertakenKeys, mark_of
 from dep2p.protocols.queues.channel import Channel, ChannelQueue, ChannelRegistry
 from dep2p.protocols.queues.consumer import ChannelConsumer, ConsumerWindow, HeldMessage, HeldRun
 from dep2p.protocols.queues.cursor import PartitionCursor
-from dep2p.protocols.queues.failure_history import PARTITION_LOST
+from dep2p.protocols.queues.failure_history import PARTITION_LOST, add_failure
 from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.names import logical_partition
@@ -110,6 +111,7 @@ class ExclusiveChannel(Channel):
         self._receivers: dict[ChannelConsumer, None] = {}
         """Simple consumers. They hold no locks, and take from all partitions while the group has no member."""
         self._key_queues: dict[int, KeyQueues] = {}
+        self._overtaken: dict[int, OvertakenKeys] = {}
         self._now = 0.0
 
     @property
@@ -120,6 +122,7 @@ class ExclusiveChannel(Channel):
     def add_partition(self, log: PartitionLog, record: PartitionRecord | None, ack_floor: int) -> None:
         self._key_queues[log.id] = KeyQueues()
         super().add_partition(log, record, ack_floor)
+        self._overtaken[log.id] = OvertakenKeys(self._positions[log.id].states.values())
 
     def set_partitions(self, partitions: tuple[int, ...]) -> None:
         """Set the partitions of the queue."""
@@ -312,6 +315,7 @@ class ExclusiveChannel(Channel):
         self.is_awake = False
         self._now = now
         self._undefer(now)
+        self._check_clock(now, wall_us)
         if self.is_paused or self.queue.is_paused or not self.queue.move.delivers:
             return []
         wants: dict[int, Read] = {}
@@ -354,13 +358,15 @@ class ExclusiveChannel(Channel):
                 ready.appendleft(seq)
                 self._want(position, seq, wants)
                 break
-            if not self._drops(position, message):
+            if not self._skips(position, message, now):
                 if position.states and self._must_be_alone(position, seq, consumer):
                     self._limit_isolation(position, seq, consumer, now)
                     consumer.is_isolating = True
                     if consumer.held:
                         ready.appendleft(seq)
                         break
+                if self._clock_check_at is not None:
+                    self._mark_overtaken(position, message)
                 self._deliver(position, message, consumer, now)
                 self.pace.spend(1)
             count += 1
@@ -393,6 +399,29 @@ class ExclusiveChannel(Channel):
 
     def _put_back(self, key: tuple[int, int]) -> None:
         self._key_queues[key[0]].ready.appendleft(key[1])
+
+    # Withheld messages
+
+    def _withhold(self, position: PartitionCursor, message: QueuedMessage, now: float) -> None:
+        super()._withhold(position, message, now)
+        if key := key_of(message.attributes):
+            self._overtaken[position.log.id].withhold(key, message.seq)
+            self._pass_on(position.log.id, message.seq)
+
+    def _mark_overtaken(self, position: PartitionCursor, delivered: QueuedMessage) -> None:
+        """Store that a delivery passes withheld messages of its key, in the commit of that delivery."""
+        key, partition = key_of(delivered.attributes), position.log.id
+        seq = self._overtaken[partition].deliver(key, delivered.seq)
+        if seq is not None and seq in position.withheld.seqs:
+            attempts = self.attempts_of(partition, seq)
+            history = add_failure(position.history(seq), self.queue.registry.wall_us, attempts, mark_of(key))
+            self._set_state(position, seq, attempts, 0, history)
+
+    def _is_overtaken(self, position: PartitionCursor, message: QueuedMessage) -> bool:
+        key, overtaken = key_of(message.attributes), self._overtaken[position.log.id]
+        if key in overtaken.last_withheld and self._key_queues[position.log.id].last_of(key) > message.seq:
+            return True
+        return overtaken.is_overtaken(key, message.seq)
 
     # Results
 
@@ -441,6 +470,7 @@ class ExclusiveChannel(Channel):
     def seek(self, ack_floors: Mapping[int, int]) -> None:
         for key_queues in self._key_queues.values():
             key_queues.clear()
+        self._overtaken = {partition: OvertakenKeys() for partition in self._overtaken}
         super().seek(ack_floors)
 
     # Time

@@ -40,6 +40,11 @@ class KeyQueues:
         self._key_of[seq] = key
         return True
 
+    def last_of(self, key: str) -> int:
+        """Return the last number in a key's queue; 0 if it has none."""
+        key_queue = self._key_queues.get(key)
+        return key_queue[-1] if key_queue else 0
+
     def is_head(self, seq: int) -> bool:
         """Whether a message is the head of its key queue."""
         return seq in self._key_of

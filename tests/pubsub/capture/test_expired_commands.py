@@ -1,0 +1,78 @@
+"""A capture's workers get nothing that has expired by the node's clock, and lose nothing if that clock is wrong."""
+
+import pytest
+import trio
+
+from dep2p.protocols.queues.aging.withheld import OVERTAKEN
+from dep2p.protocols.timing.steady_clock import SETTLE_S
+from tests.pubsub.capture.test_capture import numbered
+from tests.pubsub.capture.test_long_history import hubs, send
+from tests.pubsub.capture.test_reading_and_recording import warnings
+from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.queues.conftest import machine_clock
+
+__all__ = ["hubs", "machine_clock", "network"]
+NIGHT_S = 8 * 3_600
+OLD = numbered(10, 15)
+OF_OTHER_KEY = b"13"
+each_channel = pytest.mark.parametrize("exclusive", [False, True])
+
+
+async def leave_commands(hub, exclusive):
+    await add_copy(hub, ttl_s=600, max_attempts=1)
+    await hub.queues.of().create_channel("readings", "work", exclusive=exclusive)
+    await send(hub, OLD)
+
+
+async def work(hub, exclusive):
+    done = []
+    async with hub.queues.of().consume("readings", "work", exclusive=exclusive, max_in_flight=8) as messages:
+        with trio.move_on_after(10):
+            async for each in messages:
+                assert each.attempts == 1
+                done.append(each.body)
+                await each.finish()
+    return done
+
+
+@each_channel
+async def test_after_a_night_off_only_new_commands_run(autojump_clock, machine_clock, hubs, exclusive):
+    async with hubs.run() as hub:
+        await leave_commands(hub, exclusive)
+    machine_clock.wrong_by_s = NIGHT_S
+    async with hubs.run() as hub:
+        await send(hub, [b"new"])
+        assert await work(hub, exclusive) == [b"new"]
+        assert await stored(hub) == [*OLD, b"new"]
+        assert "clock has leapt" in warnings(hub)
+        await trio.sleep(610)
+        assert await work(hub, exclusive) == await stored(hub) == []
+        assert not await hub.queues.of().dead_letters("readings", "work")
+
+
+@each_channel
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("newer", [[], [b"new", b"newer"]], ids=["idle", "overtaken"])
+async def test_when_the_clock_is_put_back_commands_run_unless_their_key_has_moved_on(
+    autojump_clock, machine_clock, hubs, exclusive, restarts, newer
+):
+    async def check_after_correction(hub):
+        overtaken = [each for each in OLD if exclusive and newer and each != OF_OTHER_KEY]
+        assert sorted(await work(hub, exclusive)) == [each for each in OLD if each not in overtaken]
+        dead = await hub.queues.of().dead_letters("readings", "work")
+        assert [(each.body, each.reasons) for each in dead] == [(each, (OVERTAKEN,)) for each in overtaken]
+
+    async with hubs.run() as hub:
+        await leave_commands(hub, exclusive)
+        machine_clock.wrong_by_s = NIGHT_S  # the channel has already read ahead
+        await trio.sleep(SETTLE_S + 5)
+        await send(hub, newer)
+        assert await work(hub, exclusive) == newer
+        if not restarts:
+            machine_clock.wrong_by_s = 0
+            await trio.sleep(SETTLE_S - 5)  # so the worker is waiting when the node follows the step
+            await check_after_correction(hub)
+    if restarts:
+        machine_clock.wrong_by_s = 0
+        async with hubs.run() as hub:
+            await check_after_correction(hub)
