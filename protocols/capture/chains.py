@@ -82,6 +82,11 @@ class ReadChains(Struct, omit_defaults=True):
         """Whether it is the first of its chain since a reported removal."""
         return self._end(place).is_cut
 
+    def may_follow_unread(self, place: ChainPlace) -> bool:
+        """Whether its previous message may be from before the reader's start. In a counted chain that the reader has
+        begun, the indexes decide."""
+        return not (place.index and self._end(place).seqno)
+
     def missing_before(self, place: ChainPlace, *, lacks_previous: bool, is_log_whole: bool) -> int:
         """Return how many messages of its chain are known to be missing just before one."""
         end = self._end(place)

@@ -274,9 +274,13 @@ class LogIndex:
     def overtaken(self, by: Place, start: int) -> tuple[list[int], int]:
         """Return the numbers of messages that one has overtaken, from a seqno on; and the seqno at which to go on."""
         seq, stream, end = by
-        found = list(takewhile(lambda each: each[0] < end, islice(self._stream(stream, start), _STEP_KEYS)))
-        seqs = [value >> _SEQ_SHIFT for _, value in found if value >> _SEQ_SHIFT > seq]
-        return seqs, found[-1][0] + 1 if len(found) == _STEP_KEYS else end
+        if start >= end:
+            return [], end
+        later, last = range((seq + 1) << _SEQ_SHIFT, 1 << 64), key_of(stream, end - 1)
+        keys = takewhile(lambda each: each[0] <= last, self.keys.with_values(later, key_of(stream, start)))
+        found = list(islice(keys, _STEP_KEYS))
+        seqs = [value >> _SEQ_SHIFT for _, value in found]
+        return seqs, int.from_bytes(found[-1][0][_PREFIX_BYTES:]) + 1 if len(found) == _STEP_KEYS else end
 
     # Removed messages
 

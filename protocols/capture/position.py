@@ -165,15 +165,16 @@ class Position(Struct):
         holes, mark = self.holes.get(author), self.marks.get(author)
         if holes is None or mark is None:
             return [(mark[0] + 1 if mark else 0, seqno)]
-        may_be_on_way = self.chains.is_mixed(author)
-        gaps = [each for each in holes.listed if (each.is_reported or may_be_on_way) and each.high < seqno]
+        gaps = [each for each in holes.listed if each.low + 1 < seqno]
         settled = max(mark[3], searched_until) if mark[1] == log else mark[0]
         after = mark[0]
         if unsearched := [each for each in gaps if each.high > settled]:
             after = unsearched[0].low
             if holes.forgotten_until > settled:
                 after = min(after, settled)
-        earlier = [(each.low + 1, each.high + 1) for each in gaps if each.high <= after]
+        may_be_on_way = self.chains.is_mixed(author)
+        expected = [each for each in gaps if each.is_reported or may_be_on_way]
+        earlier = [(each.low + 1, each.high + 1) for each in expected if each.high <= after]
         return [*earlier[-_GAPS_MAX:], (after + 1, seqno)]
 
     def is_repeat(self, log: int, author: bytes, seqno: int, is_repaired: bool = False) -> bool:

@@ -170,6 +170,11 @@ def headers_in(envelope: bytes) -> MessageHeaders:
         return NO_HEADERS
 
 
+def seqno_in(row: Row) -> int:
+    """Return the seqno that a row claims, before any check; 0 if it is malformed."""
+    return describe(row[2])[2] if len(row[2]) >= ENVELOPE_FRONT.size else 0
+
+
 def message_in(row: Row) -> RpcMessage | None:
     """Return the message of a row, or None if it is malformed."""
     try:

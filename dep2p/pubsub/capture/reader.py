@@ -6,10 +6,12 @@ member when its own fails or lacks a message; `Position` tells it what it has ha
 
 import logging
 import math
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Final
 
 import trio
@@ -22,7 +24,6 @@ from dep2p.errors import (
     Dep2pError,
     HandlerError,
     PeerNotFoundError,
-    ProtocolError,
     PublishRefusedError,
     QueueAccessError,
     SealedContentError,
@@ -57,7 +58,8 @@ from dep2p.pubsub.capture.chain import chain_place, exact_previous, previous_seq
 from dep2p.pubsub.capture.durable import Durable, ReaderLoss
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
-from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_listed, read_page
+from dep2p.pubsub.capture.read_ahead import ReadAhead
+from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.interface import RealmGate
@@ -619,45 +621,30 @@ class Reader:
         return is_complete, next(iter(fetched), None)
 
     async def _deliver_in_order(self, source: CaptureSource, opened: Opened, page: Page, request: ReadLog) -> bool:
-        """Do `_deliver`, but read ahead for the messages that repair has added after later ones of their authors."""
-        rows = page.rows
+        """Do `_deliver`, but give each overtaker's earlier messages first."""
+        ahead, start = ReadAhead(self._context.sources, source, request, page), 0
         for place in page.overtakers:
-            count = sum(row[0] < place[0] for row in rows)
-            if not await self._deliver(source, opened, replace(page, rows=rows[:count])):
+            end = bisect_left(page.rows, place[0], start, key=itemgetter(0))
+            if not await self._deliver(source, opened, replace(page, rows=page.rows[start:end])):
                 return False
-            if not await self._deliver_overtaken(source, opened, place, request):
+            if not await self._deliver_overtaken(source, opened, place, ahead):
                 return False
-            rows = rows[count:]
-        return await self._deliver(source, opened, replace(page, rows=rows))
+            start = end
+        return await self._deliver(source, opened, replace(page, rows=page.rows[start:]))
 
-    async def _deliver_overtaken(self, source: CaptureSource, opened: Opened, by: Place, request: ReadLog) -> bool:
-        seq, author, seqno = by
-        searched_until = self._searched_until.get((opened.log, author), 0)
-        for start, end in self._position.unread_before(opened.log, author, seqno, searched_until):
-            if not await self._deliver_range(source, opened, start, (seq, author, end), request):
+    async def _deliver_overtaken(self, source: CaptureSource, opened: Opened, by: Place, ahead: ReadAhead) -> bool:
+        _, author, seqno = by
+        if (end := ahead.unplanned_end(author)) is not None:
+            searched_until = self._searched_until.get((opened.log, author), 0)
+            ahead.plan(author, self._position.unread_before(opened.log, author, end, searched_until))
+        while rows := await ahead.next_before(by):
+            await self._wait_for_room()
+            out_of_turn = Page([(OUT_OF_TURN, *row[1:]) for row in rows], 0, repaired=[OUT_OF_TURN])
+            if not await self._deliver(source, opened, out_of_turn):
                 return False
+            self._filled_at_s = trio.current_time()
         if mark := self._position.marks.get(author):  # what lies above it may still be on its way
             self._searched_until[opened.log, author] = min(mark[0], seqno - 1)
-        return True
-
-    async def _deliver_range(
-        self, source: CaptureSource, opened: Opened, start: int, by: Place, request: ReadLog
-    ) -> bool:
-        sources = self._context.sources
-        while start < by[2]:
-            question = FindOvertaken(capture=source.capture, topic=self._topic, by=by, start=start)
-            found = await sources.ask(source, question, FoundSeqs)
-            if found.start <= start:
-                raise ProtocolError("a list of overtaken messages does not advance")
-            start, seqs = found.start, found.seqs
-            while seqs:
-                await self._wait_for_room()
-                page, count = await read_listed(sources, source, request, seqs)
-                ahead = Page([(OUT_OF_TURN, *row[1:]) for row in page.rows], 0, repaired=[OUT_OF_TURN])
-                if not await self._deliver(source, opened, ahead):
-                    return False
-                self._filled_at_s = trio.current_time()
-                seqs = seqs[count:]
         return True
 
     async def _deliver(self, source: CaptureSource, opened: Opened, page: Page) -> bool:
@@ -691,6 +678,8 @@ class Reader:
                 elif OwnHeader.CAPTURED_BY in message.headers.own and not self._position.wants_last:
                     previous = previous_seqno(message.headers, self._topic)
                     missing = self._position.missing_before(step, previous, is_log_whole=opened.is_whole)
+                    if missing and await self._follows_older_history(source, step):
+                        missing = 0
                     if missing and self._must_ask_others(source, opened, step, message):
                         return False
                     step = self._after_gap(step, missing)
@@ -807,6 +796,20 @@ class Reader:
         except PublishRefusedError:
             return False
         return True
+
+    async def _follows_older_history(self, source: CaptureSource, step: Step) -> bool:
+        """Return whether the message that seems to be missing was stored before the subscription's start.
+
+        A start by time can fall between two messages that have passed each other in their author's two lanes. The
+        reader then has a lower seqno of that author, and lacks a higher one that it never asked for.
+        """
+        position, place = self._position, step.place
+        if place is None or not position.since_s or not position.chains.may_follow_unread(place):
+            return False
+        by = (0, place.stream, place.previous + 1)
+        question = FindOvertaken(capture=source.capture, topic=self._topic, by=by, start=place.previous)
+        found = await self._context.sources.ask(source, question, FoundSeqs)
+        return any(seq <= position.cursors.get(step.log, 0) for seq in found.seqs)
 
     def _must_ask_others(self, source: CaptureSource, opened: Opened, step: Step, message: TopicMessage) -> bool:
         """Return whether another member or lane may bring what is missing before a message."""
