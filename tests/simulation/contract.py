@@ -5,7 +5,7 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 1. It arrives at each reader that subscribed before and has not left. Otherwise the loss has a permitted cause, and is
    reported in the receipt, as a gap, and in `check` until someone accepts it. A subscription that is back within a
    minute has not left for what was accepted while it ran.
-2. It arrives in order, for each sender and reader.
+2. It arrives in order, for each sender and reader. A concurrent handler keeps that order within each topic.
 3. It arrives once, except for what a reader had not confirmed when it crashed, or what a restored disk holds.
 4. A receipt never reports success for a reader that lacks the message, nor a failure without a cause. Of several
    subscriptions on one node, the first that has the message decides.
@@ -198,7 +198,7 @@ class _Judge:
 
     def _sees_gaps(self, reader):
         """A handler's gaps go to its log."""
-        return reader in self._plan.lasting_readers and not reader.is_raising
+        return reader in self._plan.lasting_readers and not reader.is_raising and reader.concurrency == 1
 
     def _rejections(self, group):
         reader = group[0]
@@ -334,14 +334,15 @@ class _Judge:
         latest = defaultdict(int)
         for message in self._arrivals(group):
             sender, number = message
+            key = sender if group[0].concurrency == 1 else (sender, self._actors[sender].topic_of(number))
             is_ordered = self._actors[sender].kind == "mqtt0" or self._is_owed(message, group)
-            if number < latest[sender] and self._excuses.may_change_route(message, group):
+            if number < latest[key] and self._excuses.may_change_route(message, group):
                 continue
-            if number < latest[sender] and is_ordered and not self._excuses.may_be_mended(message, group):
-                overtaker_s = self._tried[sender, latest[sender]].at_s
+            if number < latest[key] and is_ordered and not self._excuses.may_be_mended(message, group):
+                overtaker_s = self._tried[sender, latest[key]].at_s
                 overlaps = self._actors[sender].is_concurrent and overtaker_s <= self._accepted[message]
-                yield "concurrent " * overlaps + "disorder", message, f"it arrived after #{latest[sender]}"
-            latest[sender] = max(number, latest[sender])
+                yield "concurrent " * overlaps + "disorder", message, f"it arrived after #{latest[key]}"
+            latest[key] = max(number, latest[key])
 
     def _repeats(self, group):
         before = {}

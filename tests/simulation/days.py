@@ -77,6 +77,21 @@ def overlapping_deploy(draft):
     draft.send_around(sender, at_s, 4)
 
 
+def concurrent_handler(draft):
+    """A handler works on several messages at once, while it or its node restarts."""
+    rng, at_s, (source, store) = draft.rng, draft.moment_s(), draft.machines(2)
+    sender, kind = draft.publisher(source), rng.choice(["durable", "durable", "program"])
+    if kind == "durable":
+        draft.reader("capture", store, sender)
+    reader = draft.reader(kind, *draft.machines(1), sender, work_s=0.1, concurrency=4)
+    draft.send(sender, at_s - 1.5, count=50)
+    fault = rng.choice(["crash", "deploy", "stop", "kill", *["overlap"] * (kind == "durable")])
+    draft.step(at_s, fault, reader.machine if fault in _RESTARTS else reader, rng.choice([1, 4]))
+    draft.send_around(sender, at_s, 4)
+    draft.alter(reader, only_topic="")
+    draft.alter(sender, topics=5)
+
+
 def added_worker(draft):
     """A group with a backlog gets a second worker, after which the first may be deployed."""
     sender, at_s = draft.publisher(*draft.machines(1)), draft.moment_s()

@@ -82,6 +82,7 @@ FEATURES = {
     "overlapping-deploy": Feature(days.overlapping_deploy, share=0.1),
     "added-worker": Feature(days.added_worker, share=0.1),
     "hung-program": Feature(days.hung_program, rules=("seats",), share=0.05),
+    "concurrent-handler": Feature(days.concurrent_handler, share=0.15),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),

@@ -68,6 +68,8 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     """Whether it is another broker, to which its machine keeps a bridge."""
     is_raising: bool = False
     """Whether it is a handler that raises for every fourth message."""
+    concurrency: int = 1
+    """Above 1, it is a handler that works on so many messages at once, in order for each topic."""
     is_metered: bool = False
     """Whether the traffic for one of its messages is measured after healing."""
     retention_s: float | None = None

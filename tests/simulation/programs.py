@@ -220,6 +220,8 @@ class ReadingProgram(User):
             match actor.kind:
                 case _ if actor.is_raising:
                     await self._serve(client)
+                case _ if actor.concurrency > 1:
+                    await self._serve_concurrently(client)
                 case "group":
                     await self._read(client.subscribe(self._pattern, group="workers"))
                 case "session":
@@ -250,6 +252,22 @@ class ReadingProgram(User):
         await client.handlers_ready()
         self._subscribed()
         await trio.sleep_forever()
+
+    async def _serve_concurrently(self, client):
+        async def handle(item):
+            await trio.sleep(self.actor.work_s * (message_in(bytes(item.body))[1] % 3))  # so they end out of order
+            await self._handle(item.body)
+
+        actor = self.actor
+        durable = actor.name if actor.kind == "durable" else None
+        client.watch_feeds(lambda change: self.note("resumed" if isinstance(change, FeedResumed) else "interrupted"))
+        client.on_message(self._pattern, durable=durable, concurrency=actor.concurrency, order_by="topic")(handle)
+        await client.handlers_ready()
+        self._subscribed()
+        self.is_reading = True
+        if not self._is_exiting:
+            with trio.CancelScope() as self._idle:
+                await trio.sleep_forever()
 
     async def _next_item(self, items):
         if not self._is_exiting:
