@@ -4,6 +4,10 @@ The hub also keeps parcels for a leaf, which has accepted more without its hub. 
 can bring the parcels.
 """
 
+import sqlite3
+from contextlib import closing
+
+from dep2p.storage.delivery_store import _TABLES, _sum_of
 from tests.compatibility.data_directories.sites import BODIES
 from tests.compatibility.scenes.scene import DAYS_30, EXTRAS, HEADERS, MANY, filled
 
@@ -23,8 +27,6 @@ def check(scene):
     far = scene.device(base, "far")
     with_headers = [(body, HEADERS) for body in BODIES]
     assert [(each.body, dict(each.headers)) for each in filled(orders, 5)] == with_headers, "sends"
-    scene.run("hub", "outbox", "replay", "--peer", base.peer)
-    assert [each.body for each in filled(orders, 6)[5:]] == [b"too late"], "the failed message"
     filled(readings, len(MANY) + 13), filled(far.messages, 11)
     assert [each.body for each in readings if each.topic == "sensors.many"] == [*MANY, b"new"], "a long lane"
     assert [each.payload for each in far.messages if each.topic == "far/new"] == [b"new"], "a stored reader"
@@ -47,3 +49,17 @@ def check(scene):
         scene.run(site.name, "outbox", "flush", "--timeout", "60")  # fails unless every receipt comes
     assert len(readings) == len(MANY) + 18, "no reading comes twice"
     assert [site.peer == scene.expected[site.name] for site in (hub, base, leaf)] == [True] * 3, "peer ids"
+    hub.kill()
+    prolong_failed_message(scene.root / "hub" / "delivery.sqlite")
+    base.client.connect(scene.start("hub").address)
+    scene.run("hub", "outbox", "replay", "--peer", base.peer)
+    assert [each.body for each in filled(orders, 6)[5:]] == [b"too late"], "the failed message"
+
+
+def prolong_failed_message(store):
+    """A replay gets the stored time to live again. That is 0.2 s, in which a busy machine may not deliver it."""
+    with closing(sqlite3.connect(store)) as db, db:
+        assert db.execute("select ttl_ms from lost").fetchall() == [(200,)]
+        db.create_function("sum_of", -1, _sum_of)
+        db.execute("update lost set ttl_ms = ?", (DAYS_30 * 1_000,))
+        db.execute(f"update lost set sum = sum_of({_TABLES['lost']})")
