@@ -104,6 +104,8 @@ class Transport:
         self._headers = [("host", self._address.host_header), ("user-agent", _user_agent())]
         self._headers.append((PROCESS_HEADER, f"{_PROCESS} {_command_marks()}"))
         self._member = member
+        self.is_embedded: bool = False
+        """Whether its node runs in this process."""
         target = LINK_PATH
         if member is not None:
             query = {"member": member.peer, "realm": member.realm} if member.realm else {"member": member.peer}

@@ -62,6 +62,7 @@ async def embedded_client(
             return TaskLink(connect, timeout_s) if guest is None else GuestLink(connect, guest, timeout_s)
 
         transport = Transport(None, "embedded:0", None, None, bounds, make_link)
+        transport.is_embedded = True
         transport.where, transport.watch = _WHERE, DaemonWatch(_WHERE, bounds)
         trio.lowlevel.spawn_system_task(node.run, name="dep2p node")
         try:

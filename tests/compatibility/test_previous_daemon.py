@@ -118,3 +118,22 @@ def test_every_kind_of_call_works_before_and_after_the_upgrade_of_the_daemon(ver
                 daemon.kill()
                 daemon.wait()
     assert sum("0.2.0 or earlier" in record.getMessage() for record in caplog.records) == 2 * (version == "0.2.0")
+
+
+async def test_a_daemon_of_0_7_0_refuses_keep_seat_and_serves_a_script_without_it(tree_of):
+    with tempfile.TemporaryDirectory(prefix="dep2p-") as folder:
+        command = daemon_command(tree_of("0.7.0"), Path(folder))
+        daemon = await anyio.open_process(command, env=plain_environment(), stdout=None, stderr=None)
+        try:
+            async with Client.open(data_dir=folder) as client:
+                await until_healthy(client)
+                await client.join_realm(Realm.generate("team"))
+                with pytest.raises(ValueError, match=r"keep_seat needs a daemon of 0\.8\.0"):
+                    await client.subscribe("a", keep_seat=True).__aenter__()
+                async with client.subscribe("a") as messages:
+                    published = await client.publish_reliably("a", b"1")
+                    assert (await anext(messages)).body == b"1"
+                await published.wait()
+        finally:
+            daemon.kill()
+            await daemon.aclose()

@@ -1,6 +1,6 @@
 """A subscription's seat outlives its program, and goes to the next process of its script."""
 
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from unittest.mock import Mock, patch
 
 import pytest
@@ -220,3 +220,81 @@ def test_the_node_logs_the_backlog_that_a_program_has_not_come_back_for(tmp_path
     in_a_fleet(story)(tmp_path)
     assert f"{len(SENT)} messages of 'a.>' are dropped for the program 'slow.py'" in caplog.text
     assert "fast.py" not in caplog.text
+
+
+@pytest.mark.parametrize("pattern", ["a.b", "a.>"])
+@pytest.mark.parametrize(("keep_seat", "expected"), [(True, SENT), (None, []), (False, [])])
+def test_an_embedded_node_keeps_a_seat_only_on_request(tmp_path, pattern, keep_seat, expected):
+    async def story(fleet):
+        async with program(fleet.hub, "fast.py", 1) as fast:
+            async with fleet.hub.subscribe(pattern, keep_seat=keep_seat):
+                await publish(fleet, SENT)
+            await read(fast, 40)
+            async with fleet.hub.subscribe(pattern, keep_seat=keep_seat) as messages:
+                assert await read(messages, 5) == expected
+
+    in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_a_script_leaves_the_unconfirmed_backlog_of_a_restarting_service_alone(fleet):
+    async with fleet.running("r") as node:
+        async with program(node, "service.py", 1):
+            await publish(fleet, SENT[:3])
+            await trio.sleep(1)
+        async with program(node, "script.py", 2, keep_seat=False) as script:
+            await publish(fleet, SENT[3:])
+            assert await read(script, 5) == SENT[3:]
+            async with program(node, "service.py", 3) as service:
+                assert await read(service, 5) == SENT
+            assert await read(script, 5) == []
+        assert not fleet.hub.delivery().outbox()
+
+
+@in_a_fleet
+async def test_a_backlog_whose_service_stays_away_does_not_clog_the_lane_of_a_reader_without_a_seat(fleet):
+    async with fleet.running("r") as node:
+        async with program(node, "service.py", 1):
+            await publish(fleet, SENT)
+            await trio.sleep(1)
+        async with program(node, "display.py", 2, keep_seat=False) as display:
+            assert await read(display, 50) == []
+            assert await read(display, 20) == SENT
+
+
+@pytest.mark.parametrize(("pause_s", "repeats"), [(20, True), (70, False)])
+def test_an_overlapping_deploy_repeats_only_within_a_minute_of_the_last(tmp_path, pause_s, repeats):
+    async def story(fleet):
+        async with AsyncExitStack() as first:
+            await first.enter_async_context(program(fleet.hub, "app.py", 1))
+            async with program(fleet.hub, "app.py", 2) as second:
+                await first.aclose()
+                await publish(fleet, SENT)
+                assert await read(second, pause_s) == SENT
+                async with program(fleet.hub, "app.py", 3) as third:
+                    assert await read(third, 5) == (SENT if repeats else [])
+
+    in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_after_a_reboot_the_gap_of_a_copied_seat_is_only_for_its_own_command(fleet):
+    async with fleet.running("r") as node, program(node, "fast.py", 1) as fast, program(node, "main.py", "2 x a old"):
+        await publish(fleet, SENT)
+        await read(fast, 1)
+    async with fleet.running("r") as node:
+        for process, expected in ("3 x a new", SENT), ("4 x a new", []), ("5 x a old", [Lagged(len(SENT))]):
+            async with program(node, "main.py", process) as messages:
+                assert await read(messages, 70) == expected
+
+
+@in_a_fleet
+async def test_keep_seat_is_refused_where_there_is_no_seat(fleet):
+    for options in {"durable": "a"}, {"last": True}, {"since_s": 1}, {"group": "g"}, {"public": True}:
+        for call in fleet.hub.subscribe, fleet.hub.on_message:
+            with pytest.raises(ValueError, match="keep_seat"):
+                call("a.b", keep_seat=False, **options)
+    with pytest.raises(TypeError, match="keep_seat"):
+        fleet.hub.on_message("a.b", keep_seat="no")
+    with pytest.raises(ValueError, match="keep_seat"):
+        (await fleet.hub.join("a.b")).subscribe(keep_seat=True, group="g")

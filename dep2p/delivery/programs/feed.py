@@ -221,6 +221,8 @@ class ProgramFeed:
             origin = self._origins.get(message.id)
             subscribed = self._logged.programs(message.topic, with_groups=arrival.is_open_to_groups)
             programs = [one for one in subscribed if one.hears(origin)]
+            if message.id in self._table.open:
+                programs = [one for one in programs if not self._seats.skips(one, message.id)]
             if not programs or arrival.payload is None:
                 return False
             if source in self._stalled and not self._stalled[source].isdisjoint(programs):
@@ -383,7 +385,9 @@ class ProgramFeed:
         if has_new:
             self.gaps.tell_new_program()
         topic = self._pubsub.topics_by_name.get(name)
-        self.filters.set(name, is_open=topic is not None and any(one.is_program for one in topic.subscriptions))
+        programs = [] if topic is None else [one for one in topic.subscriptions if one.is_program]
+        self.filters.set(name, is_open=any(one.keep_seat is not False for one in programs))
+        self.filters.set_unkept(name, is_open=any(one.keep_seat is False for one in programs))
         self.room.wake_all()
         # What has passed a stuck subscription by must enter its empty seat before any later message.
         if has_new or any(subscription in each for each in self._stalled.values()):
@@ -442,6 +446,10 @@ class ProgramFeed:
             self.leave_to_authors([message_id])
         else:
             self.gossip_ignored(message_id)
+
+    def resend(self, name: str) -> None:
+        """Have the senders repeat what waits for a topic or pattern."""
+        self._resend(name)
 
     def leave_to_authors(self, message_ids: Iterable[bytes]) -> None:
         """Have messages repeated that a program has let go, unless another one has them."""

@@ -30,6 +30,8 @@ class ProgramFilters:
         self._on_gone = on_gone
         self.on_opened: Callable[[], None] = lambda: None
         self._open: dict[str, None] = {}
+        self._unkept: dict[str, None] = {}
+        """The open ones with ``keep_seat=False``. No message waits for their return."""
         self._ended: dict[str, float] = {}
         """When each one's last subscription ended, the earliest first."""
         self._ended_patterns: set[str] = set()
@@ -75,21 +77,33 @@ class ProgramFilters:
         self._save_at_s = min(self._save_at_s, now if is_open else now + SHUTDOWN_S)
         self._context.due.schedule(self)
 
+    def set_unkept(self, name: str, *, is_open: bool) -> None:
+        """Do `set` for the subscriptions with ``keep_seat=False``."""
+        if is_open == (name in self._unkept):
+            return
+        self._prefixes = None
+        if is_open:
+            self._unkept[name] = None
+            self.on_opened()
+        else:
+            del self._unkept[name]
+
     def names(self) -> list[str]:
         """Return the subscriptions that are open, expected back, or may have ended only because the node stops."""
         since_s = trio.current_time() - SHUTDOWN_S
-        return [*self._open, *self._returning, *(name for name, at_s in self._ended.items() if at_s > since_s)]
+        recent = (name for name, at_s in self._ended.items() if at_s > since_s)
+        return [*self._open, *self._unkept, *self._returning, *recent]
 
     def prefixes(self) -> LanePrefixes:
         """Return what separates the subscriptions into lanes."""
         if self._prefixes is None:
-            self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._returning]))
+            self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._unkept, *self._returning]))
         return self._prefixes
 
     @property
     def is_empty(self) -> bool:
         """Whether it knows of no subscription."""
-        return not (self._open or self._ended or self._returning or self._overdue)
+        return not (self._open or self._unkept or self._ended or self._returning or self._overdue)
 
     def is_returning(self, topic: str) -> bool:
         """Whether a program read the topic until this node restarted, and may still come back."""
