@@ -22,7 +22,7 @@ from dep2p.base.files.bounded_files import FileTooLargeError, read_bytes
 from dep2p.base.files.checksums import ChecksumError, checked_text, with_checksum_line
 from dep2p.base.files.formats import INVITE, REALM, LaterReleaseError
 from dep2p.base.seams import entropy, time
-from dep2p.base.system.files import replace_file
+from dep2p.base.system.files import replace_file, sync_directory
 from dep2p.base.system.permissions import exposure, make_private
 from dep2p.base.text.member_names import check_member_name
 from dep2p.errors import ProtocolError, RealmFileError, RealmSecretError
@@ -287,6 +287,7 @@ class Realm(BaseRealm):
                 file.flush()
                 os.fsync(file.fileno())
             replace_file(temporary, path)
+            sync_directory(path.parent)
         except OSError as error:
             if temporary:
                 Path(temporary).unlink(missing_ok=True)

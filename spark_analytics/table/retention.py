@@ -93,8 +93,10 @@ def _keep_state(old: Sequence[str], running: pd.DataFrame, directory: str) -> No
             file.write_table(rows.filter(keep))
         sync(unfinished)
         os.rename(unfinished, path)
-        sync(directory)
         store_surveys([path])
+        survey = Path(survey_path(path))
+        for each in (survey, survey.parent, *Path(path).parents[:3]):  # the folders of its date and part may be new
+            sync(each)
 
 
 def _still_holds(rows: pa.Table, runs: np.ndarray) -> np.ndarray:

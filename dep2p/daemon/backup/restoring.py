@@ -199,4 +199,5 @@ def new_aside_folder(data_dir: Path) -> Path:
     """Make a folder for files that a command replaces. Raises ``OSError``."""
     aside = Path(tempfile.mkdtemp(prefix=time.strftime("replaced-%Y%m%d-%H%M%S-"), dir=data_dir))
     give_to_owner(aside, data_dir)
+    sync_directory(data_dir)
     return aside

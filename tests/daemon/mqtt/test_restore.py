@@ -6,6 +6,7 @@ import trio
 
 from dep2p.storage.sqlite.integrity import restored_mark
 from tests.daemon.mqtt.world import PERSISTENT, FailingStore, open_sites
+from tests.storage.power_loss import watching
 
 
 def copy_of(store):
@@ -65,3 +66,12 @@ async def test_a_site_from_a_snapshot_delivers_new_messages(autojump_clock):
             assert await (await site.connect()).publish("a", payload, 1) == 0
             assert await far.payloads(wait_s=10) == [payload]
             await site.crash()
+
+
+async def test_a_power_loss_cannot_bring_back_the_mark_of_a_restore(autojump_clock, tmp_path):
+    async with open_sites(1) as (site,):
+        (tmp_path / "mqtt").mkdir()
+        (mark := restored_mark(tmp_path / f"mqtt/{site.node.realm().realm_id}.sqlite")).touch()
+        with watching(tmp_path) as disk:
+            await restore(site, site.store, tmp_path)
+        assert not mark.exists() and not disk.unsynced().matching("*-restored")
