@@ -3,6 +3,7 @@
 import struct
 
 import pytest
+import zstandard
 
 from dep2p.base.limits import Limits
 from dep2p.errors import (
@@ -21,7 +22,7 @@ from dep2p.errors import (
     WireError,
 )
 from dep2p.protocols.messaging.admission import PeerLoad, Refusal
-from dep2p.protocols.messaging.request import Abandon, Begin, Requester, SendAnswer
+from dep2p.protocols.messaging.request import Abandon, Begin, Requester, RequestPolicy, Responder, SendAnswer
 from dep2p.protocols.wire.compression import Zstd
 from dep2p.protocols.wire.frame import (
     COMPRESSED,
@@ -351,3 +352,24 @@ def test_answers_that_no_one_waits_for_are_not_decompressed() -> None:
     frames = [Frame(FrameType.RESPONSE, COMPRESSED, req_id, bomb) for req_id in (7, 8, wanted, 9)]
     assert asking.handle(frames, 1.0) == [("caller", bytes(LIMITS.message_bytes_max))]
     assert (asking.unmatched, zstd.decompressed, asking.violation) == (3, 1, None)
+
+
+def test_a_compressed_request_reaches_its_handler_unpacked() -> None:
+    frame = request_frame(1, body=zstandard.compress(b"data" * 100), flags=COMPRESSED)
+    core = Responder(
+        PayloadReader(LIMITS, Zstd(1_000)), {"echo": RequestPolicy()}, PeerLoad(LIMITS), default_timeout_s=1
+    )
+    (job,) = begun(core.handle([frame], 0.0))
+    assert job.data == b"data" * 100
+
+
+def test_a_deadline_that_is_noticed_late_still_ends_its_job_and_only_cancels_are_counted() -> None:
+    core = responder()
+    core.handle([request_frame(1, timeout_ms=100), request_frame(2), Frame(FrameType.CANCEL, 0, 2, b"")], 0.0)
+    assert [type(each) for each in core.on_deadline(0.2)] == [Abandon, SendAnswer]
+    assert core.cancelled == 1
+
+
+def test_a_refusal_repeats_only_the_start_of_a_long_name() -> None:
+    refusal = refusal_of(responder().handle([request_frame(1, name="x" * 250)], 0.0))
+    assert refusal.payload.count(b"x") == 200

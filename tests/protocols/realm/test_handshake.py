@@ -410,3 +410,25 @@ def test_the_work_for_a_stranger_is_bounded_and_does_not_count_realms(monkeypatc
         )
         feed(r, encode_frame(FrameType.REQUEST, bytes(64), req_id=1))
         assert len(computed) == REALMS_PADDING
+
+
+@pytest.mark.parametrize("length", [0, 1, 31])
+def test_an_empty_or_shortened_proof_is_refused(length: int) -> None:
+    i, r = initiator(), responder()
+    (proof,) = FrameDecoder(4096).feed(sent(feed(i, sent(feed(r, sent(i.start()))))))
+    effects = feed(r, encode_frame(FrameType.REQUEST, proof.payload[-32:][:length], req_id=2))
+    assert isinstance(failure(effects), NotMemberError)
+
+
+def test_a_timeout_does_not_count_against_the_peer() -> None:
+    assert not responder().on_deadline(5.0)[-1].by_peer
+
+
+@pytest.mark.parametrize("error", [OverloadedError("busy"), RateLimitedError("later", 0)])
+def test_an_abandoned_handshake_tells_the_peer_why_once(error: WireError) -> None:
+    i, r = initiator(), responder()
+    i.start()
+    effects = r.abandon(error)
+    assert effects[-1] == HandshakeFailed(error, by_peer=False) and r.abandon(error) == []
+    told = failure(feed(i, sent(effects)))
+    assert type(told) is type(error) and vars(told).get("retry_after_ms") == vars(error).get("retry_after_ms")

@@ -2,6 +2,7 @@
 
 import itertools
 import struct
+import tracemalloc
 
 import pytest
 from hypothesis import given
@@ -12,7 +13,9 @@ from dep2p.protocols.wire.frame import (
     COMPRESSED,
     ENCRYPTED,
     FINAL,
+    HEADER,
     HEADERS,
+    VERSION,
     Frame,
     FrameDecoder,
     FrameType,
@@ -194,3 +197,38 @@ def test_large_frames_and_their_violations_are_the_same_in_large_and_small_reads
         for at in range(0, len(data), step):
             got += decoder.feed(data[at : at + step]) if decoder.error is None else []
         assert got == frames and decoder.error is not None
+
+
+@pytest.mark.parametrize("size", [100, 300_000])
+@pytest.mark.parametrize("type_", [FrameType.NOTIFY, 0x80])
+def test_a_piece_of_a_payload_that_looks_like_a_frame_is_not_taken_for_one(type_: int, size: int) -> None:
+    inner, decoder = encode_frame(FrameType.REQUEST, b"inner", req_id=1), FrameDecoder(1 << 20)
+    start = HEADER.pack(VERSION, type_, 0, 0, size + len(inner)) + bytes(size)
+    assert decoder.feed(start) == []
+    assert decoder.buffered_bytes == (0 if type_ == 0x80 else len(start))
+    assert decoder.feed(inner) == ([] if type_ == 0x80 else [Frame(type_, 0, 0, bytes(size) + inner)])
+
+
+def test_a_large_frame_in_small_pieces_is_not_copied_for_each_piece() -> None:
+    data, decoder = encode_frame(FrameType.NOTIFY, bytes(500_000)), FrameDecoder(1 << 20)
+    tracemalloc.start()
+    try:
+        for at in range(0, 500_000, 10_000):
+            assert decoder.feed(data[at : at + 10_000]) == []
+        _held, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 1.5 * len(data)
+
+
+@pytest.mark.parametrize(("type_", "size_max"), [(FrameType.NOTIFY, 10), (FrameType.NOTIFIES, 20)])
+def test_only_a_batch_of_notifies_has_the_higher_cap(type_: int, size_max: int) -> None:
+    decoder = FrameDecoder(10, notifies_bytes_max=20)
+    assert len(decoder.feed(encode_frame(type_, bytes(size_max)))) == 1
+    assert decoder.feed(encode_frame(type_, bytes(size_max + 1))) == []
+    assert decoder.error is not None and decoder.error.code == ErrorCode.MESSAGE_TOO_LARGE
+
+
+def test_an_oversized_error_text_is_refused_with_its_size() -> None:
+    with pytest.raises(ProtocolError, match="of 11 bytes: at most 10"):
+        decode_error(bytes(4 + 11), text_bytes_max=10)

@@ -1,0 +1,182 @@
+"""Whom a mesh takes and refuses, at the edges of its sizes, scores and backoffs."""
+
+import pytest
+
+from dep2p.gossipsub.events import Join, Leave, Publish, RpcReceived, SetAppScore, SetDirect, StreamDown, StreamUp
+from dep2p.gossipsub.params import GossipParams
+from dep2p.gossipsub.rpc import Prune, Rpc, SubscriptionChange
+from dep2p.gossipsub.scoring.params import standard_scores
+from tests.gossipsub.network import connect, make_router, peer, run_until, sends
+
+PARAMS = GossipParams()
+
+
+class Neighbourhood:
+    """A router with scores and peer exchange. Its peers, from 1 on, read ``t`` and ``u``, and are in no mesh yet."""
+
+    def __init__(self, peers, *, joined="tu", outbound=(), seed=1, **params):
+        params = GossipParams(px_send=True, graft_on_subscribe=False, **params)
+        self.router, self.now = make_router(params=params, scores=standard_scores(), seed=seed), 0.0
+        for topic in joined:
+            self.handle(Join(topic))
+        for number in range(1, peers + 1):
+            connect(self.router, number, 0.0, "t", "u", outbound=number in outbound)
+
+    def handle(self, event):
+        return self.router.handle(event, self.now)
+
+    def receive(self, number, **fields):
+        return self.handle(RpcReceived(peer(number), Rpc(**fields)))
+
+    def graft(self, *numbers):
+        return [effect for number in numbers for effect in self.receive(number, graft=("t",))]
+
+    def score(self, number, score):
+        self.handle(SetAppScore(peer(number), score))
+
+    def wait(self, seconds):
+        self.now += seconds
+        return run_until(self.router, self.now)
+
+    def mesh(self, topic="t"):
+        return {number for number in range(30) if peer(number) in self.router.mesh(topic)}
+
+
+def prunes(effects):
+    return [prune for rpc in sends(effects) for prune in rpc.prune]
+
+
+@pytest.mark.parametrize(("size", "after"), [(0, 6), (3, 6), (4, 4), (11, 11), (12, 6)])
+def test_a_heartbeat_brings_a_mesh_outside_its_bounds_to_d(size, after):
+    near = Neighbourhood(14)
+    near.graft(*range(1, size + 1))
+    pruned = prunes(near.wait(1))
+    assert len(near.mesh()) == after
+    assert len(pruned) == max(0, size - after) and all(each.peers for each in pruned)
+
+
+def test_a_score_just_below_zero_keeps_a_peer_out():
+    near = Neighbourhood(3)
+    near.score(1, -0.5)
+    near.wait(1)
+    assert near.mesh() == {2, 3}
+    assert prunes(near.graft(1)) == [Prune("t", 60)]
+
+
+@pytest.mark.parametrize(("backoff_s", "sent_s"), [(10, 10), (10.5, 11)])
+def test_a_prune_rounds_its_backoff_up(backoff_s, sent_s):
+    near = Neighbourhood(2, unsubscribe_backoff_s=backoff_s)
+    near.graft(1)
+    (prune,) = prunes(near.handle(Leave("t")))
+    assert prune.backoff_s == sent_s and prune.peers
+
+
+def test_a_join_takes_the_fanout_without_its_bad_and_backed_off_peers():
+    near = Neighbourhood(6)
+    near.graft(1)
+    near.handle(Leave("t"))
+    near.handle(Publish("t", b"data"))
+    for number in range(7, 25):
+        connect(near.router, number, 0.0, "t")
+    near.score(2, -0.5)
+    near.score(3, 5)
+    near.handle(Join("t"))
+    assert near.mesh() & {*range(7)} == {3, 4, 5, 6} and len(near.mesh()) == PARAMS.d
+
+
+def test_a_leaf_takes_no_graft():
+    near = Neighbourhood(1)
+    near.router.set_leaf(True)
+    near.graft(1)
+    assert near.router.grafted("t") == []
+
+
+@pytest.mark.parametrize("first", ["not joined", "t", "v"])
+def test_a_graft_without_effect_does_not_hide_the_next_one(first):
+    near = Neighbourhood(1, joined="tuv")
+    near.graft(1)
+    near.receive(1, graft=(first, "u"))
+    assert near.mesh("u") == {1}
+
+
+def test_a_prune_of_an_unknown_topic_does_not_hide_the_next_one():
+    near = Neighbourhood(1)
+    near.graft(1)
+    near.receive(1, prune=(Prune("not joined"), Prune("t")))
+    assert near.mesh() == set()
+
+
+def test_each_graft_of_a_direct_peer_is_refused():
+    near = Neighbourhood(2)
+    near.handle(SetDirect(peer(1), True))
+    assert set(prunes(near.receive(1, graft=("t", "u")))) == {Prune("t", 60), Prune("u", 60)}
+
+
+def test_a_graft_right_after_a_prune_costs_more_than_a_later_one_in_the_backoff():
+    def score_after_grafts(pause_s):
+        near = Neighbourhood(2)
+        near.receive(1, prune=(Prune("t"),))
+        near.wait(pause_s)
+        assert prunes(near.graft(*[1] * 10)) == [Prune("t", 60)]
+        return near.router.scores()[peer(1)]
+
+    assert score_after_grafts(9.9) < score_after_grafts(10) < 0
+
+
+def test_a_full_mesh_names_other_peers_to_an_inbound_peer_and_takes_an_outbound_one():
+    near = Neighbourhood(14, outbound=[14])
+    (prune,) = prunes(near.graft(*range(1, 15)))
+    assert prune.peers and near.mesh() == {*range(1, 13), 14}
+
+
+@pytest.mark.parametrize("is_left", [False, True])
+def test_a_graft_without_a_subscription_is_refused_after_two_heartbeats_unless_the_topic_was_left(is_left):
+    near = Neighbourhood(1)
+    connect(near.router, 2, 0.0)
+    near.graft(2)
+    if is_left:
+        near.handle(Leave("t"))
+    assert prunes(near.wait(1)) == []
+    assert prunes(near.wait(1)) == ([] if is_left else [Prune("t", 60)])
+
+
+CHANGES = {
+    "left": (lambda near: near.handle(Leave("t")), []),
+    "unsubscribed": (lambda near: near.receive(1, subscriptions=(SubscriptionChange("t", False),)), []),
+    "direct": (lambda near: near.handle(SetDirect(peer(1), True)), []),
+    "bad score": (lambda near: near.score(1, -0.5), [Prune("t", 60)]),
+    "full": (lambda near: near.graft(*range(2, 14)), [Prune("t", 60)]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_reopened_stream_does_not_bring_back_a_peer_that_no_longer_fits(change):
+    near, (apply, expected) = Neighbourhood(13), CHANGES[change]
+    near.graft(1)
+    near.handle(StreamDown(peer(1)))
+    apply(near)
+    effects = near.handle(StreamUp(peer(1)))
+    assert prunes(effects) == expected and not any(rpc.graft for rpc in sends(effects))
+
+
+@pytest.mark.parametrize(("size", "added"), [(1, set()), (2, {5})])
+def test_only_a_mesh_of_several_peers_has_a_median_to_improve(size, added):
+    near = Neighbourhood(5, d_lo=1, d_out=0, opportunistic_graft_ticks=1)
+    near.graft(*range(1, size + 1))
+    near.score(5, 50)
+    near.wait(1)
+    assert near.mesh() == {*range(1, size + 1)} | added
+
+
+@pytest.mark.parametrize(("best_outbound", "kept"), [([], {2}), ([1], {1, 2}), ([1, 2], {0, 1, 2})])
+def test_a_shrinking_mesh_favours_outbound_peers_only_until_it_has_d_out(best_outbound, kept):
+    counts = set()
+    for seed in range(20):
+        near = Neighbourhood(12, outbound=[*best_outbound, 9, 10, 11, 12], seed=seed)
+        near.graft(*range(1, 13))
+        for number in range(1, 5):
+            near.score(number, 10)
+        near.wait(1)
+        assert near.mesh() > {1, 2, 3, 4}
+        counts.add(len(near.mesh() & {9, 10, 11, 12}))
+    assert counts == kept
