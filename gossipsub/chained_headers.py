@@ -4,7 +4,7 @@ The general codec makes and checks each template, and handles every message that
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, cast
 
@@ -84,6 +84,43 @@ def _template_of(before_indexes: bytes | None, parts: tuple[bytes, ...]) -> Mess
     return made if encoded.count(_HOLE) == 3 and (made.own.get(_PREVIOUS), made.own.get(_TIME)) == expected else None
 
 
+class ChainedHeaders(MessageHeaders):
+    """Checked headers that differ from a template in four values. Those stay bytes until `own` is read."""
+
+    __slots__ = ("_own", "chain", "template")
+
+    def __init__(self, template: MessageHeaders, chain: tuple[bytes, ...], encoded: bytes) -> None:
+        self.template: MessageHeaders = template
+        self.chain: tuple[bytes, ...] = chain
+        """The indexes (false if there are none), the previous seqno on the topic, that in the pattern, and the time."""
+        self._app = template._app
+        self._own: Mapping[int, object] | None = None
+        self.own_keys: Collection[int] = template.own_keys
+        self.encoded: bytes = encoded
+        self.size_bytes: int = len(encoded)
+        self.is_plain: bool = template.is_plain
+
+    @property
+    def pattern_checksum(self) -> int:
+        """The CRC-32 of the only captured pattern that includes the message."""
+        return cast("list[int]", self.template.own[_PREVIOUS])[1]
+
+    @property
+    def own(self) -> Mapping[int, object]:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
+        """See `MessageHeaders`."""
+        if self._own is None:
+            indexes, on_topic, in_pattern, at = self.chain
+            previous = [int.from_bytes(on_topic), self.pattern_checksum, int.from_bytes(in_pattern)]
+            own = {**self.template.own, _PREVIOUS: previous, _TIME: int.from_bytes(at)}
+            if indexes:
+                own[_INDEXES] = indexes
+            self._own = own
+        return self._own
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return MessageHeaders, (self._app, self.own, self.encoded)
+
+
 def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
     """Do `decoded_headers` for a message that is likely to be captured. Raises ProtocolError."""
     if encoded[:-8] == _ONLY_TIME and (at_us := int.from_bytes(encoded[-8:])) in _LONG:
@@ -91,11 +128,7 @@ def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
     found = _SHAPE.fullmatch(encoded) if len(encoded) <= _BYTES_MAX else None
     if found is None or (template := _template_of(found[1], found.group(3, 5, 7, 9))) is None:
         return decoded_headers(encoded)
-    previous = [int.from_bytes(found[4]), cast("list[int]", template.own[_PREVIOUS])[1], int.from_bytes(found[6])]
-    own = {**template.own, _PREVIOUS: previous, _TIME: int.from_bytes(found[8])}
-    if indexes := found[2]:
-        own[_INDEXES] = indexes
-    return MessageHeaders(template, own, encoded)
+    return ChainedHeaders(template, found.group(2, 4, 6, 8), encoded)
 
 
 def origin_in(encoded: bytes) -> tuple[int | None, object]:

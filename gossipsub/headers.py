@@ -4,7 +4,7 @@ Text keys are the app's; unsigned keys are dep2p's own (:class:`OwnHeader`). Val
 bits, booleans, and flat lists of these.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from enum import IntEnum
 from functools import lru_cache
 from typing import Final
@@ -95,12 +95,14 @@ class ReplyWanted(Struct, frozen=True):
 class MessageHeaders(Mapping[str, object]):
     """The headers of one message, shared by all of its receivers here: read-only. Iterating gives the app's."""
 
-    __slots__ = ("_app", "encoded", "is_plain", "own", "size_bytes")
+    __slots__ = ("_app", "encoded", "is_plain", "own", "own_keys", "size_bytes")
 
     def __init__(self, app: Mapping[str, object], own: Mapping[int, object], encoded: bytes) -> None:
         self._app = app
         self.own: Mapping[int, object] = own
         """dep2p's own, by :class:`OwnHeader`."""
+        self.own_keys: Collection[int] = own
+        """The keys of `own`. Asking for them decodes nothing."""
         self.encoded: bytes = encoded
         """The CBOR map; empty for a message without headers."""
         self.size_bytes: int = len(encoded)

@@ -9,6 +9,7 @@ Where holes were forgotten, a duplicate is in *doubt* unless repair, the list of
 confirms it.
 """
 
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -88,10 +89,32 @@ class Step(Struct, frozen=True, gc=False):
     """None for a plain message, and for one of release 0.5.0 or earlier."""
     is_removed: bool = False
     """Whether a gap has counted a message that retention has removed."""
+    passed: Sequence[bytes] = ()
+    """For the end of a `StepRun`: the hashes of the new messages between ``previous`` and this one."""
 
 
 def _hash_of(author: bytes, seqno: int) -> bytes:
     return blake2b(author + seqno.to_bytes(8), digest_size=8).digest()
+
+
+class StepRun:
+    """New messages that follow the one of a step in its chain, without a gap. One step can pass any number of them."""
+
+    def __init__(self, before: Step, seqs: Sequence[int], seqnos: Sequence[int]) -> None:
+        self._before = before
+        self._seqs = seqs
+        self._seqnos = seqnos
+        self._hashes = [_hash_of(before.author, each) for each in seqnos]
+
+    def step(self, start: int, end: int) -> Step:
+        """Return the step over the messages from index ``start`` up to, but without, ``end``."""
+        before, seqno = self._before, self._seqnos[end - 1]
+        assert before.place is not None
+        previous = self._seqnos[start - 1] if start else before.seqno
+        index = before.place.index + end
+        place = replace(before.place, seqno=seqno, index=index, previous=previous, may_pass_previous=False)
+        passed = self._hashes[start : end - 1]
+        return Step(before.log, self._seqs[end - 1], before.author, seqno, previous, place=place, passed=passed)
 
 
 class Position(Struct):
@@ -261,6 +284,13 @@ class Position(Struct):
         seqno, log, is_read, inherited = self.marks[step.author]
         return is_read and log == step.log and step.seqno == seqno >= inherited
 
+    def may_run_after(self, step: Step) -> bool:
+        """Return whether a `StepRun` may follow a step that was just taken."""
+        place = step.place
+        if place is None or not place.index or step.seq == OUT_OF_TURN or self.doubted:
+            return False
+        return self.may_extend(step) and not (self.chains.is_late(place) or self.chains.is_cut(place))
+
     def extend(self, step: Step, count: int) -> None:
         """Pass the next ``count`` seqnos of a step's author at once. The cursor and the chains stay."""
         seqno, log, is_read, inherited = self.marks[step.author]
@@ -275,6 +305,9 @@ class Position(Struct):
     def _add_to_fingerprints(self, step: Step) -> None:
         digest = _hash_of(step.author, step.seqno)
         log, value = step.log, int.from_bytes(digest)
+        if step.passed:
+            value += sum(map(int.from_bytes, step.passed))
+            self.recent += b"".join([each[:_HASH_BYTES] for each in step.passed])
         if not step.is_repeat:
             self.fingerprint = (self.fingerprint + value) % 2**64
             self.recent += digest[:_HASH_BYTES]

@@ -7,7 +7,7 @@ notices when one member's log lacks a message, and asks another. A third counts 
 
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Final, Protocol
@@ -16,7 +16,7 @@ from msgspec import Struct, structs
 
 from dep2p.base.encoding.shapes import is_list
 from dep2p.base.topic_patterns import has_wildcard
-from dep2p.gossipsub.chained_headers import chained_headers
+from dep2p.gossipsub.chained_headers import ChainedHeaders, chained_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.chains import ChainPlace
@@ -31,6 +31,8 @@ _STORED_MAX: Final = 256
 _INDEX: Final = struct.Struct(">I")
 _SWITCHED: Final = 1 << 31
 """In an index: the previous message of its name is in the other chain."""
+_WITHOUT_TOPIC_INDEX: Final = _SWITCHED << 32 | 0xFFFF_FFFF
+"""Of the indexes for a topic and one pattern: the pattern's index, and `_SWITCHED` of both."""
 _STORED: Final = struct.Struct(">Q?II")
 _MQTT_QOS: Final = int(OwnHeader.MQTT_QOS)
 
@@ -92,6 +94,25 @@ def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: 
         may_pass_previous=value >= _SWITCHED,
         is_mixed=max(indexes) >= _SWITCHED,
     )
+
+
+def continuing(place: ChainPlace, pattern: str, messages: Iterable[RpcMessage]) -> Iterator[RpcMessage]:
+    """Yield the first messages for as long as each is the very next of a chain under a captured pattern."""
+    chain, previous, template = (zlib.crc32(pattern.encode()), place.is_from_client), place.seqno.to_bytes(8), None
+    for index, message in enumerate(messages, place.index + 1):
+        if type(headers := message.headers) is not ChainedHeaders:
+            return
+        if headers.template is not template:
+            template, keys = headers.template, headers.own_keys
+            if (headers.pattern_checksum, _MQTT_QOS in keys) != chain or OwnHeader.CAPTURED_BY not in keys:
+                return
+        indexes, on_topic, in_pattern, _ = headers.chain
+        if not indexes or int.from_bytes(indexes) & _WITHOUT_TOPIC_INDEX != index:
+            return
+        if in_pattern != previous or on_topic > previous:
+            return
+        previous = message.seqno
+        yield message
 
 
 class _Refused(Struct, frozen=True, gc=False):

@@ -14,7 +14,7 @@ from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import SubscriptionTakenError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.topic_types import CatchUp
-from dep2p.protocols.capture.position import Position, Step
+from dep2p.protocols.capture.position import Position, Step, StepRun
 from dep2p.protocols.capture.wire import Save, Saved, SavedPosition, decode, encode
 from dep2p.pubsub.capture.sources import CaptureSource, Sources, ask_all
 from dep2p.storage.losses import OnLoss
@@ -84,8 +84,12 @@ class Durable:
         self._epoch = max(latest.epoch + 1, int(time.time() * 1_000))
         self._count = 1
         self._saved_count = 0
-        self._steps: deque[tuple[bytes, Step]] = deque()
-        """Pending advances of the position, each with the id of the message that the program must handle first."""
+        self._steps: deque[tuple[Step | StepRun, Sequence[bytes]]] = deque()
+        """Pending advances of the position, each with the ids of the messages that the program must handle first."""
+        self._taken = 0
+        """How many messages of the first of these the position has passed."""
+        self.unhandled: int = 0
+        """The number of pending messages, and of pending steps without one."""
         self._handled: set[bytes] = set()
         self._waits_since_s = 0.0
         self._changed = trio.Event()
@@ -116,17 +120,13 @@ class Durable:
             "its own. This also happens when the name is reset or deleted"
         )
 
-    def read(self, step: Step, message_id: bytes) -> None:
-        """Note a step of the reading; ``message_id`` is empty if it gave the program nothing."""
-        self._steps.append((message_id, step))
+    def read(self, step: Step | StepRun, message_ids: Sequence[bytes]) -> None:
+        """Note a step of the reading, with the messages that it gave to the program."""
+        self._steps.append((step, message_ids))
+        self.unhandled += len(message_ids) or 1
         if len(self._steps) == 1:
             self._waits_since_s = trio.current_time()
             self._move_on()
-
-    @property
-    def unhandled(self) -> int:
-        """The steps that wait for the program."""
-        return len(self._steps)
 
     def waiting(self) -> tuple[str, float]:
         """Return the name, and for how many seconds its position has been waiting for the program."""
@@ -165,11 +165,21 @@ class Durable:
 
     def _move_on(self) -> None:
         steps, before = self._steps, self._count
-        while steps and (not steps[0][0] or steps[0][0] in self._handled):
-            message_id, step = steps.popleft()
-            self._handled.discard(message_id)
-            self._position.take(step)
-            self._count += 1
+        while steps:
+            step, ids = steps[0]
+            start = end = self._taken
+            while end < len(ids) and ids[end] in self._handled:
+                end += 1
+            if ids and end == start:
+                break
+            self._handled.difference_update(ids[start:end])
+            self._position.take(step.step(start, end) if isinstance(step, StepRun) else step)
+            self._count += end - start or 1
+            self.unhandled -= end - start or 1
+            self._taken = end
+            if end == len(ids):
+                steps.popleft()
+                self._taken = 0
         if self._count > before:
             self._waits_since_s = trio.current_time()
             self._changed.set()

@@ -153,13 +153,13 @@ def _stream(author: bytes, is_reliable: bool) -> bytes:
 
 def stream_of(message: RpcMessage) -> bytes:
     """Return the name of the author's reliable messages, or of its plain ones: each kind has an order of its own."""
-    return _stream(message.author, OwnHeader.CAPTURED_BY in message.headers.own)
+    return _stream(message.author, OwnHeader.CAPTURED_BY in message.headers.own_keys)
 
 
 def identify(envelope: bytes) -> tuple[bytes, int, str]:
     """Return the stream, seqno and topic of an envelope from `envelope_in`."""
     topic, author, seqno = describe(envelope)
-    return _stream(author, OwnHeader.CAPTURED_BY in headers_in(envelope).own), seqno, topic
+    return _stream(author, OwnHeader.CAPTURED_BY in headers_in(envelope).own_keys), seqno, topic
 
 
 def headers_in(envelope: bytes) -> MessageHeaders:

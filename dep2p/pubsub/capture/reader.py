@@ -8,7 +8,7 @@ import logging
 import math
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import itemgetter
@@ -35,9 +35,10 @@ from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp, TopicMessage
 from dep2p.protocols.capture.bookmark import Bookmark
 from dep2p.protocols.capture.chains import ReadChains
-from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
+from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step, StepRun
 from dep2p.protocols.capture.wire import (
     WAIT_MAX_S,
+    Capture,
     FindOvertaken,
     FoundSeqs,
     HandedOver,
@@ -54,11 +55,12 @@ from dep2p.protocols.capture.wire import (
 )
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.capture.chain import chain_place, exact_previous, previous_seqno
+from dep2p.pubsub.capture.chain import chain_place, continuing, exact_previous, previous_seqno
 from dep2p.pubsub.capture.durable import Durable, ReaderLoss
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
 from dep2p.pubsub.capture.read_ahead import ReadAhead
+from dep2p.pubsub.capture.runs import CheckedRows, RunFilter, messages_of, take_run, without_own_headers
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.service import PubSub
@@ -653,7 +655,7 @@ class Reader:
         await trio.lowlevel.checkpoint_if_cancelled()  # the name may have been taken just as the page arrived
         pubsub, repaired = self._context.pubsub, set(page.repaired)
         last_id, last_s, validated = b"", 0.0, pubsub.validators.by_topic
-        unread: deque[tuple[Row, RpcMessage | None]] = deque()
+        unread: CheckedRows = deque()
         start, began_s = 0, trio.current_time()
         try:
             while unread or start < len(page.rows):
@@ -693,8 +695,9 @@ class Reader:
                 self.subscription.put(message)
                 if self._marks_each:
                     self._bookmark(last_id, opened, last_s)
-                elif self._position.wants_last and self._durable is None and not validated and signed is not None:
-                    self._deliver_run(source.peer, signed, step, unread)
+                elif unread and signed is not None and not validated:
+                    if run := self._deliver_run(source, signed, step, unread):
+                        last_id, last_s = run[-1].id, run[-1].received_at_s
             return True
         finally:
             self._end_page(last_id, opened, last_s)
@@ -716,34 +719,42 @@ class Reader:
             self._bookmark(last_id, opened, at_s)
 
     def _deliver_run(
-        self, peer: PeerId, first: RpcMessage, step: Step, unread: deque[tuple[Row, RpcMessage | None]]
-    ) -> None:
-        """Deliver the ordinary last values of one author that follow ``first``, and move the position once for all."""
-        author, following = first.author, unread[0][1] if unread else None
-        if following is None or following.author != author or first.headers.own or is_sealed(first.data):
-            return
-        sender, is_wanted = sender_of(author), self._is_wanted
-        rights = self._context.gate.rights.of(sender)
-        if rights is None or not self._position.can_skip_after(step):
-            return
-        has_all_rights = rights.allows(RightKind.PUBLISH, self._topic)
-        run: list[TopicMessage] = []
-        seq, seqno, size_bytes = step.seq, step.seqno, 0
-        while unread:
-            row, signed = unread[0]
-            if signed is None or signed.author != author or (number := int.from_bytes(signed.seqno)) <= seqno:
-                break
-            topic, body, headers = signed.topic, signed.data, signed.headers
-            if headers.own or is_sealed(body) or not is_wanted(topic):
-                break
-            if not (has_all_rights or rights.allows(RightKind.PUBLISH, topic)):
-                break
-            unread.popleft()
-            seq, seqno, size_bytes = row[0], number, size_bytes + len(body) + headers.size_bytes
-            run.append(TopicMessage(topic, body, sender, seqno, signed.id, peer, headers, row[1] / 1e6))
-        if run:
-            self._take(Step(step.log, seq, step.author, seqno))
-            self.subscription.put_run(run, size_bytes)
+        self, source: CaptureSource, before: RpcMessage, step: Step, unread: CheckedRows
+    ) -> list[TopicMessage]:
+        """Deliver the run that follows a message and its step, if there is one."""
+        if (following := unread[0][1]) is None or following.author != before.author:
+            return []
+        candidates = self._run_candidates(source.capture, before, step, messages_of(unread))
+        if candidates is None or (rights := self._context.gate.rights.of(sender_of(before.author))) is None:
+            return []
+        start = self._timed_starts.get(step.log)
+        accepted = RunFilter(self._topic, self._is_wanted, rights, 0 if start is None else start.since_us)
+        run = take_run(before, candidates, unread, accepted, source.peer)
+        if not run.messages:
+            return []
+        if self._position.wants_last:
+            self._take(Step(step.log, run.seqs[-1], step.author, run.seqnos[-1]))
+        else:
+            steps = StepRun(step, run.seqs, run.seqnos)
+            self._position.take(steps.step(0, len(run.seqs)))
+            if self._durable is not None:
+                self._durable.read(steps, [each.id for each in run.messages])
+        self.subscription.put_run(run.messages, run.size_bytes)
+        return run.messages
+
+    def _run_candidates(
+        self, capture: Capture, before: RpcMessage, step: Step, following: Iterator[RpcMessage]
+    ) -> Iterator[RpcMessage] | None:
+        """Return the following messages whose headers allow a run: ordinary last values, or the rest of a chain."""
+        position = self._position
+        if position.wants_last:
+            is_ordinary = self._durable is None and not before.headers.own_keys
+            return without_own_headers(following) if is_ordinary and position.can_skip_after(step) else None
+        if step.place is None or capture.is_last_only or self._topic != capture.pattern:
+            return None
+        if has_wildcard(self._topic) and position.may_run_after(step):
+            return continuing(step.place, self._topic, following)
+        return None
 
     async def _learn_authors(self, rows: Sequence[Row]) -> bool:
         messages = filter(None, map(message_in, rows))
@@ -859,7 +870,7 @@ class Reader:
     def _take(self, step: Step, message_id: bytes = b"") -> None:
         self._position.take(step)
         if self._durable is not None:
-            self._durable.read(step, message_id)
+            self._durable.read(step, (message_id,) if message_id else ())
 
     def _refuse(self, step: Step, reason: str) -> None:
         self._context.counts["messages_refused"] += 1
