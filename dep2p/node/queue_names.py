@@ -14,6 +14,7 @@ from dep2p.errors import Dep2pError, HandlerError, QueueFullError, StoreError, S
 from dep2p.messaging.service import Messaging
 from dep2p.node.queue_owners import QueueOwners
 from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand, load_queue_modules
+from dep2p.protocols.capture.condition import ChannelTrouble
 from dep2p.protocols.capture.wire import Capture
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND, SECOND_KIND, HostedQueue
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from dep2p.delivery.service import ReliableDelivery
     from dep2p.protocols.queues.queue import Queue
     from dep2p.protocols.queues.wire.frames import WireMessage
+    from dep2p.queues.following.locator import ChannelLocator
 
 _logger = logging.getLogger("dep2p.queues")
 
@@ -59,6 +61,7 @@ class QueueNames:
         self._owners = QueueOwners(membership, store, queues)
         self._judged: set[str] | None = None
         """The queues that were checked against other members' names. None: all that the store brings with it."""
+        self._locator: ChannelLocator | None = None
         self._free_since_s: dict[str, float] = {}
         self._changed = trio.Event()
         self._counts: Counter[str] = Counter()
@@ -164,8 +167,7 @@ class QueueNames:
         if not self._is_judged(name):
             with trio.move_on_after(_RIVAL_S):
                 return await self._owners.other_owner(name, None)
-        engine = self._store.engine
-        queue = None if engine is None else engine.registry.queues.get((self._realm_id, name))
+        queue = self._queue(name)
         if queue is not None and (owner := _other_owner(queue)):
             return owner
         claims = self._owners.listing(())
@@ -186,12 +188,44 @@ class QueueNames:
 
     async def search(self, name: str) -> list[HostedQueue]:
         """Return the queues that a name can mean: this node's own, or else see `QueueOwners.search`."""
-        engine = self._store.engine
-        queue = None if engine is None else engine.registry.queues.get((self._realm_id, name))
+        own = self._hosted_here(name)
         await trio.lowlevel.checkpoint()
-        if queue is None:
-            return await self._owners.search(name)
-        return [self._owners.hosted(name, self._membership.rights.own, "second" if _other_owner(queue) else "owner")]
+        return await self._owners.search(name) if own is None else [own]
+
+    def _queue(self, name: str) -> "Queue | None":
+        engine = self._store.engine
+        return None if engine is None else engine.registry.queues.get((self._realm_id, name))
+
+    def _hosted_here(self, name: str) -> HostedQueue | None:
+        if (queue := self._queue(name)) is None:
+            return None
+        return self._owners.hosted(name, self._membership.rights.own, "second" if _other_owner(queue) else "owner")
+
+    def _captures_here(self, name: str) -> bool:
+        return (queue := self._queue(name)) is not None and bool(queue.options.capture)
+
+    # Channels of captures
+
+    def locator(self) -> "ChannelLocator":
+        """Return what finds a channel among the copies of a capture."""
+        if self._locator is None:
+            from dep2p.node.queue_copies import QueueCopies
+
+            copies = QueueCopies(self._membership, self._owners, self._hosted_here, self._captures_here)
+            self._locator = self._queues.service().new_locator(copies)
+        return self._locator
+
+    async def search_channel(self, name: str, channel: str) -> HostedQueue:
+        """Return the copy that has a channel, even while it is down, or else the queue of the name's owner."""
+        if not self._is_judged(name) and (queue := self._queue(name)) is not None:
+            await self._judge(queue)  # a copy that was created just now would pass for the owner
+        host = await self.locator().find(name, channel)
+        listed = (each for each in self.hosts() if (each.name, each.host) == (name, host))
+        return next(listed, self._owners.hosted(name, host))
+
+    def channel_troubles(self) -> list[tuple[str, ChannelTrouble]]:
+        """Return the channels for whose copies workers of this node wait, each with its queue."""
+        return [] if self._locator is None else self._locator.troubles()
 
     # Publishes that wait in the outbox
 

@@ -89,12 +89,13 @@ class QueueOwners:
         return owner if owner is not None and await self._keeps(owner, name, [self._rights.own]) else None
 
     async def first_copy(self, name: str, capture: Capture) -> PeerId | None:
-        """Return the member to which a capturing queue leaves a name that both claim: the copy with the lowest id."""
+        """Return the member to which a capturing queue leaves a name that both claim: a copy with channels, or else
+        the one with the lowest id."""
         copies = self._membership.announced(capture.kind).get(capture.pattern, ())
         for peer in sorted(self._announced(ANNOUNCED_AS).get(name, ())):
-            is_first = peer < self._rights.own and peer in copies and self._may_administer(peer, name)
-            if is_first and await self._hosts(peer, name):
-                return peer
+            if peer in copies and self._may_administer(peer, name):
+                if await self._hosts(peer, name, with_channels=peer > self._rights.own):
+                    return peer
         return None
 
     # Records
@@ -188,18 +189,18 @@ class QueueOwners:
             peer for peer in found if peer not in seconds and not self._rights.lacks(peer, RightKind.QUEUE_HOST, name)
         )
 
-    async def _hosts(self, peer: PeerId, name: str) -> bool | None:
-        """Ask a member whether it has the queue. Return None if it does not say."""
+    async def _hosts(self, peer: PeerId, name: str, *, with_channels: bool = False) -> bool | None:
+        """Ask a member whether it has the queue, or has it ``with_channels``. Return None if it does not say."""
         if self._membership.is_up(peer):
             with (
                 trio.move_on_after(self._membership.topology.timeout_s(_ASK_S, CONNECT_ROUND_TRIPS, peer)),
                 suppress(Dep2pError),
             ):
                 try:
-                    await self._queues.service().at(peer).info(name)
+                    info = await self._queues.service().at(peer).info(name)
                 except QueueNotFoundError:
                     return False
-                return True
+                return bool(info.channels) or not with_channels
         return None
 
     async def _says_it_stands_in(self, peer: PeerId, absent: Sequence[PeerId], name: str) -> bool:

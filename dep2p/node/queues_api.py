@@ -20,7 +20,8 @@ from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker.backup import write_backup
 from dep2p.queues.broker.ownership import StoreOwnership
-from dep2p.queues.service.realm_queues import LocalQueues
+from dep2p.queues.following.follower import ChannelFollower
+from dep2p.queues.service.realm_queues import LocalQueues, RealmQueues
 from dep2p.realm.credentials import RealmChoice
 from dep2p.realm.rights.roster import NodeRoster
 from dep2p.types import PeerId
@@ -87,16 +88,36 @@ class NodeQueues(LocalQueues):
         await trio.lowlevel.checkpoint()
         return names.hosts()
 
-    async def find(self, name: str, *, realm: RealmChoice = None) -> Queues:
+    async def find(self, name: str, *, realm: RealmChoice = None, channel: str | None = None) -> Queues:
         """Return the queues of the member that hosts ``name``: ``(await queues.find("jobs")).publish("jobs", …)``.
 
         This node's own queue comes first, then that of the name's owner, even while the owner is down. Raises
         QueueNotFoundError, QueueExistsError when several members claim the name, NotInRealmError.
+
+        Workers of a capturing queue pass their ``channel``. The result is then the copy that has this channel, or else
+        the owner's. If that copy is removed, replaced, deleted or forgotten, the channel continues at another, and its
+        consumers follow; they wait while it is only down. Raises QueueExistsError if several copies have independent
+        channels of that name, and PeerNotFoundError while a channel cannot continue because a further copy is down.
         """
-        found = chosen_host(name, await self.hosts(name, realm=realm))
-        if found.claim == "second":
+        if channel is not None:
+            found = await self.channel_host(name, channel, realm)
+        elif (found := chosen_host(name, await self.hosts(name, realm=realm))).claim == "second":
             logging.getLogger("dep2p.queues").warning("%s", found_second_warning(name))
-        return self.at(found.host, realm=realm)
+        return self.following(self.at(found.host, realm=realm), name, channel, realm)
+
+    async def channel_host(self, name: str, channel: str, realm: RealmChoice) -> HostedQueue:
+        """Return the queue that `find` chooses for a channel. Called by the daemon."""
+        check_name(name)
+        check_name(channel, "channel")
+        return await self._node.services(realm).queue_names.search_channel(name, channel)
+
+    def following(self, queues: Queues, name: str, channel: str | None, realm: RealmChoice) -> RealmQueues:
+        """Make a new result of `of` or `at` behave as one of `find`. Called by the daemon."""
+        assert isinstance(queues, RealmQueues)
+        assert queues is not self
+        locator = self._node.services(realm).queue_names.locator()
+        queues.follower = ChannelFollower(locator, queues.peer or self._node.peer_id, name, channel)
+        return queues
 
     async def send(
         self,

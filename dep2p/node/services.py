@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from dep2p.messaging.member_services import MemberServices
     from dep2p.node.network_reports import NetworkReports
     from dep2p.node.queue_names import QueueNames
+    from dep2p.protocols.capture.condition import ChannelTrouble
     from dep2p.pubsub.capture.service import Captures
     from dep2p.pubsub.gathers import TopicGathers
     from dep2p.pubsub.missed_messages import MissedMessages
@@ -100,6 +101,10 @@ class RealmServices(Struct, frozen=True):
     missed_messages: "MissedMessages"
     network_reports: "NetworkReports"
     traces: "RealmTraces"
+
+    def channel_troubles(self) -> "list[tuple[str, ChannelTrouble]]":
+        """Return the channels that need an operator, as this node's copies and workers see them."""
+        return [*self.captures.channel_troubles(), *self.queue_names.channel_troubles()]
 
     def each(self) -> Iterator[tuple[str, RealmService]]:
         """Name and service, in the order of starting."""

@@ -46,6 +46,10 @@ class Consumer(ABC):
     partition, and release messages that were received and not started."""
     on_recall: Callable[[], None] | None = None
     """Called when the broker begins to stop. Release the messages that were not started, or they lose an attempt."""
+    on_moved: Callable[[], None] | None = None
+    """Called when the channel has moved to another copy of a capture, where the same ids mean other messages."""
+    log_id: int = 0
+    """For a consumer that follows its channel: the id of the present copy's log."""
     sealing: QueueSealing | None = None
     """Opens sealed payloads for `receive_opened`; None outside of a realm."""
     is_exclusive = False
@@ -58,6 +62,10 @@ class Consumer(ABC):
         Raises QueueConsumerClosedError when the queue or channel was deleted or the consumer closed, and what makes
         a subscription impossible (QueueAccessError, NotMemberError …).
         """
+
+    def holder(self) -> "Consumer":
+        """Return the consumer that takes the results of the messages that were received last."""
+        return self
 
     def receive_nowait(self) -> MessageDelivery | None:
         """Return a message that is here already, without a checkpoint; None when `receive` has to be asked."""
@@ -356,6 +364,6 @@ class Messages:
                 self._left -= 1
                 if not self._left:
                     consumer.set_ready(0)
-                return QueueMessage(consumer, delivery)
+                return QueueMessage(consumer.holder(), delivery)
             consumer.drop(delivery)  # it timed out before it was received
         raise StopAsyncIteration

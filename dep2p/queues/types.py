@@ -35,6 +35,10 @@ class SubscribeOptions:
     which must not work any more."""
     watches_connection: bool = False
     """Whether the client with that token stops its work, or sends keepalives, when it loses the daemon."""
+    creates_once: bool = False
+    """Whether a consumer that reconnects fails with ChannelNotFoundError, instead of creating its channel again."""
+    ends_on_move: bool = False
+    """Whether a consumer whose channel has moved to another copy ends with StreamClosedError, to be opened again."""
 
 
 class MessageDelivery(Struct, frozen=True, gc=False):

@@ -1,6 +1,6 @@
 """What `dep2p check` and `dep2p queue info` learn about a capturing queue. Pure."""
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 
 class CaptureCondition(NamedTuple):
@@ -13,3 +13,14 @@ class CaptureCondition(NamedTuple):
     """While messages stay only because the clock has leapt: for how long at most."""
     unindexed: int = 0
     """While its index is being built: the messages that are left."""
+
+
+class ChannelTrouble(NamedTuple):
+    """A channel that waits for another copy of its capture, or would not survive the loss of its own."""
+
+    kind: Literal["down", "undecided", "twin", "incomplete", "removed", "untrusted", "too many"]
+    channel: str
+    host: str
+    """The member with the other copy."""
+    stale_host: str = ""
+    """For twins: the member whose channel should be deleted."""

@@ -7,6 +7,7 @@ from msgspec import Meta, Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.capture.reconcile import Ranges, RangeSummary
+from dep2p.protocols.queues.channel_notes import ChannelRecord
 
 HISTORY_REQUEST: Final = "$dep2p/history"
 WAIT_MAX_S: Final = 10.0
@@ -212,6 +213,52 @@ class Compare(HistoryRequest, frozen=True, kw_only=True, tag="compare"):
     of_positions: bool = False
     listed_after: Number | None = None
     """Also list the messages behind this number, if they are few. dep2p 0.5 ignores it."""
+    listed_until: Number | None = None
+    """List only up to this number, and only as many as fit. `Compared.end` then says where the list ends."""
+    channels_turn: Number | None = None
+    """Also report the channels. It counts the caller's rounds, and selects a part of long reports."""
+
+
+class ChannelTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A channel's settings, and the copy that has it."""
+
+    name: Annotated[str, Meta(pattern=r"\A[.a-zA-Z0-9_-]{1,64}\Z")]
+    record: ChannelRecord
+    host: Annotated[str, Meta(pattern=r"\A[a-zA-Z0-9]{1,64}\Z")]
+    log: Number
+    filter: str = ""
+    is_exclusive: bool = False
+    is_paused: bool = False
+    limits: dict[str, object] = {}
+    """The fields of `ChannelLimits`, unless it has none."""
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """What stays the same when the channel moves."""
+        return self.name, self.record.lineage
+
+
+class ChannelReport(Struct, frozen=True, omit_defaults=True):
+    """The progress of a channel, from its own copy or from a shadow at another."""
+
+    terms: ChannelTerms
+    finished: Annotated[list[tuple[Number, Number]], Meta(max_length=LISTED_MAX)]
+    """Inclusive ranges of the reporting copy's log. Dead letters are not finished."""
+    begin_us: Number = 0
+    """From its own copy: the Unix time before which the channel wants no message."""
+    oldest_key: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
+    """From its own copy: the key of its oldest unfinished message."""
+    is_orphan: bool = False
+    may_lack_messages: bool = False
+    """Both are from a `Shadow`."""
+
+
+class ChannelReports(Struct, frozen=True):
+    """The channels that a copy knows."""
+
+    reports: Annotated[list[ChannelReport], Meta(max_length=LISTED_MAX)]
+    is_all: bool
+    """Whether all have fitted, so that a missing channel was deleted."""
 
 
 class Compared(Struct, frozen=True, omit_defaults=True):
@@ -230,6 +277,8 @@ class Compared(Struct, frozen=True, omit_defaults=True):
     """The named Spark jobs that read any copy."""
     is_catching_up: bool = False
     """Whether it is fetching a long backlog, which makes a comparison with it dear."""
+    channels: ChannelReports | None = None
+    """The answer to ``channels_turn``, which dep2p 0.7 ignores."""
 
 
 class FetchPositions(HistoryRequest, frozen=True, kw_only=True, tag="positions"):

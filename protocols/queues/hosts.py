@@ -5,7 +5,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from dep2p.errors import QueueExistsError, QueueNotFoundError
+from dep2p.errors import ChannelNotFoundError, QueueExistsError, QueueNotFoundError
 from dep2p.types import PeerId, RealmId
 
 ANNOUNCED_AS: Final = "$dep2p/queue"
@@ -39,6 +39,8 @@ class HostedQueues(Struct, frozen=True):
     """The queues of a realm, by name and host."""
 
     queues: tuple[HostedQueue, ...]
+    can_follow: bool = False
+    """Whether the daemon knows the query parameter ``follow``, which dep2p 0.7 does not."""
 
 
 def second_queue_warning(name: str, owner: str) -> str:
@@ -53,8 +55,16 @@ def found_second_warning(name: str) -> str:
     """Return what a program is told when it finds this node's queue, and programs on other members find another."""
     return (
         f"queues.find({name!r}) returns this node's own queue, but another member owns the name. Workers there do not "
-        "share its channels, so with copies of a capture each job is done twice. To share the work, call queues.at "
-        "with the owner, which `dep2p queue ls --realm REALM` shows. To use this node's queue, call queues.of"
+        "share its channels, so with copies of a capture each job may be done twice. To share the work, call "
+        f"queues.find({name!r}, channel=...) or queues.at. To use this node's queue, call queues.of"
+    )
+
+
+def unknown_progress(name: str, channel: str) -> ChannelNotFoundError:
+    """Return the refusal to continue a channel, which would repeat an unknown part of the history."""
+    return ChannelNotFoundError(
+        f"the copy of {name!r} with the channel {channel!r} has gone before another had learnt what the channel had "
+        f"finished. Choose where it starts: `dep2p queue create-channel {name} {channel} --realm REALM --from POSITION`"
     )
 
 

@@ -21,6 +21,7 @@ from dep2p.protocols.queues.aging.expiry import Expiry
 from dep2p.protocols.queues.aging.retention import LogRange, Retention, retains
 from dep2p.protocols.queues.capturing import NODE_BOUNDS_NOTE, unfinished_bounds
 from dep2p.protocols.queues.channel import Channel
+from dep2p.protocols.queues.channel_notes import forget_channel_notes, note_replay
 from dep2p.protocols.queues.deduplication import OnDone, PendingPublish, ProducerDeduplication
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel, ExclusiveRegistry
 from dep2p.protocols.queues.filters import Filter
@@ -604,6 +605,7 @@ class Queue:
         channel = self.channel(name)
         del self.channels[name]
         self.begin_at(channel, 0)
+        forget_channel_notes(self, channel.id)
         channel.close(f"the channel {name!r} was deleted")
         self.registry.forget_channel(self, channel)
         self.recount()
@@ -773,6 +775,8 @@ class Queue:
         publish.runs.append(Run(log.id, seq, 1))
         if not is_unwritten:
             publish.replaces = (channel.id, row.id)
+            if self.options.capture:
+                note_replay(self, channel.id, seq, row.seq)
         if self.is_ephemeral:
             self.registry.publish_ephemeral(self, publish)
         else:
@@ -876,11 +880,11 @@ class Queue:
         else:
             self.notes[name] = raw
         if not self.is_ephemeral:
-            self.registry.store(self._note_key(name), raw)
+            self.registry.store(self.note_key(name), raw)
 
     def note_keys(self) -> list[str]:
         """Return the keys of the notes in the store."""
-        return [self._note_key(name) for name in self.notes]
+        return [self.note_key(name) for name in self.notes]
 
     def track_removals(self, log: PartitionLog) -> None:
         """Store `last_removed` from now on, in the same batch as each removal."""
@@ -897,7 +901,8 @@ class Queue:
     def _removal_note(self, log: PartitionLog) -> str:
         return f"removed-{self.partition_ids.index(log.id)}"
 
-    def _note_key(self, name: str) -> str:
+    def note_key(self, name: str) -> str:
+        """Return the key of a note in the store."""
         return f"note/{self.partition_ids[0]}/{name}"
 
     # The end

@@ -69,6 +69,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "set_schedule": {"queue": "jobs", "schedule": "s", "timing": {"every_s": 5}, "body": "eA==", "priority": 1},
     "schedules": {"queue": "jobs"},
     "delete_schedule": {"queue": "jobs", "schedule": "s"},
+    "locate_channel": {"queue": "jobs", "channel": "b", "claim": "1.1", "is_named": True},
     "durables": {"queue": "jobs", "after": ""},
     "reset_durable": {"queue": "jobs", "durable": "d", "to": 0.0},
     "delete_durable": {"queue": "jobs", "durable": "d"},

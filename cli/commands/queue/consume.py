@@ -9,6 +9,7 @@ import typer
 from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.commands.queue.options import (
     ChannelArgument,
+    FollowOption,
     QueueArgument,
     QueueTarget,
     body_fields,
@@ -89,6 +90,7 @@ def consume(
             "--fifo", help="Deliver each key's messages in order, one at a time; makes the channel exclusive."
         ),
     ] = False,
+    follow: FollowOption = False,
     raw: Annotated[bool, typer.Option("--raw", help="Write only the raw message bytes.")] = False,
     nul: Annotated[bool, typer.Option("-0", "--null", help="End each message with a NUL byte.")] = False,
     *,
@@ -111,7 +113,7 @@ def consume(
     async def body(client: "Client") -> int:
         from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
 
-        queues = await at.queues(client)
+        queues = await at.queues_to_consume(client, channel if follow else None)
         plan = None
         if command is not None:
             plan = WorkerPlan(

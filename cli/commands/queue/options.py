@@ -46,6 +46,12 @@ ChosenChannelArgument = Annotated[
     str | None, typer.Argument(help="The channel's name; omit it with --all-channels.", metavar="[CHANNEL]")
 ]
 AllChannelsOption = Annotated[bool, typer.Option("--all-channels", help="All channels of the queue.")]
+FollowOption = Annotated[
+    bool,
+    typer.Option(
+        "--follow", help="For a capture with several copies: use the copy that has this channel, wherever it moves."
+    ),
+]
 QueueRealmOption = Annotated[
     str | None,
     typer.Option(
@@ -99,6 +105,15 @@ class QueueTarget:
             if not found.is_here:
                 return client.queues.at(found.host, realm=self.realm)
         return await self.named_queues(client)
+
+    async def queues_to_consume(self, client: "Client", followed: str | None = None) -> "ClientQueues":
+        """Do as `queues`, with consumers that follow their channel. ``followed``: the channel of ``--follow``."""
+        if followed is not None and (self.realm is None or self.peer is not None):
+            raise CliError("--follow searches a realm: give --realm, and no --peer", "D1001")
+        if self.queue is None or (followed is None and not await self.hosts(client)):
+            return await self.named_queues(client)
+        _, queues = await client.queues._find(self.queue, self.realm, followed)  # pyright: ignore[reportPrivateUsage]
+        return queues
 
     async def queues_to_delete_from(self, client: "Client") -> "ClientQueues":
         """Do as `named_queues`. Raises :class:`CliError` for another member's queue, so that none is hit by mistake."""

@@ -7,6 +7,7 @@ import typer
 
 from dep2p.cli.commands.queue.options import (
     ChannelArgument,
+    FollowOption,
     QueueArgument,
     QueueTarget,
     message_fields,
@@ -66,6 +67,7 @@ def receive(
             metavar="ID",
         ),
     ] = "",
+    follow: FollowOption = False,
     raw: Annotated[bool, typer.Option("--raw", help="Write only the raw message bytes.")] = False,
     *,
     at: QueueTarget,
@@ -74,7 +76,7 @@ def receive(
     wait_s, invisible_s = parse_seconds(wait, "--wait"), parse_seconds(invisible, "--invisible")
 
     async def body(client: "Client") -> list["ReceivedMessage"]:
-        consumer = (await at.queues(client)).simple_consumer(queue, channel)
+        consumer = (await at.queues_to_consume(client, channel if follow else None)).simple_consumer(queue, channel)
         # With an attempt id, the call may be made again when its answer is lost.
         attempt = attempt_id or (os.urandom(8).hex() if run.reconnect else "")
         return await consumer.receive(
@@ -110,7 +112,7 @@ def ack(
 
     async def body(client: "Client") -> tuple[str, ...]:
         try:
-            await (await at.queues(client)).simple_consumer(queue, channel).ack(*handles)
+            await (await at.queues_to_consume(client)).simple_consumer(queue, channel).ack(*handles)
         except NotInFlightError as error:
             return error.handles
         return ()
@@ -137,7 +139,9 @@ def invisible(
     seconds = parse_seconds(time, "TIME")
 
     async def body(client: "Client") -> float:
-        return await (await at.queues(client)).simple_consumer(queue, channel).change_invisible(handle, seconds)
+        return (
+            await (await at.queues_to_consume(client)).simple_consumer(queue, channel).change_invisible(handle, seconds)
+        )
 
     left_s = run.with_calls(body)
     if run.json:

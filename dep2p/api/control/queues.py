@@ -218,6 +218,8 @@ class ConsumerOpened(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the daemon reads ``read`` and ``stop`` in `SettleMessages`."""
     resume: str = ""
     """In an exclusive channel: the ``resume`` parameter with which this consumer gets its partitions back at once."""
+    log: int = 0
+    """With ``follow``: identifies the copy of a capture. At another copy, the same ids mean other messages."""
 
 
 class DeliveredMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):

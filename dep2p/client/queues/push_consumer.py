@@ -194,6 +194,8 @@ class ClientPushConsumer(BasePushConsumer):
         self._leaving, self._ended = anyio.Event(), anyio.Event()
         self._opened: ConsumerOpened | None = None
         """The connection; None while the daemon is away."""
+        self._log = 0
+        """The last `ConsumerOpened.log`."""
         self._receipts: Settling | None = None
         """The read receipts of the connection; a message counts as read when it is in the cache."""
         self._arrivals: list[Arrived] = []
@@ -386,6 +388,9 @@ class ClientPushConsumer(BasePushConsumer):
             self._take_arrivals(core)
         if "consumer" in line:
             self._opened = convert(line, ConsumerOpened)
+            if self._opened.log != self._log:
+                self._log = self._opened.log
+                self._do(core, core.moved(now))
             keep_partitions(feed, self._opened)
             self._receipts = Settling(self._calls.transport, self._opened)
             self._told_window = int(feed.call.params["max_in_flight"])

@@ -55,6 +55,6 @@ Positive = Annotated[int, Meta(ge=1)]
 Query = dict[str, object]
 REALM_QUERY: Final[Query] = {"realm": str}
 NETWORK_QUERY: Final[Query] = {"realm": str, "public": Flag}
-BROKER_QUERY: Final[Query] = {"realm": str, "peer": str}
+BROKER_QUERY: Final[Query] = {"realm": str, "peer": str, "follow": str}
 BETWEEN_NODES: Final = ("op", "only_again", "of_placed", "brief")
 """Fields of administrative requests that nodes send each other, and the control API does not take."""

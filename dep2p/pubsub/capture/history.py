@@ -37,6 +37,7 @@ from dep2p.protocols.capture.wire import (
 )
 from dep2p.protocols.queues.aging.retention import DISK, ShortHistory
 from dep2p.protocols.queues.attributes import repaired_us
+from dep2p.protocols.queues.channel_notes import LOG_NOTE, log_id
 from dep2p.protocols.queues.job_positions import JobReport
 from dep2p.protocols.queues.message import QueuedMessage, is_damaged
 from dep2p.protocols.queues.queue import Queue
@@ -72,7 +73,6 @@ _LISTED_KEY_BYTES: Final = 28
 _FOLLOWED_TOPICS_MAX: Final = 100_000
 """The last values of a stored history are kept ready for so many topics. More are indexed when a reader asks."""
 _UNSAVED_PER_TOPIC: Final = 16
-_LOG_NOTE: Final = "log"
 
 
 @dataclass(slots=True, eq=False)
@@ -102,10 +102,10 @@ class History:
         self._log = queue.logs[queue.partition_ids[0]]
         self._counts = counts
         self._page_bytes = min(_PAGE_BYTES, message_bytes_max * 3 // 4)
-        if _LOG_NOTE not in queue.notes:
-            queue.set_note(_LOG_NOTE, (1 + entropy.randbits(47)).to_bytes(6))
+        if LOG_NOTE not in queue.notes:
+            queue.set_note(LOG_NOTE, (1 + entropy.randbits(47)).to_bytes(6))
             engine.changed()
-        self._id = int.from_bytes(queue.notes[_LOG_NOTE])
+        self._id = log_id(queue)
         self.positions: SavedPositions = SavedPositions(queue)
         self.copy: LogCopy = LogCopy(engine, queue, self._scan, file, pace)
         self.damage: LogDamage = LogDamage(engine, queue, self.copy)
@@ -127,6 +127,11 @@ class History:
         self._is_draining = False
         self.shortfall: ShortHistory | None = None
         """Set while a bound keeps the history shorter than its retention period."""
+
+    @property
+    def page_bytes(self) -> int:
+        """The most bytes of one reply."""
+        return self._page_bytes
 
     def _shown(self, after: int) -> None:
         """Take the messages that a commit has added behind a number."""
@@ -215,11 +220,21 @@ class History:
             await copy.paged(answer, keys, [asked])
         parts = await copy.paged(answer, keys, request.ranges)
         most = min(_LISTED_KEYS_MAX, self._page_bytes // _LISTED_KEY_BYTES)
+        if after is not None and request.listed_until is not None:
+            end = self._end_of_first(min(most, _PAGE_ITEMS), after, min(end, request.listed_until))
         if after is not None and self._log.count(after + 1, end) <= most:
             listed = await copy.keys_at(range(after + 1, end + 1))
         now_us = self._engine.wall_us()
         jobs = ReadMarks(self._queue, self._log).reports(now_us)
         return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, list(jobs), copy.is_catching_up)
+
+    def _end_of_first(self, count: int, after: int, end: int) -> int:
+        """Return the number at which the first ``count`` messages of a range end."""
+        for low, high in self._log.stored(after + 1, end):
+            if high - low >= count:
+                return low + count - 1
+            count -= high - low + 1
+        return end
 
     async def merge_jobs(self, rows: list[JobRow]) -> None:
         """Watch the jobs of another copy too, so that one which stops is noticed after that copy has gone."""

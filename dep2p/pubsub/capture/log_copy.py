@@ -103,6 +103,8 @@ class LogCopy:
         """See `Page.covered`. Repair replaces it, and never changes it."""
         self.is_catching_up: bool = False
         """See `Compared.is_catching_up`."""
+        self.on_direct: Callable[[int], None] = lambda _count: None
+        """Called with a number of new messages that were put into the queue directly, and so reach no other copy."""
         self._lock = trio.Lock()
         self._pruning = trio.Lock()
         self._saving = trio.Lock()
@@ -324,6 +326,9 @@ class LogCopy:
         for run in index.runs_of([(seq, *identity, stored_us > 0) for seq, identity, stored_us in captured]):
             await self.paged(index.add, run)
         self._note_indexed([(seq, stored_us) for seq, _, stored_us in captured])
+        if len(captured) < len(messages):
+            new = [each for each in messages if each.seq > self._starts[-1][1] and not each.only_channel]
+            self.on_direct(sum(not captured_envelope(each) for each in new))
 
     def _note_indexed(self, messages: Sequence[tuple[int, int]]) -> None:
         """Take the number of each new message, and its time if it was repaired."""

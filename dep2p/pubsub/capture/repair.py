@@ -14,6 +14,7 @@ from array import array
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import trio
@@ -43,6 +44,7 @@ from dep2p.protocols.capture.wire import (
 from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.range_set import Ranges, as_ranges
 from dep2p.pubsub.capture.chain import exact_previous
+from dep2p.pubsub.capture.channel_shadows import ChannelShadows
 from dep2p.pubsub.capture.damage import Replacement
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.history import History
@@ -59,6 +61,7 @@ _URGENT_INTERVAL_S: Final = 0.05
 _CATCHING_UP_S: Final = 60.0
 """The interval for a copy that is fetching a long backlog."""
 _BEFORE_STORE_S: Final = 2.0
+_COMPARE_NOW_S: Final = 10.0
 _REFUSED_AGAIN_S: Final = 600.0
 """Refused messages are tried again after this time: a limit or a right may have changed."""
 _RETRIED_KEYS_PER_S: Final = 20_000
@@ -83,6 +86,8 @@ class _Other:
     is_busy: bool = False
     finished: int = 0
     """The number of the last round that has ended."""
+    turns: int = 0
+    """How often it was asked for its channels."""
     run: int = 0
     covered: tuple[int, int] | None = None
     """Its run and the end of its log in the last complete round."""
@@ -112,7 +117,10 @@ class RepairContext:
 class Repair:
     """The repair of one capturing queue."""
 
-    def __init__(self, context: RepairContext, capture: Capture, history: History, recorder: Recorder) -> None:
+    def __init__(
+        self, context: RepairContext, capture: Capture, history: History, recorder: Recorder, shadows: ChannelShadows
+    ) -> None:
+        self._shadows = shadows
         self._context = context
         self._sources = context.sources
         self._capture = capture
@@ -164,9 +172,18 @@ class Repair:
                     if not other.is_busy:
                         other.is_busy = True
                         nursery.start_soon(self._try, source, other, self._round)
+                self._shadows.save()
                 await trio.sleep(_URGENT_INTERVAL_S)
                 with trio.move_on_after(INTERVAL_S):
                     await self._wanted.wait()
+
+    async def compare_now(self) -> None:
+        """Do a new round with each member that is up, and wait some seconds for its end."""
+        began = self._round
+        with trio.move_on_after(_COMPARE_NOW_S):
+            while any(each.finished <= began for _, each in self._reachable()):
+                self._wanted.set()
+                await self._ended.park()
 
     async def before_storing(self, message: RpcMessage) -> None:
         """Try briefly to fetch the author's earlier messages first, which keeps the log in the author's order."""
@@ -212,10 +229,18 @@ class Repair:
         *,
         of_positions: bool = False,
         listed_after: int | None = None,
+        listed_until: int | None = None,
+        channels_turn: int | None = None,
     ) -> Compared:
         capture = self._capture
         request = Compare(
-            capture=capture, topic=capture.pattern, ranges=ranges, of_positions=of_positions, listed_after=listed_after
+            capture=capture,
+            topic=capture.pattern,
+            ranges=ranges,
+            of_positions=of_positions,
+            listed_after=listed_after,
+            listed_until=listed_until,
+            channels_turn=channels_turn,
         )
         return await self._sources.ask(source, request, Compared)
 
@@ -223,7 +248,9 @@ class Repair:
         """Do one round, and return whether the next can wait."""
         await self._copy.update()
         asked_us = self._context.wall_us()
-        state = await self._compare(source, [])
+        state = await self._compare(source, [], channels_turn=other.turns)
+        other.turns += 1
+        reports = self._shadows.take(source.peer, state)
         clock = CopyClock.read(asked_us, state.now_us, self._context.wall_us())
         if state.run != other.run:
             other.run, other.retry_s, other.expired = state.run, 0.0, Floors()
@@ -264,7 +291,17 @@ class Repair:
         self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
         if min(state.messages.count, abs(state.end - self._copy.copied_until(source.peer, state.log))) > LONG_JOB_ITEMS:
             self._copy.note_copied(source.peer, state.log, state.end)
+        if reports:
+            await self._shadows.translate(reports, state, clock, partial(self._list_keys, source, state))
         return True
+
+    async def _list_keys(
+        self, source: CaptureSource, state: Compared, low: int, high: int
+    ) -> tuple[dict[bytes, int], int]:
+        reply = await self._compare(source, [], listed_after=low - 1, listed_until=high)
+        if reply.run != state.run or reply.listed is None:
+            raise ProtocolError("the other copy has restarted during the comparison")
+        return reply.listed, reply.end
 
     def _is_far_behind(self, source: CaptureSource, state: Compared) -> bool:
         index, copied = self._copy.index, self._copy.copied_until(source.peer, state.log)

@@ -9,11 +9,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.shared_nursery import shared_nursery
@@ -32,12 +33,14 @@ from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import CatchUp
 from dep2p.messaging.service import Messaging
-from dep2p.protocols.capture.condition import CaptureCondition
+from dep2p.protocols.capture.condition import CaptureCondition, ChannelTrouble
 from dep2p.protocols.capture.wire import (
     CAPTURE_KINDS,
     HISTORY_REQUEST,
     Capture,
     CaptureRequest,
+    Compare,
+    Compared,
     CopyRequest,
     FindOvertaken,
     FoundSeqs,
@@ -53,6 +56,7 @@ from dep2p.protocols.capture.wire import (
     encode,
 )
 from dep2p.protocols.messaging.incoming import Request
+from dep2p.protocols.queues.hosts import FAILOVER_KIND
 from dep2p.protocols.queues.rights import Right
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.statement import TopicGroup, check_group
@@ -74,6 +78,8 @@ if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import CopyInfo
     from dep2p.protocols.queues.aging.retention import ShortHistory
     from dep2p.protocols.queues.queue import Queue
+    from dep2p.pubsub.capture.channel_heir import ChannelHeir
+    from dep2p.pubsub.capture.channel_shadows import ChannelShadows
     from dep2p.pubsub.capture.durable_lags import DurableLag
     from dep2p.pubsub.capture.history import History
     from dep2p.pubsub.capture.reader import Reader
@@ -122,6 +128,8 @@ class _Running:
     recorder: "Recorder"
     history: "History"
     repair: "Repair"
+    shadows: "ChannelShadows"
+    heir: "ChannelHeir"
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
@@ -233,6 +241,10 @@ class Captures:
         """Describe the queues of this node."""
         return [each.history.condition() for each in self._running.values()]
 
+    def channel_troubles(self) -> list[tuple[str, ChannelTrouble]]:
+        """Return the channels that need their operator, each with the name of its queue here."""
+        return [(queue.name, trouble) for queue, each in self._running.items() for trouble in each.shadows.troubles()]
+
     def durable_lags(self) -> "list[DurableLag]":
         """Return the lag of each durable name in this node's queues."""
         return [lag for each in self._running.values() for lag in each.history.lags.latest()]
@@ -274,6 +286,26 @@ class Captures:
                 return running.history.names
         raise QueueNotFoundError(f"the queue {name!r} is not capturing its topics now: run `dep2p check`")
 
+    @property
+    def own(self) -> PeerId:
+        """The peer id of this node."""
+        return self._own
+
+    def shadowed_channels(self, queue: "Queue") -> "ChannelHeir | None":
+        """Return what a queue knows of the other copies' channels; None while it is not capturing."""
+        return self._running[queue].heir if queue in self._running and self._membership.is_loaded else None
+
+    def _has_copy(self, capture: Capture, peer: PeerId) -> bool:
+        """Return whether another member has a capture, even if it is down or on standby for the capture's store."""
+        members = self._membership
+        if not members.is_loaded or peer in members.announced(capture.kind).get(capture.pattern, ()):
+            return True
+        return peer in members.announced(FAILOVER_KIND)
+
+    def _count_stranded(self, heir: "ChannelHeir", count: int) -> None:
+        if heir.strands_publishes:
+            self._counts["publishes_stranded"] += count
+
     async def review(self) -> None:
         """Start and stop capturing, to match the queues of the store."""
         await self._review()
@@ -304,6 +336,8 @@ class Captures:
             )
 
     async def _start(self, queue: "Queue") -> None:
+        from dep2p.pubsub.capture.channel_heir import ChannelHeir
+        from dep2p.pubsub.capture.channel_shadows import ChannelShadows, CopyMembers
         from dep2p.pubsub.capture.history import History
         from dep2p.pubsub.capture.index_file import IndexFile
         from dep2p.pubsub.capture.recorder import Recorder
@@ -319,7 +353,17 @@ class Captures:
         history = History(engine, queue, self._counts, self._limits.message_bytes_max, file, self._pace)
         recorder = Recorder(engine, queue, self._pubsub, self._own, self._counts, history)
         context = RepairContext(self, self._pubsub, self._counts, self._other_copies, engine.wall_us)
-        running = _Running(recorder, history, Repair(context, _capture_of(queue), history, recorder))
+        members = CopyMembers(
+            own=self._own,
+            has_copy=partial(self._has_copy, _capture_of(queue)),
+            is_up=self._membership.is_up,
+            is_administrator=lambda peer: self._owner(peer, queue).is_administrator,
+        )
+        shadows = ChannelShadows(engine, queue, history, members)
+        repair = Repair(context, _capture_of(queue), history, recorder, shadows)
+        heir = ChannelHeir(engine, queue, shadows, repair.compare_now, self._on_loss)
+        history.copy.on_direct = partial(self._count_stranded, heir)
+        running = _Running(recorder, history, repair, shadows, heir)
         tapping = ExitStack()
         tapping.enter_context(self._pubsub.joined.recording(queue.options.capture, running.recorder))
         if queue.has_blocks:
@@ -479,7 +523,11 @@ class Captures:
         if isinstance(request, CopyRequest):
             if not self._may_capture(request.capture.pattern, peer):
                 raise AccessDeniedError(f"only a member that may capture {request.capture.pattern!r} can copy it")
-            return await history.serve_copy(request)
+            shadows = self._running[queue].shadows
+            reply = await history.serve_copy(request)
+            if isinstance(request, Compare) and isinstance(reply, Compared) and request.channels_turn is not None:
+                return replace(reply, channels=await shadows.reports(reply.end, request.channels_turn))
+            return reply
         page = await history.read(request)
         self._queue_for(peer, request)  # the peer may have lost its right during the wait
         return page

@@ -175,6 +175,7 @@ class PushConsumer(BasePushConsumer):
             ),
         )
         consumer.on_lost = self._lost_all
+        consumer.on_moved = self._moved
         consumer.on_recall = self._recalled
         if consumer.is_exclusive:
             consumer.on_revoke = self._revoked
@@ -258,7 +259,7 @@ class PushConsumer(BasePushConsumer):
         if entry.phase is Phase.GONE:  # lost before its handler began
             return Outcome.CANCELLED, "", None
         assert self._consumer is not None
-        message = item.message = PushedMessage(self._consumer, item.delivery, entry)
+        message = item.message = PushedMessage(self._consumer.holder(), item.delivery, entry)
         message.deadline_s = entry.deadline
         item.scope = message.scope()
         message.move_deadline(entry.deadline)  # it may have been renewed since it was delivered
@@ -337,6 +338,10 @@ class PushConsumer(BasePushConsumer):
         assert self._core is not None
         for partition in list(self._core.queues):
             self._revoked(partition)
+
+    def _moved(self) -> None:
+        assert self._core is not None
+        self._do(self._core.moved(trio.current_time()))
 
     def _lost_all(self) -> None:
         core = self._core

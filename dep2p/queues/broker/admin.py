@@ -4,16 +4,17 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 from dep2p.api.control.encoding import encode_headers
-from dep2p.errors import NotInFlightError, QueueNotFoundError
+from dep2p.errors import ChannelNotFoundError, NotInFlightError, QueueNotFoundError
 from dep2p.protocols.queues import admin
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, R
 from dep2p.protocols.queues.aging.retention import with_retention
 from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
-from dep2p.protocols.queues.operations import deferred, durables, limits, moves, offsets, schedules, stats
+from dep2p.protocols.queues.operations import copies, deferred, durables, limits, moves, offsets, schedules, stats
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.rights import Right
 from dep2p.queues.access import Rights, parse_access
+from dep2p.queues.broker.copy_channels import continue_if_gone, dismiss_if_gone, locate_channel, with_other_copy
 from dep2p.queues.broker.dead_letters import DeadLetter
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.inspector import StoredMessage
@@ -45,7 +46,10 @@ class BrokerAdmin:
         """
         self._require_unmoved(request)
         self._engine.registry.at(self._engine.wall_us())
-        reply: R = await _METHODS[type(request)](self, request)
+        try:
+            reply: R = await _METHODS[type(request)](self, request)
+        except ChannelNotFoundError as error:
+            raise with_other_copy(self._engine, self._namespace, request, error) from None
         return reply
 
     def _require_unmoved(self, request: AdminRequest[AdminReply]) -> None:
@@ -95,6 +99,8 @@ class BrokerAdmin:
     async def create_channel(self, request: admin.CreateChannel) -> admin.Done:
         """Make a channel."""
         queue, ack_floors = await self._engine.loaded(self._namespace, request.queue), None
+        if request.start is None and not request.from_start:
+            await continue_if_gone(self._engine, queue, request.channel, self._owner)
         if request.start is not None and request.channel not in queue.channels:
             ack_floors = await LogReader(self._engine.inspector, queue).ack_floors(request.start)
         await self._engine.create_channel(
@@ -120,9 +126,17 @@ class BrokerAdmin:
         return admin.QueueDeleted()
 
     async def delete_channel(self, request: admin.DeleteChannel) -> admin.Done:
-        """Delete a channel."""
-        await self._engine.delete_channel(self._namespace, request.queue, request.channel)
+        """Delete a channel, or give up one whose copy is gone."""
+        if dismiss_if_gone(self._engine, await self._engine.loaded(self._namespace, request.queue), request.channel):
+            await self._engine.flush()
+        else:
+            await self._engine.delete_channel(self._namespace, request.queue, request.channel)
         return admin.Done()
+
+    async def locate_channel(self, request: copies.LocateChannel) -> copies.ChannelPlace:
+        """Say which copy of a capture has a channel."""
+        queue = await self._engine.loaded(self._namespace, request.queue)
+        return await locate_channel(self._engine, queue, request, self._owner)
 
     async def pause(self, request: admin.PauseQueue) -> admin.Done:
         """Pause delivery."""
@@ -393,6 +407,7 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     admin.CreateChannel: BrokerAdmin.create_channel,
     admin.DeleteQueue: BrokerAdmin.delete,
     admin.DeleteChannel: BrokerAdmin.delete_channel,
+    copies.LocateChannel: BrokerAdmin.locate_channel,
     admin.PauseQueue: BrokerAdmin.pause,
     admin.ResumeQueue: BrokerAdmin.resume,
     admin.EmptyQueue: BrokerAdmin.empty,

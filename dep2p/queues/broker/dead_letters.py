@@ -4,16 +4,18 @@ import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import trio
 from msgspec import Struct
 
 from dep2p.errors import Dep2pError, QueueMessageNotFoundError, StoreError
 from dep2p.protocols.queues.channel import Channel
+from dep2p.protocols.queues.channel_notes import with_open_replays
 from dep2p.protocols.queues.failure_history import failures_of
 from dep2p.protocols.queues.names import is_ephemeral
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import DeadLetterRow, MessageRow
 from dep2p.protocols.queues.registry.changes import QueueChanges
 from dep2p.queues.broker.inspector import StoredMessage, readable, stored_message
@@ -47,6 +49,8 @@ class DeadLetters:
         self._pending = pending
         self._locks: WeakValueDictionary[int, trio.Lock] = WeakValueDictionary()
         self._trimming: set[Channel] = set()
+        self._seqs: WeakKeyDictionary[Channel, dict[int, int]] = WeakKeyDictionary()
+        """For `unfinished`: the message number of each dead letter that it has read, by rising id."""
 
     def _lock(self, channel: Channel) -> trio.Lock:
         """Return the lock for removing a channel's dead letters, so that none is counted as removed twice."""
@@ -73,6 +77,20 @@ class DeadLetters:
                 if not ids:
                     return
                 await self._engine.change(queue.namespace, queue.name, partial(_overflow, channel, ids))
+                for each in ids:
+                    self._seqs.get(channel, {}).pop(each, None)
+
+    async def unfinished(self, queue: Queue, channel: Channel, done: Ranges) -> set[int]:
+        """Return the numbers that a capture's channel has ``done`` only in that they died, and were not yet replayed
+        with success. Raises StoreError."""
+        async with self._lock(channel):
+            seqs = self._seqs.setdefault(channel, {})
+            last_id = channel.last_dead_id if channel.dead_items else 0
+            while (after := next(reversed(seqs), 0)) < last_id:
+                if not (rows := await self._dead_page(queue, channel, after, PAGE_ITEMS)):
+                    break
+                seqs.update({row.id: row.seq for row in rows})
+            return with_open_replays(queue, channel.id, set(seqs.values()), done.__contains__)
 
     async def page(
         self, namespace: str, name: str, channel: str, *, after_id: int = 0, items_max: int = 100
@@ -124,7 +142,11 @@ class DeadLetters:
         """
         queue = await self._engine.loaded(namespace, name)
         found = queue.channel(channel)
+        if queue.options.capture:  # without another copy, nothing else forgets the replays that have finished
+            (log,) = queue.logs.values()
+            await self.unfinished(queue, found, Ranges(found.position(log.id).done_in(0, log.visible)))
         async with self._lock(found):
+            self._seqs.pop(found, None)
             return await self._replay(queue, found, ids)
 
     async def _replay(self, queue: Queue, found: Channel, ids: Sequence[int] | None) -> int:
@@ -164,6 +186,7 @@ class DeadLetters:
         queue = await self._engine.loaded(namespace, name)
         found = queue.channel(channel)
         async with self._lock(found):
+            self._seqs.pop(found, None)
             there = [row.id async for row in self._rows(queue, found, ids)]
             if ids is not None and not there:
                 raise QueueMessageNotFoundError(f"channel {channel!r} has none of these dead letters")

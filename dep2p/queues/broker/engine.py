@@ -42,6 +42,7 @@ from dep2p.queues.access import Access, Rights
 from dep2p.queues.broker.absent_consumers import AbsentConsumers
 from dep2p.queues.broker.awaited_repairs import AwaitedRepairs
 from dep2p.queues.broker.commit_loop import CommitLoop
+from dep2p.queues.broker.copy_channels import continue_if_gone, note_worker
 from dep2p.queues.broker.dead_letters import DeadLetters
 from dep2p.queues.broker.exclusive_consumer import BrokerGroupMember
 from dep2p.queues.broker.exclusive_port import LocalPort
@@ -619,6 +620,8 @@ class QueueEngine:
             )
         if not queue.move.is_here:
             queue.require_unfrozen()
+        if not options.of_distributed:
+            await continue_if_gone(self, queue, channel, owner)
         is_new = channel not in queue.channels
         if is_new and options.of_distributed and not is_ephemeral(channel):
             queue.channel(channel)
@@ -650,6 +653,7 @@ class QueueEngine:
         if owner == "local" and PROGRAM.get():
             consumer.core.trace_name = f"#{self._consumer_number} {PROGRAM.get()}"
         found.attach(consumer.core)
+        note_worker(self, queue, found, owner)
         self._consumers[consumer.consumer_id] = consumer
         self.check_absent(found)
         self.changed()

@@ -9,6 +9,7 @@ from dep2p.protocols.queues.admin import CopyInfo
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.operations.consumers import CheckConsumers, GoneConsumers
+from dep2p.protocols.queues.operations.copies import ChannelSighting
 from dep2p.protocols.queues.operations.durables import DurablePage
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.registry.changes import QueueChanges
@@ -174,8 +175,37 @@ class DurableNameAdmin(Protocol):
     async def move(self, durable: str, to: str | float | None) -> None: ...
 
 
+class ShadowedChannels(Protocol):
+    """The channels of other copies, as a capturing queue knows them (`dep2p.pubsub.capture.channel_heir`)."""
+
+    def sightings(self, channel: str, member: str) -> tuple[ChannelSighting, ...]:
+        """Describe the channels of a name to a member."""
+        ...
+
+    def dismiss(self, channel: str) -> bool:
+        """Give up the channels of a name whose copies are gone, and return whether there was one."""
+        ...
+
+    async def continue_lineage(self, channel: str, lineage: str) -> None:
+        """Create a channel with its progress, if its copy is gone and that progress is known. Raises StoreError."""
+        ...
+
+    async def continue_for(self, channel: str, member: str) -> None:
+        """Do so for the channel that a member has consumed. Raises ChannelNotFoundError if its progress is unknown."""
+        ...
+
+
 class CaptureHost(Protocol):
     """The part of a joined realm that fills its capturing queues."""
+
+    @property
+    def own(self) -> str:
+        """The peer id of this node."""
+        ...
+
+    def shadowed_channels(self, queue: Queue) -> ShadowedChannels | None:
+        """Return what a queue knows of the other copies' channels; None while it is not capturing."""
+        ...
 
     def check(self, name: str, pattern: str, maker: str) -> None:
         """Check a new capturing queue. ``maker``: the member that asks, or empty. Raises ``ValueError``,

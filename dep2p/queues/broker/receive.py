@@ -15,6 +15,7 @@ from cachetools import FIFOCache
 from dep2p.errors import NotInFlightError, QueueConsumerClosedError, QueueExistsError, QueueFullError
 from dep2p.protocols.queues import consumer as core
 from dep2p.protocols.queues.channel import Channel
+from dep2p.protocols.queues.channel_notes import record_of
 from dep2p.protocols.queues.consumer import HeldRun
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.message import QueuedMessage, is_damaged
@@ -27,6 +28,7 @@ from dep2p.protocols.queues.stored_holds import (
     decode_receivers,
     encode_receivers,
 )
+from dep2p.queues.broker.copy_channels import continue_if_gone, note_worker
 from dep2p.queues.broker.inspector import readable
 from dep2p.queues.broker.interfaces import EngineCore, ReceivingEngine
 
@@ -40,6 +42,8 @@ HELD_BYTES_MAX: Final = 67_108_864
 """Bytes that one receiver may hold of a channel without an acknowledgement: all of them are in memory."""
 _ATTEMPTS_REMEMBERED: Final = 512
 _READ_ITEMS: Final = 512
+_HANDLES_PER_MOVE: Final = 100_000
+"""Added to the attempt in a handle for each move of its channel: another copy gives the same id to another message."""
 
 Key = tuple[int, int]
 
@@ -72,7 +76,8 @@ class _Waiter:
 class Receiver:
     """The messages that one simple consumer has received from one channel and holds."""
 
-    def __init__(self, engine: EngineCore, channel: Channel, name: str) -> None:
+    def __init__(self, engine: EngineCore, channel: Channel, name: str, moves: int) -> None:
+        self._handle_base = moves % _HANDLES_PER_MOVE * _HANDLES_PER_MOVE
         self.channel = channel
         self.closed: str = ""
         self.core: core.ChannelConsumer = core.ChannelConsumer(
@@ -218,7 +223,7 @@ class Receiver:
         if held is None:
             return None
         left_s = self._hold_for(key, held, invisible_s)
-        return ReceivedDelivery(delivery, f"{message_id(*key)}-{delivery.attempts}", left_s)
+        return ReceivedDelivery(delivery, f"{message_id(*key)}-{self._handle_base + delivery.attempts}", left_s)
 
     def _hold_for(self, key: Key, held: HeldRun, invisible_s: float) -> float:
         now = self._engine.now()
@@ -233,7 +238,7 @@ class Receiver:
         if not key[0] and len(partitions) == 1:  # of a shard, whose number members do not know
             key = (partitions[0], key[1])
         held = self.core.held.get(key)
-        return (key, held) if held is not None and held.attempts == attempts else None
+        return (key, held) if held is not None and self._handle_base + held.attempts == attempts else None
 
     def ack(self, handles: Sequence[str]) -> list[str]:
         """Acknowledge messages. Return the handles that are not held any more. Raises ``ValueError`` for a malformed
@@ -320,6 +325,8 @@ class SimpleReceivers:
         ``exclusive`` says (None takes any)."""
         require_lasting(channel)
         queue = await self._engine.loaded(namespace, name)
+        if not of_distributed:
+            await continue_if_gone(self._engine, queue, channel, owner)
         if queue.channels.get(channel) is None and not of_distributed:
             await self._engine.create_channel(
                 namespace, name, channel, from_start=from_start, exclusive=bool(exclusive)
@@ -334,11 +341,13 @@ class SimpleReceivers:
             if len(self._receivers) >= self._engine.consumers_max:
                 raise QueueFullError(f"too many simple consumers (limit {len(self._receivers)}): close one")
             known = self._add(found, owner)
+            note_worker(self._engine, queue, found, owner)
         return known
 
     def _add(self, channel: Channel, owner: str) -> Receiver:
         self._number += 1
-        receiver = Receiver(self._engine, channel, f"{owner} simple {self._number}")
+        queue = self._engine.registry.find(channel.queue.namespace, channel.queue.name)
+        receiver = Receiver(self._engine, channel, f"{owner} simple {self._number}", record_of(queue, channel.id).moves)
         self._receivers[channel.id, owner] = receiver
         return receiver
 

@@ -65,6 +65,7 @@ from dep2p.protocols.queues.admin import (
 from dep2p.protocols.queues.flow.limits import NO_QUEUE_LIMITS
 from dep2p.protocols.queues.names import is_ephemeral, shard_name
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
+from dep2p.protocols.queues.operations.copies import LocateChannel
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
 from dep2p.protocols.queues.operations.limits import LimitQueue
 from dep2p.protocols.queues.operations.moves import MovePartition, ReplacePartition
@@ -136,7 +137,7 @@ class QueueController:
 
     def handles(self, request: AdminRequest[AdminReply]) -> bool:
         """Whether a request is about a distributed queue, makes one, or lists all queues."""
-        if not isinstance(request, QueueRequest):
+        if not isinstance(request, QueueRequest) or isinstance(request, LocateChannel):
             return isinstance(request, ListQueues)
         found = self._engine.registry.queues.get((self._realm_id, request.queue))
         is_distributed = found is not None and bool(found.locations)

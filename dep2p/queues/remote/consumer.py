@@ -187,6 +187,10 @@ class RemoteConsumer(Consumer):
         self._options["n"] = max_in_flight
         self._send_ready()
 
+    def stop_creating(self) -> None:
+        """Let later subscriptions fail if the channel is missing, as those to a shard do."""
+        self._options["p"] = True
+
     def _send_ready(self) -> None:
         link = self._link
         if link is not None and link.error is None:

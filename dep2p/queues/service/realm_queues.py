@@ -35,6 +35,7 @@ from dep2p.queues.consumer import Consumer
 from dep2p.queues.distributed.consumer import DistributedConsumer
 from dep2p.queues.distributed.queue import DistributedQueue
 from dep2p.queues.distributed.simple_consumer import SIMPLE_REQUESTS, SimpleRequest
+from dep2p.queues.following.follower import ChannelFollower
 from dep2p.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.queues.remote.abandoned_receives import Receivings
 from dep2p.queues.sealing import QueueSealing
@@ -100,6 +101,8 @@ class RealmQueues(Queues):
 
     peer: PeerId | None
     _service: MemberQueueService | None
+    follower: ChannelFollower | None = None
+    """Set on the result of ``find``."""
 
     @abstractmethod
     async def ask_broker(self, request: AdminRequest[R], *, on_sent: Callable[[], None] | None = None) -> R:
@@ -123,6 +126,8 @@ class RealmQueues(Queues):
 
     async def ask(self, request: AdminRequest[R]) -> R:
         request = checked(request)
+        if self.follower is not None and (channel := self.follower.channel_of(request)) is not None:
+            return await self.follower.ask(channel, request)
         if self._service is not None:
             request = self._service.sealing.outgoing_request(request)
         reply = await self._ask_stored(request)
@@ -238,6 +243,8 @@ class RealmQueues(Queues):
         channel: str,
         options: SubscribeOptions,
     ) -> Consumer:
+        if self.follower is not None and name == self.follower.queue:
+            return await self.follower.open_consumer(channel, options)
         consumer: Consumer
         try:
             consumer = await self.open_subscription(name, channel, options)

@@ -62,6 +62,7 @@ from dep2p.queues.client_metrics import FlowCounts
 from dep2p.queues.consumer import Consumer
 from dep2p.queues.distributed.controller import QueueController
 from dep2p.queues.distributed.queue import DistributedQueue, QueueNodes
+from dep2p.queues.following.locator import ChannelLocator, CopyDirectory
 from dep2p.queues.remote.abandoned_receives import Receivings
 from dep2p.queues.remote.broker_directory import BrokerDirectory, exchange, reply_of
 from dep2p.queues.remote.consumer import RemoteConsumer
@@ -429,6 +430,10 @@ class QueueService:
             self._require_rights(request, None)
             return await self._perform(with_peer_ids(request, self._gate.rights.resolve), "local")
 
+    def new_locator(self, directory: CopyDirectory) -> ChannelLocator:
+        """Return what finds channels among the copies of this realm's captures."""
+        return ChannelLocator(directory, self._queues_at, self._start_soon, self._limits.request_timeout_s)
+
     def _queues_at(self, node: str) -> RealmQueues:
         peer = parse_peer_id(node)
         return self.own() if self._is_own(peer) else self.at(peer)
@@ -569,6 +574,8 @@ class QueueService:
             raise
         if consumer.error is not None:
             raise consumer.error
+        if options.creates_once:
+            consumer.stop_creating()
         return consumer.consumer if isinstance(consumer, RemotePort) else consumer
 
     async def _run_consumer(self, consumer: RemoteConsumer) -> None:

@@ -175,6 +175,8 @@ class PushCore:
         self._timers: list[tuple[float, int, bool, ProcessQueueEntry]] = []
         """Heap of (when, order, whether it is about the lease, entry)."""
         self._order = count()
+        self._strays: dict[int, ProcessQueueEntry] = {}
+        """The lost messages whose handlers still run, and whose results count if they are delivered again."""
         self._owed: OrderedDict[tuple[int, int], tuple[Settle, str]] = OrderedDict()
 
     # For the shell
@@ -253,9 +255,10 @@ class PushCore:
             self._prefetch.handled(now - entry.started_at)
         if entry.phase is Phase.GONE:  # lost while it ran
             key_queue.strays -= 1
-            if outcome is Outcome.DONE:
+            is_same_log = self._strays.pop(id(entry), None) is not None
+            if is_same_log and outcome is Outcome.DONE:
                 self._owe(entry, Settle.FINISH, "")
-            elif outcome is Outcome.REJECTED:
+            elif is_same_log and outcome is Outcome.REJECTED:
                 self._owe(entry, Settle.REJECT, reason)
             if key_queue.entries:
                 self._offer(key_queue)
@@ -366,6 +369,13 @@ class PushCore:
                 self._lose_one(entry, effects)
         return self._go_on(now, effects)
 
+    def moved(self, now: float) -> list[Effect]:
+        """Take the channel's move to another copy. The same ids mean other messages there, so no result is kept."""
+        effects = self.lost_all(now)
+        self._owed.clear()
+        self._strays.clear()
+        return effects
+
     def _lose(self, entry: ProcessQueueEntry, effects: list[Effect]) -> None:
         """Lose one message. Messages behind it in its key queue must not go before it."""
         if entry.phase is Phase.GONE:
@@ -380,6 +390,7 @@ class PushCore:
             self._owe(entry, entry.fate, entry.reason)
         elif entry.phase is Phase.RUNNING:
             _key_queue_of(entry).strays += 1
+            self._strays[id(entry)] = entry
             effects.append(CancelHandler(entry))
         self._remove(entry)
 

@@ -10,7 +10,17 @@ from typing import Final, NamedTuple
 
 from dep2p.protocols.queues import admin
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest
-from dep2p.protocols.queues.operations import consumers, deferred, durables, limits, moves, offsets, schedules, stats
+from dep2p.protocols.queues.operations import (
+    consumers,
+    copies,
+    deferred,
+    durables,
+    limits,
+    moves,
+    offsets,
+    schedules,
+    stats,
+)
 from dep2p.protocols.queues.rights import Right
 
 ANSWER_TIMEOUT_S: Final = 60.0
@@ -78,6 +88,7 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     admin.MayCreate: Operation(None, Right.CREATE, Pacing.FREE),
     admin.ReadFailoverGroup: Operation(None, Right.ADMINISTER, Pacing.FREE),
     consumers.CheckConsumers: Operation(None, Right.DESCRIBE, Pacing.FREE),
+    copies.LocateChannel: Operation(None, Right.CONSUME, Pacing.FREE),
     limits.LimitQueue: Operation(f"POST {QUEUE}/limits", Right.ADMINISTER, Pacing.SERIAL),
     limits.LimitChannel: Operation(f"POST {CHANNEL}/limits", Right.ADMINISTER, Pacing.SERIAL),
     stats.ReadStats: Operation(f"GET {QUEUE}/stats", Right.DESCRIBE, Pacing.FREE),

@@ -9,11 +9,15 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
+import msgspec
+
 from dep2p.protocols.queues.channel import Channel
+from dep2p.protocols.queues.channel_notes import ChannelRecord, record_note, record_of, store_record
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.flow.moves import ShardMove
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import Cursor, CursorChange, StoreBatch
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 
@@ -83,6 +87,30 @@ class QueueChanges:
             return self.queue.add_channel(channel, floors)
 
         return apply
+
+    def continue_channel(
+        self, channel: Channel, record: ChannelRecord, finished: Sequence[tuple[int, int]]
+    ) -> Callable[[], Channel]:
+        """Add a channel to a capture, together with the ranges that it has finished at another copy."""
+        (log,) = self.queue.logs.values()
+        done = Ranges(finished)
+        done.drop_up_to(log.trimmed)
+        add = self.add_channel(channel, {log.id: done.take_after(log.trimmed)})
+        self.batch.cursors[channel.id, log.id].done_added = list(done)
+        self._write_record(channel, record)
+
+        def apply() -> Channel:
+            add()
+            store_record(self.queue, channel.id, record)
+            for low, high in done:
+                channel.gone(log, low, high)
+            self.queue.recount()
+            return channel
+
+        return apply
+
+    def _write_record(self, channel: Channel, record: ChannelRecord) -> None:
+        self.batch.definitions[self.queue.note_key(record_note(channel.id))] = msgspec.msgpack.encode(record)
 
     def begin(self, name: str, start: str | float | None) -> Callable[[], None]:
         """Do `Queue.begin_at` for a channel that was created at a position. Raises ChannelNotFoundError."""
@@ -156,8 +184,14 @@ class QueueChanges:
                 "its consumers finish, seek, and resume it"
             )
         floors = self._place(channel, ack_floors)
+        is_reported = bool(self.queue.options.capture) and not channel.is_ephemeral
+        record = record_of(self.queue, channel.id).after_seek(self._registry.wall_us)
+        if is_reported:
+            self._write_record(channel, record)
 
         def apply() -> int:
+            if is_reported:
+                store_record(self.queue, channel.id, record)
             for consumer in list(channel.consumers.values()):
                 for key in list(consumer.held):
                     channel.release(consumer, key)

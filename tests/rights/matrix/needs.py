@@ -14,7 +14,7 @@ PUBLISH, CONSUME, ADMINISTER = "queue-publish", "queue-consume", "queue-administ
 QUEUE_OPERATIONS = {
     **dict.fromkeys(("info", "route", "consumers", "locks", "stats", "floors"), DESCRIBE),
     **dict.fromkeys(("peek", "export", "browse", "dead", "deferred", "schedules", "durables"), CONSUME),
-    **dict.fromkeys(("receive", "ack", "invisible", "end_receive", "create_channel"), CONSUME),
+    **dict.fromkeys(("receive", "ack", "invisible", "end_receive", "locate_channel", "create_channel"), CONSUME),
     **dict.fromkeys(("create", "may_create", "delete", "delete_channel", "pause", "resume", "empty"), ADMINISTER),
     **dict.fromkeys(("seek", "retain", "replay", "forget_dead", "expand", "limit", "limit_channel"), ADMINISTER),
     **dict.fromkeys(("cancel_deferred", "reschedule", "delete_schedule", "move", "replace"), ADMINISTER),
@@ -110,6 +110,7 @@ ROUTES = {
     f"POST {_CHANNEL}/consume": CONSUME,
     f"GET {_QUEUE}/export": CONSUME,
     f"GET {_QUEUE}/hosts": DESCRIBE,
+    f"POST {_QUEUE}/channels/{{channel}}/find": CONSUME,
     "POST /v1/queue-consumers/{consumer}/results": "queue-consume?",
     "POST /v1/queue-consumers/{id}/keepalive": "queue-consume?",
 }

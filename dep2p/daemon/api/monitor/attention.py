@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, MemberRow, NodeFigures, TableName
 from dep2p.api.control.replies import OutboxMessage, StoreCheckSummary
+from dep2p.daemon.api.monitor.channel_findings import channel_finding
 from dep2p.daemon.api.monitor.store_faults import StoreFault
 from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
-from dep2p.protocols.capture.condition import CaptureCondition
+from dep2p.protocols.capture.condition import CaptureCondition, ChannelTrouble
 from dep2p.protocols.queues.hosts import HostedQueue
 
 if TYPE_CHECKING:
@@ -46,6 +47,8 @@ class NodeCondition:
     copies: Sequence[tuple[str, "CopyInfo"]] = ()
     """The capturing queues that stay behind another copy."""
     captures: Sequence[CaptureCondition] = ()
+    channels: Sequence[tuple[str, ChannelTrouble]] = ()
+    """The channels that depend on another copy, each with the name of its queue."""
     histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
@@ -232,6 +235,8 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
     yield from map(_short_history, node.histories)
     for capture in node.captures:
         yield from _capture(capture)
+    for name, trouble in list(dict.fromkeys(node.channels))[:_PROBLEMS_SHOWN]:
+        yield channel_finding(name, trouble)
     yield from _jobs(node)
     yield from _unread(node)
     for name, copy in node.copies:

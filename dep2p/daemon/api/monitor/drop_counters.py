@@ -76,6 +76,11 @@ SHOWN: Final = (
         "The subscription was told the reason. Raise `dep2p queue retain --time`, or reliable publishes' TTL.",
     ),
     ShownCounters(
+        "captures_publishes_stranded", "drops", "queues",
+        "Messages were put directly into a copy of a capture, but its workers consume another copy and never get them",
+        "Publish to a captured topic instead, which reaches all copies. `dep2p queue browse` shows the messages.",
+    ),
+    ShownCounters(
         "captures_names_collided", "drops", "queues",
         "A member gained queue-administer and now shares its durable name, so it and another miss what the other reads",
         "`dep2p queue durable ls` lists that name twice. Use two names, or delete the member's own position by its id.",

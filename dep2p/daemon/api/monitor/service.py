@@ -344,6 +344,7 @@ class NodeMonitor:
             ],
             copies=[each for realm in realms for each in node.services(realm.realm_id).captures.lagging()],
             captures=[each for realm in realms for each in node.services(realm.realm_id).captures.conditions()],
+            channels=[each for realm in realms for each in node.services(realm.realm_id).channel_troubles()],
             histories=[each for realm in realms for each in node.services(realm.realm_id).captures.short_histories()],
             lags=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_lags()],
             durables=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_waits()],

@@ -200,6 +200,7 @@ class ConsumerLines:
             channel=consumer.channel,
             takes_receipts=self._consuming.sends_receipts,
             resume=self._consuming.options.resume_token,
+            log=consumer.log_id,
         )
         first = self._encode(reply_fields(opened))
         await send({"type": "http.response.body", "body": first, "more_body": True})

@@ -88,6 +88,7 @@ async def consume(control: Control, request: HttpRequest) -> ASGIApp:
                 exclusive=exclusive == "1",
                 resume_token=(resume_token or entropy.token_hex(16)) if exclusive == "1" else "",
                 watches_connection=losses == "1",
+                ends_on_move=True,  # results that are on their way must not reach the next copy
             ),
             count,
             gives_losses=losses == "1",

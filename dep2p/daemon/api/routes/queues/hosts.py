@@ -17,8 +17,8 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import QueueNotFoundError
-from dep2p.protocols.queues.hosts import HostedQueues
-from dep2p.protocols.queues.operations.catalog import QUEUE
+from dep2p.protocols.queues.hosts import HostedQueue, HostedQueues
+from dep2p.protocols.queues.operations.catalog import CHANNEL, QUEUE
 from dep2p.protocols.rights.captured_topics import lacked_topic_right
 from dep2p.protocols.rights.right_set import RightKind
 
@@ -34,7 +34,18 @@ async def hosts(control: Control, request: HttpRequest) -> ASGIApp:
     """List the realm's queues with their hosts, or search for the hosts of one."""
     name = path_text(request, "queue") if "queue" in request.path_params else None
     try:
-        return json_response(HostedQueues(tuple(await control.node.queues.hosts(name, realm=_realm(request)))))
+        return json_response(
+            HostedQueues(tuple(await control.node.queues.hosts(name, realm=_realm(request))), can_follow=True)
+        )
+    except ValueError as error:
+        raise Problem("D1005", str(error)) from None
+
+
+async def find_channel(control: Control, request: HttpRequest) -> ASGIApp:
+    """Find the copy of a capture that has a channel. If its copy is gone, another one continues the channel."""
+    name, channel = path_text(request, "queue"), path_text(request, "channel")
+    try:
+        return json_response(await control.node.queues.channel_host(name, channel, _realm(request)))
     except ValueError as error:
         raise Problem("D1005", str(error)) from None
 
@@ -66,10 +77,26 @@ async def _may_send(token: IssuedToken, control: Control, request: HttpRequest) 
                 await require_captured_topics(token, control, kinds, name, realm, each)
 
 
+async def _may_find_channel(token: IssuedToken, control: Control, request: HttpRequest) -> None:
+    name, realm, kinds = path_text(request, "queue"), _realm(request), (RightKind.QUEUE_CONSUME,)
+    token.require(RightKind.QUEUE_CONSUME, name)
+    for each in await control.node.queues.hosts(realm=realm):
+        if each.name == name and each.is_up:
+            with suppress(QueueNotFoundError):
+                await require_captured_topics(token, control, kinds, name, realm, each.host)
+
+
 _ANY_USE = (RightKind.QUEUE_PUBLISH, RightKind.QUEUE_CONSUME, RightKind.QUEUE_ADMINISTER, RightKind.OBSERVE)
 ROUTES: list[ApiRoute] = [
     ApiRoute("GET", "/v1/queue-hosts", hosts, OBSERVE, returns(HostedQueues, REALM_QUERY)),
     ApiRoute("GET", f"{QUEUE}/hosts", hosts, InPath("queue", *_ANY_USE), returns(HostedQueues, REALM_QUERY)),
+    ApiRoute(
+        "POST",
+        f"{CHANNEL}/find",
+        find_channel,
+        _may_find_channel,
+        returns(HostedQueue, REALM_QUERY),
+    ),
     ApiRoute(
         "POST",
         f"{QUEUE}/outbox",

@@ -1,16 +1,22 @@
 """The rule by which the routes of a queue admit an issued token."""
 
+from typing import Final
+
 from dep2p.api.control.link import Op, QueuePublishOp
 from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields
-from dep2p.daemon.api.queue_choice import broker_queues
+from dep2p.daemon.api.queue_choice import broker_queues, following_queues
 from dep2p.daemon.api.route_rights import InPath
+from dep2p.daemon.api.routing import path_text
 from dep2p.daemon.asgi import HttpRequest
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import QueueNotFoundError
 from dep2p.protocols.queues.names import is_shard_of, queue_of_shard
+from dep2p.protocols.rights.captured_topics import lacked_topic_right
 from dep2p.protocols.rights.right_set import RightKind
+
+_CONSUMING: Final = ("consume", "receive", "ack", "invisible")
 
 
 class OnQueue(InPath):
@@ -24,7 +30,11 @@ class OnQueue(InPath):
 
     async def __call__(self, token: IssuedToken, control: Control, request: HttpRequest) -> None:
         queue, query = await self._name(control, request), query_fields(request)
-        await self._check(token, control, queue, query.optional_text("realm"), query.optional_text("peer"))
+        peer = query.optional_text("peer")
+        if query.has("follow") and lacked_topic_right(token.rights, self._kinds, queue) is not None:
+            self._require(token, queue)
+            peer = await _followed_peer(control, request, queue) or peer
+        await self._check(token, control, queue, query.optional_text("realm"), peer)
 
     async def check_op(self, token: IssuedToken, control: Control, op: Op) -> None:
         if not isinstance(op, QueuePublishOp):
@@ -41,6 +51,17 @@ class OnQueue(InPath):
         for name in [queue] if is_clear else await _rights_names(control, queue, realm, peer):
             self._require(token, name)
         await require_captured_topics(token, control, self._kinds, queue, realm, peer)
+
+
+async def _followed_peer(control: Control, request: HttpRequest, queue: str) -> str | None:
+    """Return the copy to which ``follow`` sends a call, if it does. The member in the query may be gone by now."""
+    queues = await following_queues(control, query_fields(request))
+    follower = None if queues is None else queues.follower
+    if follower is None or follower.queue != queue or "channel" not in request.path_params:
+        return None
+    channel = path_text(request, "channel")
+    is_consuming = request.scope["path"].endswith(tuple(f"/channels/{channel}/{each}" for each in _CONSUMING))
+    return await follower.host_of(channel) if is_consuming or channel == follower.channel else None
 
 
 async def _rights_names(control: Control, name: str, realm: str | None, peer: str | None) -> list[str]:

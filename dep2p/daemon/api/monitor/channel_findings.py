@@ -1,0 +1,39 @@
+"""The findings about channels that depend on another copy of their capture. Pure."""
+
+from dep2p.api.control.monitor import Attention, AttentionKind
+from dep2p.protocols.capture.condition import ChannelTrouble
+
+
+def channel_finding(queue: str, trouble: ChannelTrouble) -> Attention:
+    """Return what the operator is told about a channel of a capturing queue."""
+    channel, host = f"channel {trouble.channel} of {queue}", f"…{trouble.host[-4:]}"
+    arguments = f"{queue} {trouble.channel} --realm REALM"
+    forget = (
+        f"Start that member. If it will not return, run `dep2p realm remove {trouble.host}`, or "
+        f"`dep2p realm forget {trouble.host}` at the workers and at the other copies."
+    )
+    kind: AttentionKind = "delays"
+    match trouble.kind:
+        case "down":
+            text, todo = f"The workers of the {channel} wait for its copy on {host}, which is down", forget
+        case "undecided":
+            text, todo = f"The {channel} has lost its copy, and cannot continue while that on {host} is down", forget
+        case "twin":
+            kind, text = "queue_twins", f"The {channel} is both here and on {host}, so its jobs may be done twice"
+            todo = f"Delete the outdated one: `dep2p queue rm-channel {arguments} --peer {trouble.stale_host}`."
+        case "incomplete":
+            text = f"The copy on {host} has gone before this one had learnt what the {channel} had finished"
+            todo = f"Choose where it starts: `dep2p queue create-channel {arguments} --from POSITION`."
+        case "removed":
+            text = f"This copy has removed messages that the {channel} on {host} may not have finished"
+            todo = (
+                "They are lost with that copy. Start the workers, or keep messages longer with `dep2p queue retain`. "
+                f"If the channel has ended for good, run `dep2p queue rm-channel {arguments}`."
+            )
+        case "untrusted":
+            kind, text = "refusals", f"The {channel} on {host} would start over here if its copy were lost"
+            todo = "Give that member the right queue-administer for the queue, and `administer` access to this copy."
+        case "too many":
+            kind, text = "refusals", f"The {channel} on {host} would start over if its copy were lost"
+            todo = "The copies have too many channels to tell each other about. Delete those that are unused."
+    return Attention(kind=kind, level="warn", text=text, todo=todo, table="queues")

@@ -1,0 +1,85 @@
+"""Describes the channels of a capturing queue to the other copies."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from dep2p.protocols.capture.shadows import Shadow, reported_part
+from dep2p.protocols.capture.wire import LISTED_MAX, ChannelReport, ChannelReports, ChannelTerms, encode
+from dep2p.protocols.queues.channel import Channel
+from dep2p.protocols.queues.channel_notes import log_id, record_of
+from dep2p.protocols.queues.flow.limits import NO_CHANNEL_LIMITS
+from dep2p.protocols.queues.queue import Queue
+from dep2p.protocols.queues.range_set import Ranges, as_ranges
+from dep2p.pubsub.capture.log_copy import LogCopy
+from dep2p.queues.broker.engine import QueueEngine
+
+_RANGE_BYTES: Final = 19
+_OLDEST_SEQS: Final = 16
+"""How far to look for an unfinished message with a key. Replays and direct publishes have none."""
+
+
+class ChannelReporter:
+    """Makes the reports of one loaded capturing queue."""
+
+    def __init__(self, engine: QueueEngine, queue: Queue, copy: LogCopy, own: str, reply_bytes: int) -> None:
+        self.left_out: list[str] = []
+        """The channels for which the last reply had no room."""
+        self._engine = engine
+        self._queue = queue
+        self._log = queue.logs[queue.partition_ids[0]]
+        self._copy = copy
+        self._own = own
+        self._reply_bytes = reply_bytes
+
+    def terms_of(self, channel: Channel) -> ChannelTerms:
+        """Return all that another copy needs to create a channel again."""
+        queue = self._queue
+        return ChannelTerms(
+            name=channel.name,
+            record=record_of(queue, channel.id),
+            host=self._own,
+            log=log_id(queue),
+            filter="" if channel.filter is None else channel.filter.text,
+            is_exclusive=channel.is_exclusive,
+            is_paused=channel.is_paused or queue.is_paused,
+            limits={} if channel.pace.limits == NO_CHANNEL_LIMITS else asdict(channel.pace.limits),
+        )
+
+    async def reports(self, passed_on: Sequence[Shadow], end: int, turn: int) -> ChannelReports:
+        """Report the progress up to the number ``end`` of this queue's channels and of some shadows.
+
+        Raises StoreError.
+        """
+        channels = [each for each in self._queue.channels.values() if not each.is_ephemeral]
+        whole = [await self._report(each, end) for each in channels if self._queue.has_channel(each)]
+        whole += [
+            ChannelReport(
+                each.terms, each.finished(end), is_orphan=each.is_orphan, may_lack_messages=each.may_lack_messages
+            )
+            for each in passed_on
+        ]
+        room, fitting = self._reply_bytes, list[ChannelReport]()
+        ranges_max = min(LISTED_MAX, max(2, room // 2 // _RANGE_BYTES // max(1, len(whole))))
+        for each in whole[:LISTED_MAX]:
+            report = replace(each, finished=reported_part(each.finished, ranges_max, turn))
+            room -= len(encode(report))
+            if room < 0:
+                break
+            fitting.append(report)
+        self.left_out = [each.terms.name for each in whole[len(fitting) :]]
+        return ChannelReports(fitting, is_all=not self.left_out)
+
+    async def _report(self, channel: Channel, end: int) -> ChannelReport:
+        # All of this is read before the first wait, so that no seek or new dead letter comes between its parts.
+        terms, begin_us = self.terms_of(channel), self._queue.begin_us(channel)
+        done = Ranges(channel.position(self._log.id).done_in(1, end) if end else ())
+        waiting = done.outside(1, end)
+        for low, high in as_ranges(sorted(await self._engine.dead_letters.unfinished(self._queue, channel, done))):
+            done.remove_range(low, high)
+        return ChannelReport(terms, list(done), begin_us, await self._first_key(*waiting[0]) if waiting else b"")
+
+    async def _first_key(self, low: int, high: int) -> bytes:
+        keys = await self._copy.keys_at(range(low, min(high + 1, low + _OLDEST_SEQS)))
+        return min(keys, key=keys.__getitem__, default=b"")

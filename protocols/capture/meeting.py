@@ -1,0 +1,121 @@
+"""Decides at which copy of a capture a worker consumes its channel (docs/spec/capture.md §7). Pure.
+
+A channel is at one copy. It continues at another only when its own is gone for good, and all remaining copies answer:
+a silent one may have continued it already. Every worker then asks the oldest copy first, so all of them meet there.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from dep2p.protocols.queues.operations.copies import ChannelPlace, ChannelSighting
+from dep2p.types import PeerId
+
+
+class ChannelQuery(NamedTuple):
+    """What a worker looks for."""
+
+    queue: str
+    channel: str
+    is_named: bool
+    """Whether it gave the channel's name to ``find``. If not, it follows only what its member has consumed."""
+    origin: PeerId | None = None
+    """The copy that it has found or used so far."""
+    lineage: str = ""
+    """The channel that it has consumed so far."""
+
+
+class UseChannel(Struct, frozen=True):
+    """A copy has the channel."""
+
+    host: PeerId
+
+
+class ContinueChannel(Struct, frozen=True):
+    """The channel's copy is gone. The first of the heirs that is able to continue the channel does so."""
+
+    lineage: str
+    heirs: list[PeerId]
+
+
+class AwaitCopy(Struct, frozen=True):
+    """The worker must wait until a copy answers, or is gone for good."""
+
+    host: PeerId
+    role: Literal["home", "other"]
+    """``home``: the copy has the channel. ``other``: it may have continued the channel."""
+
+
+class RivalChannels(Struct, frozen=True):
+    """Several copies have, or had, independent channels of that name."""
+
+    hosts: list[PeerId]
+
+
+Meeting = UseChannel | ContinueChannel | AwaitCopy | RivalChannels | None
+"""None: no copy knows the channel, so the worker creates it."""
+
+
+class _Lineage(NamedTuple):
+    """The latest known place of one channel."""
+
+    host: PeerId
+    sighting: ChannelSighting
+    is_held: bool
+    """Whether that copy has confirmed it just now."""
+
+
+def meeting_of(query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silent: Sequence[PeerId]) -> Meeting:
+    """Decide from the answers of the copies. The ``silent`` ones are expected back, and have not answered."""
+    origin = query.origin
+    if origin is not None and origin in places and (held := places[origin].held) and not query.lineage:
+        if not held.lineage:
+            return UseChannel(origin)
+        query = query._replace(lineage=held.lineage)  # it leaves an existing channel only for that one's successor
+    found = _wanted(query, _lineages(places), silent)
+    if len(found) > 1:
+        return RivalChannels(sorted(each.host for each in found))
+    if not found:
+        if origin is None or origin in places or not silent:
+            return None
+        return AwaitCopy(origin, "home") if origin in silent else AwaitCopy(min(silent), "other")
+    ((host, sighting, is_held),) = found
+    if is_held:
+        return UseChannel(host)
+    if not sighting.is_gone:
+        return AwaitCopy(host, "home")
+    if others := [peer for peer in silent if peer != host]:
+        return AwaitCopy(min(others), "other")
+    able = [peer for peer, place in places.items() if place.log and not place.held]
+    return ContinueChannel(sighting.lineage, sorted(able, key=lambda peer: (places[peer].created_us, peer)))
+
+
+def _lineages(places: Mapping[PeerId, ChannelPlace]) -> list[_Lineage]:
+    """Return each channel once, and leave out the places from which it has moved on."""
+    found: dict[tuple[str, object], _Lineage] = {}
+    for peer, place in sorted(places.items()):
+        if place.held is not None:  # nodes that share a store have one log
+            found.setdefault((place.held.lineage, place.log or peer), _Lineage(peer, place.held, is_held=True))
+    answered = {place.log for place in places.values()}
+    shadows = [each for place in places.values() for each in place.shadows if each.log not in answered]
+    for each in sorted(shadows, key=lambda each: each.is_gone):  # a copy is gone only if all agree on that
+        found.setdefault((each.lineage, each.log), _Lineage(PeerId(each.host), each, is_held=False))
+    moves: dict[str, int] = {}
+    for _, sighting, _ in found.values():
+        moves[sighting.lineage] = max(sighting.moves, moves.get(sighting.lineage, 0))
+    return [each for each in found.values() if each.sighting.moves == moves[each.sighting.lineage]]
+
+
+def _wanted(query: ChannelQuery, found: list[_Lineage], silent: Sequence[PeerId]) -> list[_Lineage]:
+    """Return the channels that fit a worker best."""
+    same = [each for each in found if each.sighting.lineage == query.lineage]
+    same = same or [each for each in found if each.host == query.origin and each.is_held]  # it was created again
+    if query.lineage and (same or not query.is_named):
+        found = same
+    elif not query.is_named:
+        found = [each for each in found if each.sighting.is_worker]
+    if query.origin in silent:  # a channel that has never moved cannot be the one that the silent copy had
+        found = [each for each in found if each.host == query.origin or each.sighting.moves]
+    found = [each for each in found if not each.sighting.is_gone] or found
+    return [each for each in found if each.host == query.origin] or found
