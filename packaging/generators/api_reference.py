@@ -157,7 +157,7 @@ PARTS: Final[Mapping[str, str]] = {
     "NodeQueues": (
         "ask ask_broker destinations distributed_values flows is_off_partition open_consumer open_subscription "
         "ownership publish_batch publish_joined publish_sequenced publish_sequenced_to_broker publish_to_broker "
-        "require_key send_encoded"
+        "require_key send_encoded channel_host follower following"
     ),
     "OpenSession": (
         "failed_internally finished is_left leave link next_deadline on_answer on_deadline opened run scope stop trace"

@@ -66,6 +66,7 @@ CALLS: Final[dict[str, Call]] = {
 BETWEEN_NODES: Final = {
     "create_channel",
     "end_receive",
+    "locate_channel",
     "serve",
     "floors",
     "may_create",
