@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from dep2p import Realm
+from dep2p.api.control.link import ConfirmOp
 from dep2p.client import Client, HandlerError
 from dep2p.client.transport import Transport
 from dep2p.testing import MemoryNetwork
@@ -11,15 +12,15 @@ from dep2p.testing import MemoryNetwork
 
 @pytest.mark.parametrize("rejects", [False, True])
 async def test_a_confirmation_that_times_out_is_sent_again(autojump_clock, monkeypatch, rejects):
-    lost, ask = [], Transport.ask
+    lost, ask = [], Transport.perform
 
-    async def lose_two(transport, method, path, *rest, **options):
-        if "topic-readers" in path and len(lost) < 2:
-            lost.append(path)
+    async def lose_two(transport, op, *rest, **options):
+        if isinstance(op, ConfirmOp) and len(lost) < 2:
+            lost.append(op)
             await trio.sleep_forever()
-        return await ask(transport, method, path, *rest, **options)
+        return await ask(transport, op, *rest, **options)
 
-    monkeypatch.setattr(Transport, "ask", lose_two)
+    monkeypatch.setattr(Transport, "perform", lose_two)
     host = MemoryNetwork().host()
     async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as client:
 

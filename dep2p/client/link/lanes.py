@@ -10,6 +10,7 @@ _ACKNOWLEDGEMENTS: Final = frozenset(
     {
         "reply",
         "finish",
+        "confirm",
         "POST answers",
         "POST notifies/*",
         "POST queue-consumers/*/keepalive",

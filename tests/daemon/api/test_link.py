@@ -11,6 +11,7 @@ from msgspec import msgpack
 
 from dep2p.api.control.link import (
     FEATURES,
+    ConfirmOp,
     FinishOp,
     NotifyOp,
     PublishBatchOp,
@@ -218,7 +219,7 @@ OPERATIONS = [
 
 
 def test_each_operation_needs_its_right_for_its_name(served):
-    assert {op.__struct_config__.tag for op in (*OPERATIONS, ReceiptOp)} == {
+    assert {op.__struct_config__.tag for op in (*OPERATIONS, ReceiptOp, ConfirmOp)} == {
         each.partition(".")[0] for each in FEATURES
     }
     with linked(served, issue(served, "request:open", "publish:open", "queue-publish:open")) as link:

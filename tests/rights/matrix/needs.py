@@ -123,6 +123,7 @@ LINK_OPERATIONS = {
     "publish_batch": "publish",
     "publish_reliably": "publish",
     "receipt": "request?|publish?|queue-publish?|observe",
+    "confirm": "subscribe?",
     "queue_publish": PUBLISH,
     "finish": "queue-consume?",
 }

@@ -366,9 +366,14 @@ class TopicLines:
                 with trio.move_on_after(self._table.heartbeat_s), suppress(StopAsyncIteration):
                     first = self._encoded(await messages.next_batch(None))
             await ending.send_counted(send, first)
+        unconfirmed = self._table.unconfirmed.get(self._id)
         with suppress(StopAsyncIteration):
             while True:
-                await ending.send_counted(send, self._encoded(await messages.next_batch(push)))
+                lines = self._encoded(await messages.next_batch(push))
+                if unconfirmed is not None and unconfirmed.is_wanted:  # it would be the next item: save a write
+                    unconfirmed.is_wanted = False
+                    lines += self._encoded(ConfirmationWanted(0))
+                await ending.send_counted(send, lines)
 
     def _push(self, messages: list[TopicMessage]) -> bool:
         return self._send_now is not None and type(messages[0]) is TopicMessage and self._send_now(_rows_line(messages))
