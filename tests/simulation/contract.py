@@ -32,6 +32,7 @@ from tests.simulation.features import rules_of
 from tests.simulation.loss_reports import EXPIRY, REJECTION, RETENTION, LossReports, cause_in
 from tests.simulation.paths import HEALING_S
 from tests.simulation.plan import ACTOR_FAULTS, COMPETING, DAEMON_STEPS, ROLLBACKS
+from tests.simulation.scripts import stale_values
 
 PROMPT_S = 10.0
 _IN_TRANSIT_BYTES = 4_000_000
@@ -64,7 +65,7 @@ class Breach(NamedTuple):
 def breaches_of(history):
     """Return the first breach of each kind."""
     found = {}
-    for breach in _Judge(history).all_breaches():
+    for breach in (*_Judge(history).all_breaches(), *starmap(Breach, stale_values(history))):
         found.setdefault(breach.kind, breach)
     return list(found.values())
 

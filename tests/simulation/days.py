@@ -156,7 +156,7 @@ def calm_day(draft):
 
     def is_ordinary(step):
         is_prompt = step.kind == "late" or step.lasts_s <= _PAUSE_MAX_S
-        return step.kind in ("deploy", "overlap", "late") and step.actor in deployed and is_prompt
+        return step.kind in ("deploy", "overlap", "late", "script") and step.actor in deployed and is_prompt
 
     steps = [
         replace(each, count=min(each.count, 60)) for each in plan.steps if each.kind == "send" or is_ordinary(each)

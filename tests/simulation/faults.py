@@ -11,6 +11,7 @@ from tests.simulation.backups import backup_of, restore
 from tests.simulation.changes import Changes
 from tests.simulation.history import Fault
 from tests.simulation.plan import ACTOR_FAULTS, DAEMON_STEPS, HOUR_S, NETWORK_FAULTS, ROLLBACKS
+from tests.simulation.scripts import run_script
 
 
 @contextlib.contextmanager
@@ -35,6 +36,8 @@ class Faults:
             self._history.note(step.actor or step.machine, "fault", detail=step.kind)
             if step.kind in self._changes:
                 await self._changes[step.kind](step)
+            elif step.kind == "script":
+                await run_script(self._world, self._history, step)
             elif step.kind in DAEMON_STEPS:
                 await self._interrupt(step)
             else:

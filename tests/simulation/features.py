@@ -7,6 +7,7 @@ from typing import NamedTuple
 from tests.simulation import actions, bounds, days, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
+from tests.simulation.scripts import scripts
 
 NOT_PASSED = {
     "short-memories": "a node repeats a message whose id it has forgotten",
@@ -83,6 +84,7 @@ FEATURES = {
     "added-worker": Feature(days.added_worker, share=0.1),
     "hung-program": Feature(days.hung_program, rules=("seats",), share=0.05),
     "concurrent-handler": Feature(days.concurrent_handler, share=0.15),
+    "scripts": Feature(scripts, rules=("seats",), share=0.08),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),

@@ -40,7 +40,7 @@ class Paths:
         between, found = self._between(machines), []
         for fault in self._faults:
             step, began_s, healed_s = fault.step, fault.began_s, fault.ended_s + HEALING_S
-            if step.kind in ("small-disk", "replay", "overlap"):
+            if step.kind in ("small-disk", "replay", "overlap", "script"):
                 continue
             if step.kind == "install":
                 began_s = -math.inf
