@@ -21,6 +21,7 @@ from dep2p.protocols.capture.chains import ChainPlace, ReadChains
 MARKS_MAX: Final = 16_384
 """Marks of a position, so that it fits into a message. An author has one for reliable messages and one for others."""
 _CURSORS_MAX: Final = 64
+_READ_ELSEWHERE_MAX: Final = 16
 RUN_SEQNOS: Final = 1_000_000
 """A seqno that is lower by less than this is from the same run of its author. Runs start at the clock's nanoseconds."""
 _GAPS_MAX: Final = 4
@@ -83,6 +84,8 @@ class Step(Struct, frozen=True, gc=False):
     """Whether the program was told that a message may have been skipped."""
     covered: dict[int, int] | None = None
     """At the end of a log: how far it includes other logs; see `Position.covered`."""
+    left_out: dict[int, int] | None = None
+    """With ``covered``: see `Page.left_out`."""
     is_upgrading: bool | None = None
     """The new value of `Position.is_upgrading`."""
     place: ChainPlace | None = None
@@ -147,6 +150,8 @@ class Position(Struct):
     holder: str = ""
     """The member that last read under the durable name; empty if that is not known."""
     chains: ReadChains = field(default_factory=ReadChains)
+    read_elsewhere: dict[int, tuple[int, int]] = {}
+    """By the run of another log: two numbers between which it has only messages that were passed in a copy of it."""
 
     def __post_init__(self) -> None:
         if self.marks and not (self.runs or self.fingerprint):
@@ -162,6 +167,17 @@ class Position(Struct):
     def covered_in(self, run_ends: dict[int, int]) -> int:
         """Return how far a log is covered, given the last number that it has kept of each run."""
         return max((min(end, self.covered.get(run, 0)) for run, end in run_ends.items()), default=0)
+
+    def skip_from(self, cursor: int, run_ends: dict[int, int]) -> int:
+        """Return how far a cursor can move without passing an unread message.
+
+        ``run_ends`` has the last number that the log has kept of each run. After a restore, it uses the later numbers
+        again for other messages, so what is known of a run holds only up to there.
+        """
+        known = [(low, min(high, run_ends[run])) for run, (low, high) in self.read_elsewhere.items() if run in run_ends]
+        if any(cursor < low for low, _ in known):
+            return cursor
+        return max([cursor, *(high for _, high in known)])
 
     def may_have_forgotten(self, step: Step) -> bool:
         """Return whether a message that looks like a repeat may be unread."""
@@ -272,12 +288,21 @@ class Position(Struct):
         elif step.covered:
             others = [each for each in self.covered.items() if each[0] not in step.covered]
             self.covered = dict([*others, *step.covered.items()][-_CURSORS_MAX:])
+            self._note_read_elsewhere(step.covered, step.left_out or {})
         elif step.run:
             self.fingerprints = {each: value for each, value in self.fingerprints.items() if each in self.cursors}
             self.runs = {each: run for each, run in self.runs.items() if each in self.cursors} | {log: step.run}
             if step.is_restored:
                 self.fingerprints.pop(log, None)
                 self.marks = {author: (mark[0], 0, mark[2], mark[0]) for author, mark in self.marks.items()}
+
+    def _note_read_elsewhere(self, covered: dict[int, int], left_out: dict[int, int]) -> None:
+        known = self.read_elsewhere
+        for run, end in covered.items():
+            if run in left_out:
+                low, high = known.pop(run, (0, 0))  # a copy that restarts may forget what it has left out
+                known[run] = max(low, left_out[run]), max(high, end)
+        self.read_elsewhere = dict(list(known.items())[-_READ_ELSEWHERE_MAX:])
 
     def may_extend(self, step: Step) -> bool:
         """Return whether the seqnos right above a step that was just taken are new, and `extend` may pass them."""

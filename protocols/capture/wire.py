@@ -146,6 +146,9 @@ class Page(Struct, frozen=True):
     """With ``is_end``, by the run of each other copy: the number up to which this log has fetched its messages."""
     is_damaged: bool = False
     """With ``is_cut``: the cause is damage, and not retention."""
+    left_out: dict[Number, Number] = {}
+    """For each run in ``covered``: the last number whose message this log may never have stored, because it was too
+    old, too large or refused; 0 for none. dep2p 0.7 does not say."""
 
 
 class Save(HistoryRequest, frozen=True, kw_only=True, tag="save"):

@@ -297,7 +297,10 @@ class History:
             ):
                 after = await self._wait(_Waiter(request.topic, after), deadline_s)
             began_s = trio.current_time()
-            covered = self.copy.covered  # what repair adds during the scan is not in this page
+            covered, left_out = (
+                self.copy.covered,
+                self.copy.left_out,
+            )  # what repair adds during the scan is not in this page
             messages, end = await self._search(request.topic, after)
             if self._queue.options.capture_last:
                 messages = await self._without_outdated(messages)
@@ -314,7 +317,7 @@ class History:
                 await self._rest_if_far_behind(page.after, began_s, len(messages))
             is_late = page.is_end and (self._is_draining or trio.current_time() >= deadline_s)
             if page.rows or page.is_cut or page.overtakers or is_late or pages >= _PAGES_MAX:
-                return replace(page, covered=covered) if page.is_end else page
+                return replace(page, covered=covered, left_out=left_out) if page.is_end else page
             after = end
 
     async def _rest_if_far_behind(self, after: int, began_s: float, items: int) -> None:

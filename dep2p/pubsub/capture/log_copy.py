@@ -100,7 +100,8 @@ class LogCopy:
         self.sealed: int = progress.sealed
         """The number up to which the log needs no more sealing."""
         self.covered: dict[int, int] = {}
-        """See `Page.covered`. Repair replaces it, and never changes it."""
+        self.left_out: dict[int, int] = {}
+        """See `Page`. Repair replaces these two, and never changes them."""
         self.is_catching_up: bool = False
         """See `Compared.is_catching_up`."""
         self.on_direct: Callable[[int], None] = lambda _count: None
@@ -156,6 +157,11 @@ class LogCopy:
     def age_max_s(self) -> float:
         """The age at which a message expires here; 0: never."""
         return lifetime_s(self._queue.options)
+
+    @property
+    def end(self) -> int:
+        """The last committed number of the log."""
+        return self._log.visible
 
     @property
     def backlog(self) -> int:

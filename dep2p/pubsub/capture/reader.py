@@ -491,6 +491,9 @@ class Reader:
             if position.wants_last and after >= last_until:
                 self._take(Step(log, after, live_since_s=opened_s - _OVERLAP_S))
                 continue
+            if (unread_after := position.skip_from(after, opened.run_ends)) > after:
+                after, ahead = unread_after, None
+                self._take(Step(log, after))
             request = replace(first, after=after, last_until=last_until)
             page = ahead or await read_page(self._context.sources, source, replace(request, wait_s=wait_s))
             self._failing_since.pop(source, None)
@@ -558,8 +561,9 @@ class Reader:
         if self._position.doubted:
             self._gap(_SKIPPED)
             self._take(Step(log, OUT_OF_TURN, ends_doubt=True))
-        if not page.covered.items() <= self._position.covered.items():
-            self._take(Step(log, OUT_OF_TURN, covered=page.covered))
+        has_new_run = not page.left_out.keys() <= self._position.read_elsewhere.keys()
+        if has_new_run or not page.covered.items() <= self._position.covered.items():
+            self._take(Step(log, OUT_OF_TURN, covered=page.covered, left_out=page.left_out))
         if self._position.is_upgrading and len(page.covered) >= max(1, len(self._sources) - 1):
             self._take(Step(log, OUT_OF_TURN, is_upgrading=False))
 

@@ -257,8 +257,11 @@ class Recorder:
 
     # From other copies
 
-    async def store_repaired(self, messages: Sequence[tuple[RpcMessage, int]]) -> None:
-        """Commit messages from another copy, each with the time when it was first stored. Raises Dep2pError."""
+    async def store_repaired(self, messages: Sequence[tuple[RpcMessage, int]]) -> int:
+        """Commit messages from another copy, each with the time when it was first stored.
+
+        Returns how many of them were not too large. Raises Dep2pError.
+        """
         entries: list[_Entry] = []
         for message, stored_us in messages:
             try:
@@ -273,6 +276,7 @@ class Recorder:
             for each in written if self._pubsub.router_trace.log is not None else ():
                 self._trace_repair(each.message, each.stored_us)
         await self._copy.update()
+        return len(entries)
 
     def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
         """Record a late delivery. What is older than the queue is only history being copied."""

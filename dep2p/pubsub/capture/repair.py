@@ -78,6 +78,10 @@ _MENDED_BYTES: Final = 8 << 20
 class _Other:
     """What this copy knows of another."""
 
+    own_end: int
+    """The end of this copy's log before the last complete round, or when it learnt of the other."""
+    left_out: int = 0
+    """See `Page.left_out`."""
     behind: int = 0
     problem: str = ""
     known_s: float = field(default_factory=trio.current_time)
@@ -158,7 +162,8 @@ class Repair:
         return [each for each in self.copies() if each.node in slow and (each.behind or each.problem)]
 
     def _reachable(self) -> list[tuple[CaptureSource, _Other]]:
-        self._others = {peer: self._others.get(peer) or _Other() for peer in self._context.others(self._capture)}
+        peers = self._context.others(self._capture)
+        self._others = {peer: self._others.get(peer) or _Other(self._copy.end) for peer in peers}
         pairs = [(CaptureSource(peer, self._capture), other) for peer, other in self._others.items()]
         return [each for each in pairs if self._sources.is_connected(each[0])]
 
@@ -247,7 +252,7 @@ class Repair:
     async def _align(self, source: CaptureSource, other: _Other) -> bool:
         """Do one round, and return whether the next can wait."""
         await self._copy.update()
-        asked_us = self._context.wall_us()
+        asked_us, own_end = self._context.wall_us(), self._copy.end
         state = await self._compare(source, [], channels_turn=other.turns)
         other.turns += 1
         reports = self._shadows.take(source.peer, state)
@@ -288,12 +293,21 @@ class Repair:
         other.taken[False], other.aligned_s = state.messages, trio.current_time()
         other.covered, other.covered_us = (state.run, state.end), asked_us
         self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))
-        self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
+        self._note_coverage(other, state, own_end)
         if min(state.messages.count, abs(state.end - self._copy.copied_until(source.peer, state.log))) > LONG_JOB_ITEMS:
             self._copy.note_copied(source.peer, state.log, state.end)
         if reports:
             await self._shadows.translate(reports, state, clock, partial(self._list_keys, source, state))
         return True
+
+    def _note_coverage(self, other: _Other, state: Compared, own_end: int) -> None:
+        """Tell readers which part of the other log they can skip."""
+        # A removal rules out all earlier messages of its author, also any that no round has had the chance to fetch.
+        may_hide_some = self._copy.index.removals.highest > other.own_end
+        other.left_out = state.end if may_hide_some else min(other.left_out, state.end)
+        other.own_end = own_end
+        self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
+        self._copy.left_out = {each.covered[0]: each.left_out for each in self._others.values() if each.covered}
 
     async def _list_keys(
         self, source: CaptureSource, state: Compared, low: int, high: int
@@ -445,7 +459,8 @@ class Repair:
             accepted += await self._accepted(other, step, clock)
             await self._give_way(other, began_s, len(step))
         began_s = trio.current_time()
-        await self._recorder.store_repaired(accepted)
+        if await self._recorder.store_repaired(accepted) < len(rows):
+            other.left_out = max(other.left_out, rows[-1][0])
         await self._give_way(other, began_s, len(rows))
 
     async def _give_way(self, other: _Other, began_s: float, items: int) -> None:

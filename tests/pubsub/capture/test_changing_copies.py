@@ -1,0 +1,86 @@
+"""A reader that moves to another copy fetches only what it may not have had."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
+from dep2p.pubsub.capture.history import History
+from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably
+from tests.pubsub.capture.test_repair import add_copy, cut_off, network
+
+__all__ = ["network"]
+
+
+async def read_after_failover(first, monkeypatch):
+    """Return the items that the durable name gets at the other copy, and the bodies that it fetches for them."""
+    fetched = []
+
+    async def read(history, request, real=History.read):
+        page = await real(history, request)
+        fetched.extend(row[3] for row in page.rows)
+        return page
+
+    await first.queues.of().delete("readings")
+    await trio.sleep(1)
+    monkeypatch.setattr(History, "read", read)
+    async with first.subscribe("sensors.>", durable="x") as messages:
+        return await all_of(messages, 15), fetched
+
+
+@pytest.mark.parametrize("is_old_copy", [False, True])
+async def test_only_new_messages_are_fetched(autojump_clock, network, monkeypatch, is_old_copy):
+    async def as_0_7_reads(history, request, real=History.read):
+        return replace(await real(history, request), left_out={})
+
+    if is_old_copy:
+        monkeypatch.setattr(History, "read", as_0_7_reads)
+    async with fleet(2, 2, network=network) as (first, second):
+        async with first.subscribe("sensors.>", durable="x") as messages:
+            await reliably(second, numbered(0, 20))
+            assert await all_of(messages, 20) == numbered(0, 20)
+        await reliably(second, [b"20"])
+        assert await read_after_failover(first, monkeypatch) == ([b"20"], numbered(0 if is_old_copy else 20, 21))
+
+
+@pytest.mark.parametrize("why", ["never repaired", "too large", "expired", "below a removed one"])
+async def test_what_the_first_copy_has_left_out_is_not_skipped(autojump_clock, network, monkeypatch, why):
+    options = {"too large": {"message_bytes_max": 4}, "expired": {"retention_s": 100}}.get(why)
+    async with fleet(3, 1, options, network=network) as (first, second, device):
+        await add_copy(second)
+        async with first.subscribe("sensors.>", durable="x") as messages:
+            await device.publish("sensors.a", b"0")
+            assert await all_of(messages, 20) == [b"0"]
+            await cut_off(network, first, [second, device])
+            await device.publish("sensors.a", b"missed")
+            await trio.sleep(150)
+            if why == "below a removed one":
+                network.heal()
+                await cut_off(network, first, [second])
+                await trio.sleep(40)
+                await device.publish("sensors.a", b"1")
+                assert await all_of(messages, 5) == [b"1"]
+                await first.queues.of().empty_all("readings")
+                await trio.sleep(5)
+            if why != "never repaired":
+                network.heal()
+                assert await all_of(messages, 80) == []
+        if why == "never repaired":
+            network.heal()
+            await trio.sleep(60)
+        assert (await read_after_failover(first, monkeypatch))[0] == [b"missed"]
+
+
+def test_the_numbers_that_a_restored_copy_uses_again_are_not_skipped():
+    position = Position()
+    position.take(Step(1, OUT_OF_TURN, covered={7: 100}, left_out={7: 0}))
+    assert position.skip_from(0, {7: 120, 8: 150}) == 100, "a restart"
+    assert position.skip_from(0, {7: 60, 8: 150}) == 60, "a backup from within that run"
+    assert position.skip_from(0, {6: 30, 8: 150}) == 0, "an older backup, or a new store"
+
+
+def test_a_position_remembers_what_a_restarted_copy_had_left_out():
+    position = Position()
+    position.take(Step(1, OUT_OF_TURN, covered={7: 100}, left_out={7: 40}))
+    position.take(Step(1, OUT_OF_TURN, covered={7: 110, 8: 130}, left_out={7: 0, 8: 0}))
+    assert [position.skip_from(cursor, {7: 110, 8: 150}) for cursor in (0, 40, 140)] == [0, 130, 140]
