@@ -26,6 +26,8 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
     from dep2p.api.control.replies import TopicPeers as TopicPeers
     from dep2p.api.control.replies import TopicSummary as TopicSummary
     from dep2p.api.control.rights import BlockedPeer as BlockedPeer
+    from dep2p.api.files.options import ReceiveFileOptions as ReceiveFileOptions
+    from dep2p.api.files.transfer import FileTransfer as FileTransfer
     from dep2p.api.queues.producer import PendingSend as PendingSend
     from dep2p.api.sql.app_outbox import create_outbox as create_outbox
     from dep2p.api.sql.app_outbox import publish_in as publish_in
@@ -52,6 +54,7 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
     from dep2p.errors import DeliveryUnknownError as DeliveryUnknownError
     from dep2p.errors import Dep2pError as Dep2pError
     from dep2p.errors import ErrorCode as ErrorCode
+    from dep2p.errors import FileTransferError as FileTransferError
     from dep2p.errors import GovernanceError as GovernanceError
     from dep2p.errors import HandlerError as HandlerError
     from dep2p.errors import HeadersTooLargeError as HeadersTooLargeError

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from unicodedata import combining, east_asian_width
 
+from dep2p.base.text.quantities import byte_count as byte_count
 from dep2p.errors.outside_text import one_line, styled_line
 
 _KEY_PREFIX: Final = "12D3KooW"  # every Ed25519 peer id starts so
-_BYTE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 
 def short_peer(peer: str) -> str:
@@ -61,15 +61,6 @@ def duration(seconds: float) -> str:
     while len(parts) > 1 and parts[0][0] == 0:
         parts.pop(0)
     return " ".join(f"{value}{unit}" for value, unit in parts[:2] if value or len(parts) == 1)
-
-
-def byte_count(count: float) -> str:
-    """``14 B``, ``1.0 GiB``."""
-    unit = 0
-    while count >= 1024 and unit < len(_BYTE_UNITS) - 1:
-        count /= 1024
-        unit += 1
-    return f"{count:.0f} B" if unit == 0 else f"{count:.1f} {_BYTE_UNITS[unit]}"
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[str]], *, right: Sequence[int] = ()) -> str:

@@ -8,8 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
 
+from dep2p.api.files.options import SEND_TIMEOUT_S, ReceiveFileOptions, stream_idle_timeout_s
 from dep2p.api.realms import RealmChoice
 from dep2p.api.topic_handlers import HandlingRules, TopicHandler
 from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, check_keep_seat
@@ -61,8 +63,11 @@ from dep2p.protocols.messaging.incoming import (
 from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, ServiceOptions, StreamOptions
 from dep2p.types import Headers, PeerId
 
+if TYPE_CHECKING:
+    from dep2p.api.files.transfer import TransferStream, FileTransfer
+
 ReceiptT = TypeVar("ReceiptT")
-StreamT = TypeVar("StreamT")
+StreamT = TypeVar("StreamT", bound="TransferStream")
 GatheringT = TypeVar("GatheringT")
 H = TypeVar("H", bound=Handler)
 RequestHandler = Callable[[Request], Awaitable[bytes]]
@@ -287,6 +292,68 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         if options.get("ttl_s") is not None:
             raise ValueError("ttl_s applies only to reliable messages: others are never stored")
         return self.notify(peer, name, body, headers=options.get("headers"), realm=realm)
+
+    # Files
+
+    async def send_file(
+        self,
+        peer: str,
+        path: Path | str,
+        *,
+        name: str | None = None,
+        realm: RealmChoice = None,
+        timeout_s: float = SEND_TIMEOUT_S,
+        progress: "Callable[[FileTransfer], object] | None" = None,
+    ) -> "FileTransfer":
+        """Send a file to a member that runs :meth:`receive_files` or ``dep2p stream receive``. Returns when the
+        receiver has verified its SHA-256 and stored it.
+
+        ``name`` is the stream's name, if the receiver does not use the default. ``progress`` is a plain function that
+        is called in the event loop, at the start and after every 2 MiB.
+
+        Raises StreamClosedError if the transfer is interrupted, and RequestTimeoutError after ``timeout_s`` without
+        progress; calling it again then sends only the rest. Also raises FileTransferError, NoHandlerError (the member
+        is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or invalid), and as :meth:`stream`.
+        """
+        from dep2p.api.files.sending import send_over
+        from dep2p.api.files.transfer import check_progress
+        from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
+
+        check_progress(progress)
+        if not timeout_s > 0:
+            raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
+        idle_s = stream_idle_timeout_s(timeout_s)
+        open_stream = partial(self.stream, peer, name or PROTOCOL_NAME, realm=realm, idle_timeout_s=idle_s)
+        return await send_over(open_stream, Path(path), timeout_s, progress)
+
+    def receive_files(
+        self,
+        directory: Path | str,
+        *,
+        name: str | None = None,
+        realm: RealmChoice = None,
+        progress: "Callable[[FileTransfer], object] | None" = None,
+        **options: Unpack[ReceiveFileOptions],
+    ) -> "AbstractAsyncContextManager[AsyncIterator[FileTransfer]]":
+        """Store the files that members send while the block runs, and yield each once it is verified and on disk.
+
+        The directory is created if needed. A sender chooses only a plain file name. A transfer that fails is logged,
+        and what arrived is kept for the sender's next attempt. A file that is sent twice is yielded twice. Senders wait
+        while the loop is 1,024 files behind. ``name`` and ``progress`` are as for :meth:`send_file`.
+
+        Raises ``OSError`` for a directory that cannot be written and on Windows, and the errors of :meth:`accept`.
+        """
+        from dep2p.api.files.receiving import received_files
+        from dep2p.api.files.transfer import check_progress
+        from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
+
+        check_options("receive_files", options, ReceiveFileOptions)
+        check_progress(progress)
+        return received_files(self.accept(name or PROTOCOL_NAME, realm=realm), Path(directory), options, progress)
+
+    @abstractmethod
+    def accept(self, name: str, *, realm: RealmChoice = None) -> AbstractAsyncContextManager[AsyncIterator[StreamT]]:
+        """Yield the streams of a name that members open."""
 
     # Services
 

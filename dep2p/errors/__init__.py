@@ -200,6 +200,16 @@ class TopicNotFoundError(WireError):
     code = ErrorCode.TOPIC_NOT_FOUND
 
 
+class FileTransferError(Dep2pError):
+    """A file was not transferred, because the receiver refused it or because of the file itself."""
+
+    def __init__(self, message: str, reason: str = "failed") -> None:
+        super().__init__(message)
+        self.reason: str = reason
+        """From the receiver: ``exists``, ``busy``, ``no_space``, ``checksum``, ``bad_name``, ``refused`` or ``failed``.
+        From the sender: ``not_a_file``, or ``changed`` if it was written to meanwhile."""
+
+
 class NotCapturedError(Dep2pError):
     """A subscription asks for history, and no queue of the realm captures its topics."""
 

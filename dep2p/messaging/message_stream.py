@@ -373,6 +373,11 @@ class MessageStream:
         return self._connection.id == connection.id
 
     @property
+    def sent_bytes(self) -> int:
+        """Bytes that the transport has sent. It rises as sent data flows."""
+        return self._stream.sent_bytes
+
+    @property
     def progress(self) -> int:
         """A value that changes whenever bytes are received, are sent, or are consumed by the peer."""
         return self._received_bytes + self._stream.sent_bytes + self._stream.granted_bytes

@@ -13,7 +13,9 @@ from dep2p.api.control.mqtt import MqttClientList
 from dep2p.api.control.queues import BackupSummary, PublishedMessage, QueuedMany
 from dep2p.api.control.replies import Configuration, ConnectedPeer, ConnectionSummary, DaemonStatus, LimitsSummary, MemberOffer, MemberSummary, OutboxList, OutboxMessage, PeerSummary, RealmSummary, ServiceAnswer, ServiceDetails, ServiceSummary, TopicPeers, TopicSummary, TraceState
 from dep2p.api.control.rights import BlockedPeer, CreatedToken, TokenSummary
-from dep2p.api.node import GatheringT, ReceiptT, StreamT
+from dep2p.api.files.options import ReceiveFileOptions
+from dep2p.api.files.transfer import FileTransfer
+from dep2p.api.node import GatheringT, ReceiptT
 from dep2p.api.realms import RealmChoice
 from dep2p.api.sessions import Place
 from dep2p.api.sql.app_outbox import create_outbox, publish_in
@@ -26,7 +28,7 @@ from dep2p.client.models import Event, FeedInterrupted, FeedResumed
 from dep2p.client.reconnection.outages import ReconnectOptions
 from dep2p.client.traces import TraceOptions
 from dep2p.embedded.options import EmbeddedOptions
-from dep2p.errors import AccessDeniedError, AlreadyRespondedError, ChannelNotFoundError, CollectorTakenError, ConfigError, DeliveryExpiredError, DeliveryFailedError, DeliveryQueueFullError, DeliveryUnknownError, Dep2pError, GovernanceError, HandlerError, HeadersTooLargeError, IdentityError, InvalidBodyError, ListenError, LockLostError, MessageTooLargeError, NoHandlerError, NoPeersSubscribedError, NotCapturedError, NotInFlightError, NotInRealmError, NotMemberError, NotOwnerError, OverloadedError, PartitionMovedError, PeerNotFoundError, ProtocolError, ProtocolNotSupportedError, PublishRefusedError, QueueAccessError, QueueConsumerClosedError, QueueExistsError, QueueFullError, QueueIsDistributedError, QueueMessageNotFoundError, QueueNotFoundError, QueuePartlyPublishedError, RateLimitedError, RealmFileError, RealmSecretError, RejectMessage, RemoteError, RequestTimeoutError, RetryMessage, SealedContentError, ServiceNotFoundError, ServiceUnavailableError, SessionClosedError, SessionFailedError, SessionFullError, SessionGapError, SessionNotFoundError, SessionResetError, SessionTokenError, StoreBehindError, StoreError, StoreFullError, StoreLockedError, StoreUnknownError, StreamClosedError, SubscriptionTakenError, TooManyTopicsError, TopicNotFoundError, TraceError, TraceRunningError, WireError
+from dep2p.errors import AccessDeniedError, AlreadyRespondedError, ChannelNotFoundError, CollectorTakenError, ConfigError, DeliveryExpiredError, DeliveryFailedError, DeliveryQueueFullError, DeliveryUnknownError, Dep2pError, FileTransferError, GovernanceError, HandlerError, HeadersTooLargeError, IdentityError, InvalidBodyError, ListenError, LockLostError, MessageTooLargeError, NoHandlerError, NoPeersSubscribedError, NotCapturedError, NotInFlightError, NotInRealmError, NotMemberError, NotOwnerError, OverloadedError, PartitionMovedError, PeerNotFoundError, ProtocolError, ProtocolNotSupportedError, PublishRefusedError, QueueAccessError, QueueConsumerClosedError, QueueExistsError, QueueFullError, QueueIsDistributedError, QueueMessageNotFoundError, QueueNotFoundError, QueuePartlyPublishedError, RateLimitedError, RealmFileError, RealmSecretError, RejectMessage, RemoteError, RequestTimeoutError, RetryMessage, SealedContentError, ServiceNotFoundError, ServiceUnavailableError, SessionClosedError, SessionFailedError, SessionFullError, SessionGapError, SessionNotFoundError, SessionResetError, SessionTokenError, StoreBehindError, StoreError, StoreFullError, StoreLockedError, StoreUnknownError, StreamClosedError, SubscriptionTakenError, TooManyTopicsError, TopicNotFoundError, TraceError, TraceRunningError, WireError
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.topic_types import AcknowledgementOptions, CaughtUp, HistoryGap, HistoryOptions, InvalidMessage, Lagged, MatchedTopicsFull, OnFull, OnNoPeers, PublishResult, PublishedMany, RetainOptions, TopicHandlerOptions, WaitFor
 from dep2p.identity import Identity
@@ -73,30 +75,42 @@ __all__ = ['AccessDeniedError', 'AcknowledgementOptions', 'AlreadyRespondedError
     'ConsumerOptions', 'ControlError', 'CreatedToken', 'DaemonStatus', 'DaemonUnreachableError', 'DashboardLink',
     'DeadLetterInfo', 'DeliveryExpiredError', 'DeliveryFailedError', 'DeliveryQueueFullError', 'DeliveryState',
     'DeliveryStatus', 'DeliveryUnknownError', 'Dep2pError', 'DurableInfo', 'Event', 'FeedEndedError', 'FeedInterrupted',
-    'FeedResumed', 'GatherOptions', 'GatherResult', 'GovernanceError', 'HandlerCall', 'HandlerError',
-    'HeadersTooLargeError', 'HistoryGap', 'HistoryOptions', 'HostedQueue', 'IdentityError', 'IncomingRequest',
-    'InvalidBodyError', 'InvalidMessage', 'InviteSummary', 'InviteTerms', 'Lagged', 'LedgerReport', 'LimitsSummary',
-    'ListenError', 'LockLostError', 'MatchedTopicsFull', 'MemberOffer', 'MemberSummary', 'MemberTerms', 'MemberTrace',
-    'MemberUpdate', 'MessageInfo', 'MessageOptions', 'MessageTooLargeError', 'MonitorQuery', 'MonitorView',
-    'MqttClientList', 'NetworkReport', 'NetworkSummary', 'NoHandlerError', 'NoPeersSubscribedError', 'NotCapturedError',
-    'NotInFlightError', 'NotInRealmError', 'NotMemberError', 'NotOwnerError', 'Notification', 'OnFull', 'OnNoPeers',
-    'OutboxList', 'OutboxMessage', 'OverloadedError', 'PartitionMovedError', 'Payload', 'PeerNotFoundError',
-    'PeerSummary', 'PendingDeletion', 'ProducerOptions', 'ProtocolError', 'ProtocolNotSupportedError',
-    'PublishRefusedError', 'PublishResult', 'PublishedMany', 'PublishedMessage', 'Push', 'QueueAccessError',
-    'QueueConsumerClosedError', 'QueueExistsError', 'QueueExpanded', 'QueueFullError', 'QueueInfo',
-    'QueueIsDistributedError', 'QueueLimits', 'QueueMessageNotFoundError', 'QueueNotFoundError', 'QueueOptions',
-    'QueuePartlyPublishedError', 'QueueRoute', 'QueueSummary', 'QueuedMany', 'RateLimitedError', 'RealmFileError',
-    'RealmSecretError', 'RealmSummary', 'ReceivedMessage', 'ReconnectOptions', 'RejectMessage', 'RemoteError',
-    'RemoteTraceOptions', 'RemovedMember', 'Request', 'RequestOptions', 'RequestTimeoutError', 'Response',
-    'RetainOptions', 'RetryMessage', 'ScheduleInfo', 'SealedContentError', 'SendOptions', 'ServiceAnswer',
-    'ServiceDetails', 'ServiceNotFoundError', 'ServiceOffer', 'ServiceOptions', 'ServiceSummary',
-    'ServiceUnavailableError', 'SessionClosedError', 'SessionFailedError', 'SessionFullError', 'SessionGapError',
-    'SessionNotFoundError', 'SessionResetError', 'SessionTokenError', 'StoreBehindError', 'StoreError',
-    'StoreFullError', 'StoreLockedError', 'StoreUnknownError', 'StreamClosedError', 'SubscriptionTakenError', 'Timing',
-    'TokenSummary', 'TooManyTopicsError', 'TopicAnswer', 'TopicHandlerOptions', 'TopicMessage', 'TopicNotFoundError',
-    'TopicPeers', 'TopicSummary', 'TraceError', 'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError',
-    'add_handler_hook', 'code_of', 'create_outbox', 'create_outbox_async', 'decode_body', 'encode_body', 'publish_in',
-    'publish_in_async', 'timeout']
+    'FeedResumed', 'FileTransfer', 'FileTransferError', 'GatherOptions', 'GatherResult', 'GovernanceError',
+    'HandlerCall', 'HandlerError', 'HeadersTooLargeError', 'HistoryGap', 'HistoryOptions', 'HostedQueue',
+    'IdentityError', 'IncomingRequest', 'InvalidBodyError', 'InvalidMessage', 'InviteSummary', 'InviteTerms', 'Lagged',
+    'LedgerReport', 'LimitsSummary', 'ListenError', 'LockLostError', 'MatchedTopicsFull', 'MemberOffer',
+    'MemberSummary', 'MemberTerms', 'MemberTrace', 'MemberUpdate', 'MessageInfo', 'MessageOptions',
+    'MessageTooLargeError', 'MonitorQuery', 'MonitorView', 'MqttClientList', 'NetworkReport', 'NetworkSummary',
+    'NoHandlerError', 'NoPeersSubscribedError', 'NotCapturedError', 'NotInFlightError', 'NotInRealmError',
+    'NotMemberError', 'NotOwnerError', 'Notification', 'OnFull', 'OnNoPeers', 'OutboxList', 'OutboxMessage',
+    'OverloadedError', 'PartitionMovedError', 'Payload', 'PeerNotFoundError', 'PeerSummary', 'PendingDeletion',
+    'ProducerOptions', 'ProtocolError', 'ProtocolNotSupportedError', 'PublishRefusedError', 'PublishResult',
+    'PublishedMany', 'PublishedMessage', 'Push', 'QueueAccessError', 'QueueConsumerClosedError', 'QueueExistsError',
+    'QueueExpanded', 'QueueFullError', 'QueueInfo', 'QueueIsDistributedError', 'QueueLimits',
+    'QueueMessageNotFoundError', 'QueueNotFoundError', 'QueueOptions', 'QueuePartlyPublishedError', 'QueueRoute',
+    'QueueSummary', 'QueuedMany', 'RateLimitedError', 'RealmFileError', 'RealmSecretError', 'RealmSummary',
+    'ReceiveFileOptions', 'ReceivedMessage', 'ReconnectOptions', 'RejectMessage', 'RemoteError', 'RemoteTraceOptions',
+    'RemovedMember', 'Request', 'RequestOptions', 'RequestTimeoutError', 'Response', 'RetainOptions', 'RetryMessage',
+    'ScheduleInfo', 'SealedContentError', 'SendOptions', 'ServiceAnswer', 'ServiceDetails', 'ServiceNotFoundError',
+    'ServiceOffer', 'ServiceOptions', 'ServiceSummary', 'ServiceUnavailableError', 'SessionClosedError',
+    'SessionFailedError', 'SessionFullError', 'SessionGapError', 'SessionNotFoundError', 'SessionResetError',
+    'SessionTokenError', 'StoreBehindError', 'StoreError', 'StoreFullError', 'StoreLockedError', 'StoreUnknownError',
+    'StreamClosedError', 'SubscriptionTakenError', 'Timing', 'TokenSummary', 'TooManyTopicsError', 'TopicAnswer',
+    'TopicHandlerOptions', 'TopicMessage', 'TopicNotFoundError', 'TopicPeers', 'TopicSummary', 'TraceError',
+    'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError', 'add_handler_hook', 'code_of', 'create_outbox',
+    'create_outbox_async', 'decode_body', 'encode_body', 'publish_in', 'publish_in_async', 'timeout']
+
+class FileStream(Protocol):
+    @property
+    def peer(self) -> PeerId: ...
+    @property
+    def sent_bytes(self) -> int: ...
+    def __iter__(self) -> Iterator[bytes]: ...
+    def send(self, item: bytes) -> None: ...
+    def send_eof(self) -> None: ...
+    def aclose(self) -> None: ...
+
+StreamT = TypeVar("StreamT", bound=FileStream)
 
 class AnyReceipt(Protocol):
     @property
@@ -179,6 +193,9 @@ class BaseNode(Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicPublis
     def send(self, peer: str, name: str, body: Payload, *, reliable: Literal[True], realm: RealmChoice=None, **options: Unpack[SendOptions]) -> ReceiptT: ...
     @overload
     def send(self, peer: str, name: str, body: Payload, *, reliable: Literal[False]=False, realm: RealmChoice=None, **options: Unpack[SendOptions]) -> None: ...
+    def send_file(self, peer: str, path: Path | str, *, name: str | None=None, realm: RealmChoice=None, timeout_s: float=..., progress: Callable[[FileTransfer], object] | None=None) -> FileTransfer: ...
+    def receive_files(self, directory: Path | str, *, name: str | None=None, realm: RealmChoice=None, progress: Callable[[FileTransfer], object] | None=None, **options: Unpack[ReceiveFileOptions]) -> AbstractContextManager[Iterator[FileTransfer]]: ...
+    def accept(self, name: str, *, realm: RealmChoice=None) -> AbstractContextManager[Iterator[StreamT]]: ...
     @overload
     def request_any(self, name: str, body: Payload, *, response_type: None=None, realm: RealmChoice=None, **options: Unpack[AnyOptions]) -> bytes: ...
     @overload

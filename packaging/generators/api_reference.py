@@ -66,8 +66,8 @@ PAGES: Final[Mapping[str, tuple[str, str, tuple[str, ...]]]] = {
     ),
     "streams": (
         "Streams",
-        "Two-way streams of items, from `stream`, `accept` and `on_stream`.",
-        ("messaging.message_stream", "client.streams"),
+        "Two-way streams of items, from `stream`, `accept` and `on_stream`, and the file transfers that use them.",
+        ("messaging.message_stream", "client.streams", "api.files"),
     ),
     "delivery": (
         "Reliable delivery",

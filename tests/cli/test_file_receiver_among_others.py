@@ -9,6 +9,7 @@ import anyio
 import cbor2
 import pytest
 
+from dep2p.api.files import receiving
 from dep2p.cli.commands.stream import receive
 from dep2p.cli.framework.command import Invocation
 from tests.cli.test_file_transfer_io import ANN, BOB, CONTENT, World
@@ -36,8 +37,8 @@ def test_peers_that_are_refused_hold_up_no_one(
     monkeypatch: pytest.MonkeyPatch,
     options: dict[str, Any],
 ) -> None:
-    monkeypatch.setattr(receive, "TRANSFERS_MAX", 2)
-    monkeypatch.setattr(receive, "TRANSFERS_PER_PEER_MAX", 1)
+    monkeypatch.setattr(receiving, "TRANSFERS_MAX", 2)
+    monkeypatch.setattr(receiving, "TRANSFERS_PER_PEER_MAX", 1)
     world = World(tmp_path, pair)
 
     async def body() -> None:

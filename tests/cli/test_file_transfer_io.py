@@ -13,7 +13,9 @@ import anyio
 import cbor2
 import pytest
 
-from dep2p.cli.commands.stream import partial_file as partial
+from dep2p import FileTransfer
+from dep2p.api.files import partial_file as partial
+from dep2p.api.files import receiving
 from dep2p.cli.commands.stream import receive
 from dep2p.cli.commands.stream import send as transfer
 from dep2p.cli.framework.command import Invocation
@@ -53,7 +55,7 @@ class World:
 
     async def transfer(
         self, *, break_after: int | None = None, path: Path | None = None, attempts: int = 2, **options: Any
-    ) -> transfer.SentFile:
+    ) -> FileTransfer:
         """Send the file once; ``break_after`` items of the sender, the stream breaks."""
         inbox = self._inbox(**options)
         ends = [self.pair(ANN, BOB, "dep2p.file") for _ in range(attempts)]
@@ -65,7 +67,7 @@ class World:
                 assert (peer, name, realm) == (BOB, "dep2p.file", None)
                 return mine.pop(0)
 
-        sent: list[transfer.SentFile] = []
+        sent: list[FileTransfer] = []
         error: list[Exception] = []
         with anyio.fail_after(30):
             async with anyio.create_task_group() as tasks:
@@ -118,7 +120,7 @@ def test_a_file_arrives_with_content_time_and_mode_and_leaves_nothing_behind(
     os.utime(world.source, ns=(0, 1_700_000_000_123_456_789))
     sent = go(world.transfer)
     assert world.target.read_bytes() == CONTENT
-    assert (sent.sha256, sent.size, sent.started_at) == (DIGEST, len(CONTENT), 0)
+    assert (sent.sha256, sent.size_bytes, sent.started_at_bytes) == (DIGEST, len(CONTENT), 0)
     assert world.target.stat().st_mtime_ns == 1_700_000_000_123_456_789
     mask = os.umask(0)
     os.umask(mask)
@@ -146,7 +148,7 @@ def test_a_cut_off_transfer_goes_on_from_what_arrived(
     assert "interrupted" in capsys.readouterr().err
     assert [entry[2] for entry in receive.unfinished(world.inbox)] == ([held] if held else [])
     sent = go(world.transfer)
-    assert (sent.started_at, sent.sha256) == (held, DIGEST)
+    assert (sent.started_at_bytes, sent.sha256) == (held, DIGEST)
     assert world.target.read_bytes() == CONTENT and len(list(world.inbox.iterdir())) == 1
 
 
@@ -155,7 +157,7 @@ def test_a_part_of_another_content_is_thrown_away(world: World) -> None:
         go(lambda: world.transfer(break_after=4))
     world.source.write_bytes(CONTENT[::-1])
     sent = go(world.transfer)
-    assert sent.started_at == 0 and world.target.read_bytes() == CONTENT[::-1]
+    assert sent.started_at_bytes == 0 and world.target.read_bytes() == CONTENT[::-1]
 
 
 def test_a_part_that_was_damaged_on_disk_is_not_trusted(world: World) -> None:
@@ -163,7 +165,7 @@ def test_a_part_that_was_damaged_on_disk_is_not_trusted(world: World) -> None:
         go(lambda: world.transfer(break_after=4))
     with world.parts[0].open("r+b") as file:
         file.write(b"damaged")
-    assert go(world.transfer).started_at == 0 and world.target.read_bytes() == CONTENT
+    assert go(world.transfer).started_at_bytes == 0 and world.target.read_bytes() == CONTENT
 
 
 def test_a_part_longer_than_the_file_is_not_trusted(world: World) -> None:
@@ -171,7 +173,7 @@ def test_a_part_longer_than_the_file_is_not_trusted(world: World) -> None:
         go(lambda: world.transfer(break_after=4))
     with world.parts[0].open("ab") as file:
         file.truncate(len(CONTENT) + 1)
-    assert go(world.transfer).started_at == 0 and world.target.read_bytes() == CONTENT
+    assert go(world.transfer).started_at_bytes == 0 and world.target.read_bytes() == CONTENT
 
 
 def test_an_existing_file_is_not_overwritten_without_force(world: World) -> None:
@@ -188,7 +190,7 @@ def test_sending_a_file_that_is_there_already_succeeds_without_data(world: World
     go(world.transfer)
     before = world.target.stat().st_mtime_ns
     sent = go(world.transfer)
-    assert (sent.started_at, sent.sha256) == (len(CONTENT), DIGEST)
+    assert (sent.started_at_bytes, sent.sha256) == (len(CONTENT), DIGEST)
     assert world.target.stat().st_mtime_ns == before
 
 
@@ -236,7 +238,7 @@ def test_a_full_disk_is_reported_to_both_and_the_part_stays_resumable(
     assert raised.value.exit_code == 6 and "the disk is full" in raised.value.cause
     assert "resumes where it stopped" in raised.value.tries[0]
     assert "no_space" in capsys.readouterr().err and world.parts[0].stat().st_size == room
-    assert go(world.transfer).started_at == room
+    assert go(world.transfer).started_at_bytes == room
     assert world.target.read_bytes() == CONTENT
 
 
@@ -248,7 +250,7 @@ def test_a_file_larger_than_the_free_space_is_refused_before_any_data(
 
     monkeypatch.setattr(shutil, "disk_usage", usage)
     with pytest.raises(CliError) as raised:
-        go(lambda: world.transfer(bounds=receive.ReceiveBounds(free_bytes_min=0)))
+        go(lambda: world.transfer(bounds=receiving.ReceiveBounds(free_bytes_min=0)))
     assert "more are needed, and only 1000 B are free" in raised.value.cause and list(world.inbox.iterdir()) == []
 
 
@@ -298,7 +300,7 @@ def test_files_of_others_are_refused_with_from(world: World) -> None:
 
 
 def test_a_peer_has_only_so_many_transfers_at_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(receive, "TRANSFERS_PER_PEER_MAX", 0)
+    monkeypatch.setattr(receiving, "TRANSFERS_PER_PEER_MAX", 0)
     with pytest.raises(CliError) as raised:
         go(world.transfer)
     assert "already running" in raised.value.cause
@@ -313,7 +315,7 @@ def test_only_so_many_unfinished_files_are_kept(world: World, monkeypatch: pytes
     with pytest.raises(CliError) as raised:
         go(lambda: world.transfer(path=other))
     assert "the receiver already has" in raised.value.cause and "unfinished files" in raised.value.cause
-    assert go(world.transfer).started_at > 0
+    assert go(world.transfer).started_at_bytes > 0
 
 
 def test_the_same_file_twice_at_once_is_refused(world: World) -> None:
@@ -450,7 +452,7 @@ def test_what_another_user_planted_under_our_names_is_not_written_to(
 
 
 def test_a_file_over_the_limit_is_refused_before_any_data(world: World) -> None:
-    bounds = receive.ReceiveBounds(file_bytes_max=len(CONTENT) - 1)
+    bounds = receiving.ReceiveBounds(file_bytes_max=len(CONTENT) - 1)
     with pytest.raises(CliError) as raised:
         go(lambda: world.transfer(bounds=bounds))
     assert "exceeds the limit" in raised.value.cause and list(world.inbox.iterdir()) == []
@@ -464,14 +466,14 @@ def test_a_transfer_stops_before_the_disk_is_full(world: World, monkeypatch: pyt
         return SimpleNamespace(total=10**10, used=0, free=free[0])
 
     monkeypatch.setattr(shutil, "disk_usage", usage)
-    first = receive._open  # pyright: ignore[reportPrivateUsage]
+    first = receiving._open  # pyright: ignore[reportPrivateUsage]
 
     def opened(*arguments: Any) -> Any:
         made = first(*arguments)
         free[0] = 1_000_100
         return made
 
-    monkeypatch.setattr(receive, "_open", opened)
+    monkeypatch.setattr(receiving, "_open", opened)
     with pytest.raises(CliError) as raised:
-        go(lambda: world.transfer(bounds=receive.ReceiveBounds(free_bytes_min=1_000_000)))
+        go(lambda: world.transfer(bounds=receiving.ReceiveBounds(free_bytes_min=1_000_000)))
     assert "of disk space is left after" in raised.value.cause and not world.target.exists()

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import trio
 
-from dep2p.cli.commands.stream.send import _Sending  # pyright: ignore[reportPrivateUsage]
+from dep2p.api.files.sending import _Sending  # pyright: ignore[reportPrivateUsage]
 
 
 async def test_a_sender_gives_up_only_when_nothing_moves(autojump_clock: trio.abc.Clock) -> None:

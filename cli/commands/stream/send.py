@@ -1,48 +1,37 @@
 """``dep2p stream send``: files to a peer, resumed where an earlier attempt stopped, verified at the end."""
 
 import shlex
-import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from dep2p.base.concurrency.exception_groups import first_error
+from dep2p.api.files.options import SEND_TIMEOUT_S, stream_idle_timeout_s
 from dep2p.cli.commands.stream import receive
+from dep2p.cli.commands.stream.display import TransferBar, result_fields, result_line
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError, describe, show
 from dep2p.cli.framework.names import member_label
-from dep2p.cli.framework.payloads import RealmOption
-from dep2p.cli.framework.progress import Progress
+from dep2p.cli.framework.payloads import RealmOption, cannot_read
 from dep2p.cli.framework.quantities import time_option
-from dep2p.cli.framework.render import byte_count, duration
 from dep2p.cli.framework.resolve import resolve_peer
-from dep2p.errors import HandlerError, NoHandlerError, ServiceNotFoundError, StreamClosedError
+from dep2p.errors import FileTransferError, HandlerError, NoHandlerError, ServiceNotFoundError, StreamClosedError
 from dep2p.errors.codes import EXIT_OK, EXIT_REFUSED, EXIT_TIMEOUT
-from dep2p.errors.outside_text import printable
 from dep2p.types import PeerId
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 if TYPE_CHECKING:
-    from dep2p.cli.commands.stream.partial_file import SourceFile
+    from dep2p.api.files.transfer import FileTransfer
     from dep2p.client import Client, ClientStream
-    from dep2p.protocols.messaging.file_transfer import FileOffer, FileOfferAnswer, FileSender, FileVerdict
 
-_END_S: Final = 5.0
-_HASH_BYTES_PER_S_MIN: Final = 20_000_000
-_IN_FLIGHT_BYTES: Final = 2_097_152
-"""Bytes that the daemon and the transport hold at most when the last one was given to them,"""
-_FLIGHT_BYTES_PER_S_MIN: Final = 4_096
-"""and the slowest rate at which they arrive."""
-"""A slow disk's rate, in bytes per second: it bounds how long the other side reads back its earlier bytes."""
-
-
-_TIMEOUT_S: Final = 60.0
+_REMEDIES: Final = {
+    "checksum": ("send it again",),
+    "no_space": ("the same command again when there is room: it resumes where it stopped",),
+    "exists": ("rename the file", "the receiver may use --force"),
+    "busy": ("wait for the other transfer to end",),
+}
 
 
 @dataclass(slots=True)
@@ -69,43 +58,9 @@ class FileDestination:
                 self.peer = stream.peer
                 yield stream
             return
-        # The nodes' own idle timeouts would cut a longer one short.
-        idle_s = self.timeout_s if self.is_service or self.timeout_s > _TIMEOUT_S else None
+        idle_s = self.timeout_s if self.is_service else stream_idle_timeout_s(self.timeout_s)
         async with self.client.stream(self.peer, self.name, realm=self.realm, idle_timeout_s=idle_s) as stream:
             yield stream
-
-
-@dataclass(frozen=True, slots=True)
-class SentFile:
-    """The outcome of one file. ``started_at`` is the offset from which it was sent."""
-
-    path: Path
-    size: int
-    sha256: str
-    started_at: int
-    seconds: float
-
-    def json(self, peer: str) -> dict[str, object]:
-        """The JSON object of a finished file."""
-        return {
-            "file": str(self.path),
-            "name": self.path.name,
-            "peer": peer,
-            "ok": True,
-            "size_bytes": self.size,
-            "sha256": self.sha256,
-            "started_at_bytes": self.started_at,
-            "seconds": round(self.seconds, 3),
-            "bytes_per_s": round((self.size - self.started_at) / max(self.seconds, 1e-6)),
-        }
-
-    def text(self) -> str:
-        """The human-readable line."""
-        rate = byte_count((self.size - self.started_at) / max(self.seconds, 1e-6))
-        line = (
-            f"{self.sha256}  {printable(self.path.name)}  {byte_count(self.size)} in {duration(self.seconds)}, {rate}/s"
-        )
-        return line + (f", resumed at {byte_count(self.started_at)}" if self.started_at else "")
 
 
 def send(
@@ -117,7 +72,7 @@ def send(
     ] = None,
     timeout: Annotated[
         float, time_option("--timeout", "-t", help="Give up after this long without progress.", min=0.1)
-    ] = _TIMEOUT_S,
+    ] = SEND_TIMEOUT_S,
     any_: Annotated[
         bool,
         typer.Option("--any", help="PEER is the name of a service: send each file to any free member that offers it."),
@@ -151,46 +106,24 @@ def send(
                 worst = worst or failure.exit_code
                 continue
             if run.json:
-                run.emit(sent.json(destination.peer))
+                run.emit(result_fields(sent))
             else:
-                run.print(sent.text() + (f", to {member_label(destination.peer)}" if any_ else ""))
+                run.print(result_line(sent, path.name) + (f", to {member_label(destination.peer)}" if any_ else ""))
         return worst
 
     return run.with_client(body)
 
 
-async def send_file(run: Invocation, destination: FileDestination, path: Path) -> SentFile:
+async def send_file(run: Invocation, destination: FileDestination, path: Path) -> "FileTransfer":
     """Send one file. Raises :class:`CliError` and what the client raises."""
-    from dep2p.cli.commands.stream.partial_file import SourceFile
-    from dep2p.protocols.messaging.file_transfer import FileOffer, FileVerdict, FileVerdictCode
+    from dep2p.api.files.sending import send_over
+    from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
-    source = SourceFile(path)
+    bar, name = TransferBar(run), destination.name
     try:
-        offer = FileOffer(path.name, source.size, source.mtime_ns)
-        outcome = await _attempt(run, destination, source, offer)
-        if isinstance(outcome, FileVerdict) and outcome.code is FileVerdictCode.EXISTS:
-            # It may be this same file, from a transfer whose end we did not see: send the digest and ask again.
-            digest = await _in_thread(source.seek_hashed, source.size)
-            offer = FileOffer(path.name, source.size, source.mtime_ns, digest)
-            outcome = await _attempt(run, destination, source, offer)
-        if isinstance(outcome, FileVerdict):
-            raise _refusal(path, destination.peer, outcome)
-        return outcome
-    finally:
-        source.close()
-
-
-async def _attempt(
-    run: Invocation, destination: FileDestination, source: "SourceFile", offer: "FileOffer"
-) -> "SentFile | FileVerdict":
-    from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, FileSender
-
-    progress = Progress(printable(offer.name), offer.size, shown=not run.quiet and not run.json)
-    sending = _Sending(source, FileSender(offer), destination.timeout_s, progress)
-    name = destination.name
-    try:
-        async with destination.opened() as stream:
-            return await sending.run(stream)
+        return await send_over(destination.opened, path, destination.timeout_s, bar.show)
+    except FileTransferError as error:
+        raise _refusal(path, destination.peer, error) from None
     except ServiceNotFoundError as error:
         receiving = f"dep2p stream receive DIR --name {shlex.quote(name)} --group GROUP"
         raise CliError(str(error), "D5017", tries=(f"start this on a member: {receiving}",)) from None
@@ -207,152 +140,41 @@ async def _attempt(
     except (StreamClosedError, TimeoutError) as error:
         what = "made no progress" if isinstance(error, TimeoutError) else "ended before it was confirmed"
         raise CliError(
-            f"sending {offer.name} {what} (after {byte_count(sending.sent_up_to)} of {byte_count(offer.size)})",
+            f"sending {path.name} {what}{bar.reached()}",
             "D6001",
             exit_code=EXIT_TIMEOUT,
-            cause=str(error) or f"no data was transferred for {destination.timeout_s:g} s",
+            cause=str(error),
             tries=("the same command again: it resumes where it stopped",),
         ) from None
+    except OSError as error:
+        if error.filename is None:
+            raise
+        raise cannot_read(path, error) from None
     finally:
-        progress.clear()
+        bar.clear()
 
 
-class _Sending:
-    """One attempt to send one file over one stream."""
-
-    def __init__(self, source: "SourceFile", core: "FileSender", timeout_s: float, progress: Progress) -> None:
-        self._source = source
-        self._core = core
-        self._timeout_s = timeout_s
-        self._progress = progress
-        self._early: FileVerdict | None = None
-        self.sent_up_to = 0
-
-    async def run(self, stream: "ClientStream") -> "SentFile | FileVerdict":
-        """Run the whole exchange. Raises TimeoutError, StreamClosedError, CliError, ProtocolError."""
-        import anyio
-
-        from dep2p.protocols.messaging.file_transfer import FileVerdict
-
-        started_s = time.monotonic()
-        offer = self._core.offer
-        await stream.send(self._core.first_item())
-        answer = await self._next(stream)
-        if isinstance(answer, FileVerdict):
-            return answer
-        mine = await _in_thread(self._source.seek_hashed, answer.offset)
-        start = answer.offset if mine == answer.sha256 else 0
-        if start != answer.offset:
-            await _in_thread(self._source.seek_hashed, 0)
-        self.sent_up_to = start
-        self._progress.restart(start)
-        await stream.send(self._core.start_item(start))
-        verdict = await self._send_data(stream)
-        if not verdict.ok:
-            return verdict
-        with anyio.move_on_after(_END_S):
-            async for _ in stream:
-                pass  # the receiver's end, so that leaving the block is no abort
-        digest = self._source.digest()
-        if verdict.sha256 != digest:
-            raise CliError(f"{offer.name}: the receiver confirmed a checksum that differs from the one sent", "D6007")
-        return SentFile(self._source.path, offer.size, digest.hex(), start, time.monotonic() - started_s)
-
-    async def _send_data(self, stream: "ClientStream") -> "FileVerdict":
-        """Send the data and then END, while listening for a refusal; return the verdict."""
-        import anyio
-
-        verdicts: list[FileVerdict] = []
-        try:
-            async with anyio.create_task_group() as tasks:
-
-                async def listen() -> None:
-                    verdicts.append(await self._verdict(stream))
-                    tasks.cancel_scope.cancel()
-
-                tasks.start_soon(listen)
-                async with anyio.create_task_group() as watched:
-                    watched.start_soon(self._watch, stream)
-                    await self._send_all(stream)
-                    watched.cancel_scope.cancel()
-                hash_s = self._core.offer.size / _HASH_BYTES_PER_S_MIN
-                await anyio.sleep(self._timeout_s + hash_s + _IN_FLIGHT_BYTES / _FLIGHT_BYTES_PER_S_MIN)
-                raise TimeoutError("the receiver did not confirm")
-        except ExceptionGroup as group:
-            raise first_error(group) from None
-        return verdicts[0]
-
-    async def _watch(self, stream: "ClientStream") -> None:
-        """Raise TimeoutError when the daemon accepts no data for ``timeout_s``."""
-        import anyio
-
-        while True:
-            seen = stream.sent_bytes
-            await anyio.sleep(self._timeout_s)
-            if stream.sent_bytes == seen:
-                raise TimeoutError
-
-    async def _send_all(self, stream: "ClientStream") -> None:
-        left: int = self._core.offer.size - self.sent_up_to
-        while left:
-            batch: list[bytes] = await _in_thread(self._source.read_batch, left)
-            for data in batch:
-                await stream.send(self._core.data_item(data))
-            count: int = sum(map(len, batch))
-            left -= count
-            self.sent_up_to += count
-            self._progress.add(count)
-        await _in_thread(self._source.check_unchanged)
-        await stream.send(self._core.end_item(self._source.digest()))
-        await stream.send_eof()
-
-    async def _verdict(self, stream: "ClientStream") -> "FileVerdict":
-        from dep2p.errors import ProtocolError
-        from dep2p.protocols.messaging.file_transfer import FileVerdict
-
-        async for item in stream:
-            event = self._core.on_item(item)
-            if isinstance(event, FileVerdict):
-                return event
-            raise ProtocolError("file transfer: unexpected second answer")
-        raise StreamClosedError("the receiver closed the stream")
-
-    async def _next(self, stream: "ClientStream") -> "FileOfferAnswer | FileVerdict":
-        import anyio
-
-        with anyio.fail_after(self._timeout_s + self._core.offer.size / _HASH_BYTES_PER_S_MIN):
-            async for item in stream:
-                return self._core.on_item(item)
-        raise StreamClosedError("the receiver closed the stream before it answered")
+def _pack(path: Path) -> str:
+    name = path.resolve().name or "all"
+    return f"pack it into one file: tar cf {shlex.quote(name + '.tar')} {shlex.quote(str(path))}"
 
 
-async def _in_thread(function: Callable[[*Ts], T], *arguments: *Ts) -> T:
-    import anyio.to_thread
-
-    return await anyio.to_thread.run_sync(function, *arguments)
-
-
-def _refusal(path: Path, peer: str, verdict: "FileVerdict") -> CliError:
-    from dep2p.protocols.messaging.file_transfer import FileVerdictCode
-
-    tries: tuple[str, ...]
-    code = "D6009"
-    if verdict.code is FileVerdictCode.CHECKSUM:
-        code, tries = "D6007", ("send it again",)
-    elif verdict.code is FileVerdictCode.NO_SPACE:
-        tries = ("the same command again when there is room: it resumes where it stopped",)
-    elif verdict.code is FileVerdictCode.EXISTS:
-        tries = ("rename the file", "the receiver may use --force")
-    elif verdict.code is FileVerdictCode.BUSY:
-        tries = ("wait for the other transfer to end",)
-    else:
-        tries = ("check the receiver's output",)
+def _refusal(path: Path, peer: str, error: FileTransferError) -> CliError:
+    if error.reason == "not_a_file":
+        remedy = _pack(path) if path.is_dir() else "write its content into a file first"
+        return CliError(str(error), "D6006", tries=(remedy,))
+    if error.reason == "changed":
+        return CliError(str(error), "D6008", tries=("send it again when it is complete",))
+    head = f"the receiver did not accept {path.name}: "
+    if not str(error).startswith(head):  # the receiver has accepted it with another checksum
+        return CliError(str(error), "D6007")
+    is_damaged = error.reason == "checksum"
     return CliError(
         f"{member_label(peer)} did not accept {path.name}",
-        code,
-        exit_code=None if code == "D6007" else EXIT_REFUSED,
-        cause=printable(verdict.text) or verdict.code.value,
-        tries=tries,
+        "D6007" if is_damaged else "D6009",
+        exit_code=None if is_damaged else EXIT_REFUSED,
+        cause=str(error).removeprefix(head),
+        tries=_REMEDIES.get(error.reason, ("check the receiver's output",)),
     )
 
 

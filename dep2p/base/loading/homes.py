@@ -10,6 +10,8 @@ HOMES: Final = {
         "dep2p.api.control.replies": "ConnectedPeer MemberSummary OutboxList OutboxMessage PeerSummary RealmSummary "
             "TopicPeers TopicSummary",
         "dep2p.api.control.rights": "BlockedPeer",
+        "dep2p.api.files.options": "ReceiveFileOptions",
+        "dep2p.api.files.transfer": "FileTransfer",
         "dep2p.api.queues.producer": "PendingSend",
         "dep2p.api.sql.app_outbox": "create_outbox publish_in",
         "dep2p.api.sql.async_outbox": "create_outbox_async publish_in_async",
@@ -21,18 +23,18 @@ HOMES: Final = {
         "dep2p.delivery.receipts": "Receipt TopicPublish",
         "dep2p.errors": "AccessDeniedError AlreadyRespondedError ChannelNotFoundError CollectorTakenError ConfigError "
             "DeliveryExpiredError DeliveryFailedError DeliveryQueueFullError DeliveryUnknownError Dep2pError "
-            "ErrorCode GovernanceError HandlerError HeadersTooLargeError HostFailedError IdentityError "
-            "InvalidBodyError ListenError LocalProtocolError LockLostError MessageTooLargeError NoHandlerError "
-            "NoPeersSubscribedError NotCapturedError NotInFlightError NotInRealmError NotMemberError NotOwnerError "
-            "OverloadedError PartitionMovedError PeerNotFoundError ProtocolError ProtocolNotSupportedError "
-            "PublishRefusedError QueueAccessError QueueConsumerClosedError QueueError QueueExistsError QueueFullError "
-            "QueueIsDistributedError QueueMessageNotFoundError QueueNotFoundError QueuePartlyPublishedError "
-            "RateLimitedError RealmFileError RealmSecretError RejectMessage RemoteError RequestTimeoutError "
-            "RetryMessage SealedContentError ServiceNotFoundError ServiceUnavailableError SessionClosedError "
-            "SessionFailedError SessionFullError SessionGapError SessionNotFoundError SessionResetError "
-            "SessionTokenError StoreBehindError StoreError StoreFullError StoreLockedError StoreUnknownError "
-            "StreamClosedError SubscriptionTakenError TooManyTopicsError TopicNotFoundError TraceError "
-            "TraceRunningError WireError",
+            "ErrorCode FileTransferError GovernanceError HandlerError HeadersTooLargeError HostFailedError "
+            "IdentityError InvalidBodyError ListenError LocalProtocolError LockLostError MessageTooLargeError "
+            "NoHandlerError NoPeersSubscribedError NotCapturedError NotInFlightError NotInRealmError NotMemberError "
+            "NotOwnerError OverloadedError PartitionMovedError PeerNotFoundError ProtocolError "
+            "ProtocolNotSupportedError PublishRefusedError QueueAccessError QueueConsumerClosedError QueueError "
+            "QueueExistsError QueueFullError QueueIsDistributedError QueueMessageNotFoundError QueueNotFoundError "
+            "QueuePartlyPublishedError RateLimitedError RealmFileError RealmSecretError RejectMessage RemoteError "
+            "RequestTimeoutError RetryMessage SealedContentError ServiceNotFoundError ServiceUnavailableError "
+            "SessionClosedError SessionFailedError SessionFullError SessionGapError SessionNotFoundError "
+            "SessionResetError SessionTokenError StoreBehindError StoreError StoreFullError StoreLockedError "
+            "StoreUnknownError StreamClosedError SubscriptionTakenError TooManyTopicsError TopicNotFoundError "
+            "TraceError TraceRunningError WireError",
         "dep2p.gossipsub.events": "Verdict",
         "dep2p.gossipsub.params": "GossipParams go_defaults with_rust_limits",
         "dep2p.gossipsub.scoring.params": "ScoreParams",
@@ -111,6 +113,8 @@ HOMES: Final = {
             "MemberOffer MemberSummary OutboxList OutboxMessage PeerSummary RealmSummary ServiceAnswer ServiceDetails "
             "ServiceSummary TopicPeers TopicSummary TraceState",
         "dep2p.api.control.rights": "BlockedPeer CreatedToken TokenSummary",
+        "dep2p.api.files.options": "ReceiveFileOptions",
+        "dep2p.api.files.transfer": "FileTransfer",
         "dep2p.api.sql.app_outbox": "create_outbox publish_in",
         "dep2p.api.sql.async_outbox": "create_outbox_async publish_in_async",
         "dep2p.base.encoding.bodies": "Payload decode_body encode_body",
@@ -136,8 +140,8 @@ HOMES: Final = {
         "dep2p.client.traces": "ClientTracer TraceOptions",
         "dep2p.errors": "AccessDeniedError AlreadyRespondedError ChannelNotFoundError CollectorTakenError ConfigError "
             "DeliveryExpiredError DeliveryFailedError DeliveryQueueFullError DeliveryUnknownError Dep2pError "
-            "GovernanceError HandlerError HeadersTooLargeError IdentityError InvalidBodyError ListenError "
-            "LockLostError MessageTooLargeError NoHandlerError NoPeersSubscribedError NotCapturedError "
+            "FileTransferError GovernanceError HandlerError HeadersTooLargeError IdentityError InvalidBodyError "
+            "ListenError LockLostError MessageTooLargeError NoHandlerError NoPeersSubscribedError NotCapturedError "
             "NotInFlightError NotInRealmError NotMemberError NotOwnerError OverloadedError PartitionMovedError "
             "PeerNotFoundError ProtocolError ProtocolNotSupportedError PublishRefusedError QueueAccessError "
             "QueueConsumerClosedError QueueExistsError QueueFullError QueueIsDistributedError "

@@ -13,6 +13,16 @@ _SECONDS: Final = {
     **dict.fromkeys(("w", "week", "weeks"), 604_800.0),
 }
 _CHARACTERS_MAX: Final = 64
+_BYTE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+
+
+def byte_count(count: float) -> str:
+    """``14 B``, ``1.0 GiB``."""
+    unit = 0
+    while count >= 1024 and unit < len(_BYTE_UNITS) - 1:
+        count /= 1024
+        unit += 1
+    return f"{count:.0f} B" if unit == 0 else f"{count:.1f} {_BYTE_UNITS[unit]}"
 
 
 def seconds_of(text: str) -> float | None:

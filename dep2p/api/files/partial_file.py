@@ -5,7 +5,6 @@ import errno
 import hashlib
 import json
 import os
-import shlex
 import shutil
 import stat
 import time
@@ -16,9 +15,8 @@ from typing import Final, Self
 from dep2p.base.system.files import BINARY, NO_FOLLOW, NO_WAIT, rename_new, sync_directory
 from dep2p.base.system.locks import lock_file
 from dep2p.base.system.permissions import is_own, set_mode
-from dep2p.cli.framework.errors import CliError
-from dep2p.cli.framework.payloads import cannot_read
-from dep2p.cli.framework.render import byte_count
+from dep2p.base.text.quantities import byte_count
+from dep2p.errors import FileTransferError
 from dep2p.errors.pickling import reduce_error
 from dep2p.protocols.messaging.file_transfer import DATA_ITEM_BYTES_MAX, FileOffer, FileVerdictCode
 
@@ -41,28 +39,19 @@ class Declined(Exception):
         self.code = code
 
 
-def _pack(path: Path) -> str:
-    name = path.resolve().name or "all"
-    return f"pack it into one file: tar cf {shlex.quote(name + '.tar')} {shlex.quote(str(path))}"
-
-
 class SourceFile:
     """A file being sent. Not thread-safe; every method may block on the disk."""
 
     def __init__(self, path: Path) -> None:
-        """Raises :class:`CliError` when the path is no readable regular file."""
+        """Raises ``OSError`` when the path cannot be read, and FileTransferError when it is no regular file."""
         self.path = path
-        try:
-            # Without O_NONBLOCK the opening of a FIFO waits for a writer, and no signal ends that.
-            descriptor = os.open(path, os.O_RDONLY | NO_WAIT | BINARY)
-        except OSError as error:
-            raise cannot_read(path, error) from None
+        # Without O_NONBLOCK the opening of a FIFO waits for a writer, and no signal ends that.
+        descriptor = os.open(path, os.O_RDONLY | NO_WAIT | BINARY)
         status = os.fstat(descriptor)
         if not stat.S_ISREG(status.st_mode):
             os.close(descriptor)
-            if stat.S_ISDIR(status.st_mode):
-                raise CliError(f"{path} is a directory, not a file", "D6006", tries=(_pack(path),))
-            raise CliError(f"{path} is not a regular file", "D6006", tries=("write its content into a file first",))
+            what = "a directory, not a file" if stat.S_ISDIR(status.st_mode) else "not a regular file"
+            raise FileTransferError(f"{path} is {what}", "not_a_file")
         self._file = os.fdopen(descriptor, "rb", buffering=0)
         self.size: int = status.st_size
         self.mtime_ns: int = max(0, status.st_mtime_ns)
@@ -86,7 +75,7 @@ class SourceFile:
         return self._hash.digest()
 
     def read_batch(self, left: int) -> list[bytes]:
-        """Read and hash the next items of together at most ``left`` bytes. Raises :class:`CliError` at an early end."""
+        """Read and hash the next items of together at most ``left`` bytes. Raises FileTransferError at an early end."""
         batch: list[bytes] = []
         while left and len(batch) < BATCH_ITEMS:
             data = self._file.read(min(DATA_ITEM_BYTES_MAX, left))
@@ -102,15 +91,13 @@ class SourceFile:
         return self._hash.digest()
 
     def check_unchanged(self) -> None:
-        """Raises :class:`CliError` when size or time of change differ from those at the start."""
+        """Raises FileTransferError when size or time of change differ from those at the start."""
         status = os.fstat(self._file.fileno())
         if status.st_size != self.size or max(0, status.st_mtime_ns) != self.mtime_ns:
             raise self._changed()
 
-    def _changed(self) -> CliError:
-        return CliError(
-            f"{self.path} changed while it was being sent", "D6008", tries=("send it again when it is complete",)
-        )
+    def _changed(self) -> FileTransferError:
+        return FileTransferError(f"{self.path} changed while it was being sent", "changed")
 
 
 class PartialFile:
@@ -244,9 +231,7 @@ class PartialFile:
     def finish(self, *, force: bool) -> None:
         """Make the file durable and give it its name. Raises :class:`Declined` when another file took the name
         meanwhile."""
-        mask = os.umask(0)
-        os.umask(mask)
-        set_mode(self._descriptor, 0o666 & ~mask)
+        set_mode(self._descriptor, _mode_of_new_file(self._part.with_suffix(".mode")))
         if self._offer.mtime_ns is not None:
             with contextlib.suppress(OSError, OverflowError):  # this file system cannot store that time
                 os.utime(self._descriptor, ns=(time.time_ns(), self._offer.mtime_ns))
@@ -279,6 +264,17 @@ def already_there(directory: Path, offer: FileOffer) -> bool:
         return False
     with target.open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest() == offer.sha256
+
+
+def _mode_of_new_file(probe: Path) -> int:
+    """Create and delete a file to learn its mode. Reading the umask would change it for the program's other threads."""
+    probe.unlink(missing_ok=True)
+    descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+    try:
+        return stat.S_IMODE(os.fstat(descriptor).st_mode)
+    finally:
+        os.close(descriptor)
+        probe.unlink(missing_ok=True)
 
 
 def _check_own(descriptor: int, part: Path) -> None:

@@ -1,0 +1,277 @@
+"""Receives the files of members into one directory."""
+
+import errno
+import logging
+import os
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import anyio
+from anyio.to_thread import run_sync
+
+from dep2p.api.files.options import ReceiveFileOptions
+from dep2p.api.files.partial_file import BATCH_ITEMS, Declined, PartialFile, already_there
+from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, TransferStream, FileTransfer, OnProgress
+from dep2p.base.concurrency.exception_groups import unwrap_single
+from dep2p.base.seams import time
+from dep2p.base.system.process import IS_WINDOWS
+from dep2p.base.text.quantities import byte_count
+from dep2p.errors import Dep2pError, StreamClosedError
+from dep2p.errors.outside_text import one_line
+from dep2p.protocols.messaging.file_transfer import (
+    FileData,
+    FileEnd,
+    FileOffer,
+    FileReceiver,
+    FileStart,
+    FileVerdict,
+    FileVerdictCode,
+)
+from dep2p.types import parse_peer_id
+
+TRANSFERS_MAX: Final = 16
+TRANSFERS_PER_PEER_MAX: Final = 4
+_UNREAD_MAX: Final = 1_024
+"""The most files that may wait for the program's loop. Further senders then wait too."""
+_OFFER_S: Final = 30.0
+_IDLE_S: Final = 120.0
+"""The idle timeout of a sender. Before START it needs time to read back the bytes that it sent earlier."""
+
+_logger = logging.getLogger("dep2p.messaging")
+
+
+@dataclass(frozen=True, slots=True)
+class ReceiveBounds:
+    """How much a receiver takes. Members choose what they send, so that one could fill the disk."""
+
+    file_bytes_max: int = 64 << 30
+    free_bytes_min: int = 256 << 20
+    """Bytes that stay free on the disk, for other programs that write there."""
+
+
+class FailedTransfer(NamedTuple):
+    """A file that did not arrive. ``name`` is None if the sender's offer was not read."""
+
+    peer: str
+    name: str | None
+    reason: str
+    detail: str
+
+
+@asynccontextmanager
+async def received_files(
+    accepting: AbstractAsyncContextManager[AsyncIterator[TransferStream]],
+    directory: Path,
+    options: ReceiveFileOptions,
+    progress: OnProgress | None,
+) -> AsyncGenerator[AsyncIterator[FileTransfer], None]:
+    """See `Client.receive_files`."""
+    inbox, room = _prepared_inbox(directory, options), anyio.Semaphore(_UNREAD_MAX)
+    arrived, files = anyio.create_memory_object_stream[FileTransfer]()
+
+    async def take(stream: TransferStream) -> None:
+        if (done := await inbox.take(stream, progress or _ignore, _log_failure)) is not None:
+            await arrived.send(done)
+        room.release()
+
+    async def take_all(streams: AsyncIterator[TransferStream]) -> None:
+        async for stream in streams:
+            await room.acquire()
+            group.start_soon(take, stream)
+
+    with arrived, files, unwrap_single():
+        async with accepting as streams, anyio.create_task_group() as group:
+            group.start_soon(take_all, streams)
+            yield files
+            group.cancel_scope.cancel()
+
+
+def _prepared_inbox(directory: Path, options: ReceiveFileOptions) -> "FileInbox":
+    """Check the options, and create the directory. Raises ``ValueError`` and ``OSError``."""
+    if IS_WINDOWS:  # it renames no open file, and names such as C:x or NUL leave the directory there
+        raise OSError(errno.ENOTSUP, "files cannot be received on Windows: run the program in WSL")
+    usual, sender = ReceiveBounds(), options.get("sender")
+    bounds = ReceiveBounds(
+        options.get("file_bytes_max", usual.file_bytes_max), options.get("free_bytes_min", usual.free_bytes_min)
+    )
+    if bounds.file_bytes_max < 0 or bounds.free_bytes_min < 0:
+        raise ValueError("file_bytes_max and free_bytes_min cannot be negative")
+    try:
+        only = None if sender is None else parse_peer_id(sender)
+    except ValueError:
+        raise ValueError(
+            f"sender is {sender!r}: give a whole peer id, such as the `peer` of one of `members()`"
+        ) from None
+    directory.mkdir(parents=True, exist_ok=True)
+    if not os.access(directory, os.W_OK | os.X_OK):
+        raise PermissionError(errno.EACCES, "the directory is not writable", str(directory))
+    return FileInbox(directory, bounds, force=options.get("overwrite", False), only=only)
+
+
+def _ignore(_progress: FileTransfer) -> None:
+    pass
+
+
+def _log_failure(failed: FailedTransfer) -> None:
+    _logger.warning(
+        "%s from %s was not received: %s", one_line(failed.name or "a file"), failed.peer, one_line(failed.detail)
+    )
+
+
+class FileInbox:
+    """Takes transfers into one directory."""
+
+    def __init__(self, directory: Path, bounds: ReceiveBounds, *, force: bool, only: str | None) -> None:
+        self._directory = directory
+        self._bounds = bounds
+        self._force = force
+        self._only = only
+        self._running: Counter[str] = Counter()
+        self._slots = anyio.Semaphore(TRANSFERS_MAX)
+
+    async def take(
+        self, stream: TransferStream, progress: OnProgress, on_failure: Callable[[FailedTransfer], None]
+    ) -> FileTransfer | None:
+        """Receive one file. An error goes to ``on_failure``, ends only this transfer, and makes the result None."""
+        peer = str(stream.peer)
+        core = FileReceiver()
+
+        def report(reason: str, detail: str) -> None:
+            on_failure(FailedTransfer(peer, None if core.offer is None else core.offer.name, reason, detail))
+
+        self._running[peer] += 1
+        try:
+            try:
+                # Both checks come before the slot: a refused peer must not keep slots from others.
+                if self._only is not None and peer != self._only:
+                    raise Declined(FileVerdictCode.REFUSED, "files from this peer are not accepted here")
+                if self._running[peer] > TRANSFERS_PER_PEER_MAX:
+                    raise Declined(
+                        FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are already running"
+                    )
+                async with self._slots:
+                    return await self._receive(stream, core, progress)
+            except Declined as reason:
+                asks_again = (
+                    reason.code is FileVerdictCode.EXISTS and core.offer is not None and core.offer.sha256 is None
+                )
+                if not asks_again:  # a sender without checksum asks again with it, since this may be the same file
+                    report(reason.code.value, str(reason))
+                await _conclude(stream, core, FileVerdict(reason.code, str(reason)))
+            except OSError as error:
+                text = f"cannot write: {error.strerror or error}"
+                report(FileVerdictCode.FAILED.value, text)
+                await _conclude(stream, core, FileVerdict(FileVerdictCode.FAILED, text))
+        except Dep2pError as error:
+            interrupted = isinstance(error, StreamClosedError)
+            report("interrupted" if interrupted else "failed", str(error))
+        finally:
+            self._running[peer] -= 1
+            if not self._running[peer]:
+                del self._running[peer]
+            with suppress(Dep2pError):
+                await stream.aclose()
+        return None
+
+    async def _receive(self, stream: TransferStream, core: FileReceiver, progress: OnProgress) -> FileTransfer:
+        offer = core.on_item(await _next(stream, _OFFER_S))
+        assert isinstance(offer, FileOffer)  # the core accepts only an offer first
+        if not self._force and await run_sync(already_there, self._directory, offer):
+            await self._confirm_present(stream, core, offer)
+            return self._result(stream, offer, offer.size, 0.0, offer.sha256 or b"")
+        if offer.size > self._bounds.file_bytes_max:
+            raise Declined(
+                FileVerdictCode.REFUSED,
+                f"a file of {byte_count(offer.size)} exceeds the limit of {byte_count(self._bounds.file_bytes_max)}",
+            )
+        started_s = time.monotonic()
+        partial = await run_sync(_open, self._directory, stream.peer, offer, self._force, self._bounds.free_bytes_min)
+        try:
+            started_at = await self._fill(stream, core, offer, partial, progress)
+            await _finish(stream, core, partial, force=self._force)
+        finally:
+            partial.close()
+        return self._result(stream, offer, started_at, time.monotonic() - started_s, partial.digest())
+
+    def _result(
+        self, stream: TransferStream, offer: FileOffer, started_at: int, seconds: float, sha256: bytes
+    ) -> FileTransfer:
+        path = self._directory / offer.name
+        return FileTransfer(path, stream.peer, offer.size, offer.size, started_at, seconds, sha256.hex())
+
+    async def _fill(
+        self, stream: TransferStream, core: FileReceiver, offer: FileOffer, partial: PartialFile, progress: OnProgress
+    ) -> int:
+        """Receive everything from ANSWER to END; return the offset at which the data began. Raises Declined for a wrong
+        checksum."""
+        await stream.send(core.answer_item(partial.received, partial.digest()))
+        started_at = 0
+        idle_s = _IDLE_S + offer.size / HASH_BYTES_PER_S_MIN
+        batch: list[bytes] = []
+        while True:
+            try:
+                event = core.on_item(await _next(stream, idle_s))
+            except Dep2pError:
+                await run_sync(partial.write, batch)  # keep the bytes that came before the interruption
+                raise
+            if isinstance(event, FileData):
+                batch.append(event.data)
+            if batch and (len(batch) >= BATCH_ITEMS or isinstance(event, FileEnd)):
+                await run_sync(partial.write, batch)
+                progress(FileTransfer(partial.target, stream.peer, offer.size, partial.received, started_at))
+                batch = []
+            if isinstance(event, FileStart):
+                idle_s = _IDLE_S
+                started_at = event.offset
+                if started_at != partial.received:
+                    await run_sync(partial.restart)
+                progress(FileTransfer(partial.target, stream.peer, offer.size, started_at, started_at))
+            elif isinstance(event, FileEnd):
+                if event.sha256 != partial.digest():
+                    raise Declined(
+                        FileVerdictCode.CHECKSUM, "the checksum of the received data differs from the sender's"
+                    )
+                return started_at
+
+    async def _confirm_present(self, stream: TransferStream, core: FileReceiver, offer: FileOffer) -> None:
+        """Report that the file is there, with the digest that the sender named, without any data."""
+        assert offer.sha256 is not None
+        await stream.send(core.answer_item(offer.size, offer.sha256))
+        start = core.on_item(await _next(stream))
+        if not isinstance(start, FileStart) or start.offset != offer.size:
+            raise Declined(FileVerdictCode.EXISTS, f"{offer.name} exists already")
+        end = core.on_item(await _next(stream))
+        if not isinstance(end, FileEnd) or end.sha256 != offer.sha256:
+            raise Declined(FileVerdictCode.CHECKSUM, "the file changed while it was being sent")
+        await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "the file is already present", offer.sha256))
+
+
+def _open(directory: Path, peer: str, offer: FileOffer, force: bool, free_bytes_min: int) -> PartialFile:
+    return PartialFile.open(directory, peer, offer, force=force, free_bytes_min=free_bytes_min)
+
+
+async def _finish(stream: TransferStream, core: FileReceiver, partial: PartialFile, *, force: bool) -> None:
+    await run_sync(lambda: partial.finish(force=force))
+    with suppress(Dep2pError):  # the file has arrived, even if its sender does not learn that
+        await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "", partial.digest()))
+
+
+async def _conclude(stream: TransferStream, core: FileReceiver, verdict: FileVerdict) -> None:
+    """Send the verdict and read to the sender's end: closing earlier would abort the stream and could lose it."""
+    await stream.send(core.verdict_item(verdict))
+    await stream.send_eof()
+    with anyio.move_on_after(END_S), suppress(Dep2pError):
+        async for _ in stream:
+            pass
+
+
+async def _next(stream: TransferStream, idle_s: float = _IDLE_S) -> bytes:
+    with anyio.move_on_after(idle_s):
+        async for item in stream:
+            return item
+        raise StreamClosedError("the sender closed the stream")
+    raise StreamClosedError(f"the sender sent nothing for {idle_s:g} s")
