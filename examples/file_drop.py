@@ -3,7 +3,7 @@
     python examples/file_drop.py receive ./inbox
     python examples/file_drop.py send PEER video.mkv     # PEER: the id that `dep2p id` prints at the receiver
 
-`dep2p stream send` and `receive` do more: they check the disk's space, many files and names. This shows the streams.
+`send_file` and `receive_files` do more: they check the disk's space, many files and names. This shows the streams.
 """
 
 import hashlib

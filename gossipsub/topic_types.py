@@ -10,6 +10,7 @@ from msgspec import Struct
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import WrongTypeError, check_number, check_text
 from dep2p.base.encoding.bodies import BodyDecoder, BodyT, Payload, encode_message
+from dep2p.base.text.quantities import HISTORY_MAX_S, finite_history_s
 from dep2p.errors import InvalidBodyError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted, published_us_of
 from dep2p.types import AnswerOutcome, PeerId
@@ -219,7 +220,7 @@ class HistoryOptions(TypedDict, total=False):
     last: bool
     """Start with the last message of each topic."""
     since_s: float | None
-    """Start with the messages of the last ``since_s`` seconds."""
+    """Start with the messages of the last ``since_s`` seconds; ``math.inf`` for all that are stored."""
     durable: str | None
     """Resume where the subscription with this name and topic stopped. Members that may administer the capturing queue
     share their names; any other member, and each token, has its own. A new name starts from ``last`` or ``since_s``, or
@@ -311,7 +312,8 @@ def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> 
         return None
     if since_s is not None:
         check_number(since_s, "since_s")
-        if not 0 <= since_s <= 1e11:
+        since_s = finite_history_s(since_s)
+        if not 0 <= since_s <= HISTORY_MAX_S:
             raise ValueError(f"since_s is {since_s}: give the seconds of history before now, such as 3600")
     if durable is not None:
         check_text(durable, "durable")

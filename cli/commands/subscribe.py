@@ -17,7 +17,7 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption, show_payload
-from dep2p.cli.framework.quantities import parse_seconds, time_option
+from dep2p.cli.framework.quantities import parse_history_seconds, time_option
 from dep2p.cli.framework.render import byte_count, headers_json, headers_text, payload
 from dep2p.errors.codes import EXIT_TIMEOUT
 from dep2p.errors.outside_text import file_name, printable
@@ -85,7 +85,11 @@ def subscribe(
     last: Annotated[bool, typer.Option("--last", help="Begin with the last captured message of each topic.")] = False,
     since: Annotated[
         str | None,
-        typer.Option("--since", help="Begin with the messages captured within this time, like 1h.", metavar="TIME"),
+        typer.Option(
+            "--since",
+            help="Begin with the messages captured within this time, like 1h, or inf for all.",
+            metavar="TIME",
+        ),
     ] = None,
     durable: Annotated[
         str | None,
@@ -108,7 +112,7 @@ def subscribe(
     policy = _POLICIES.get(on_full.replace("_", "-"))
     if policy is None:
         raise CliError(f"--on-full {on_full!r} is not one of {', '.join(_POLICIES)}", "D1001")
-    since_s = None if since is None else parse_seconds(since, "--since")
+    since_s = None if since is None else parse_history_seconds(since, "--since")
     from dep2p.gossipsub.topic_types import HistoryOptions, catch_up_of
 
     history = HistoryOptions(

@@ -4,7 +4,7 @@ import math
 
 import typer
 
-from dep2p.base.text.quantities import bytes_of, seconds_of
+from dep2p.base.text.quantities import HISTORY_MAX_S, bytes_of, seconds_of
 from dep2p.cli.framework.errors import CliError
 
 
@@ -14,6 +14,16 @@ def parse_seconds(text: str, option: str) -> float:
     if seconds is None or seconds > 10 * 365 * 86_400:
         raise CliError(f"{option} {text!r} is not a time: write it like 30, 500ms, 10m, 2h or 7d", "D1001")
     return seconds
+
+
+def parse_history_seconds(text: str, option: str) -> float:
+    """Do as `parse_seconds`, and take ``inf`` as the longest time of history."""
+    if text.strip().lower() in ("inf", "infinity", "forever"):
+        return HISTORY_MAX_S
+    try:
+        return parse_seconds(text, option)
+    except CliError as error:
+        raise CliError(f"{error}, or inf for no limit", "D1001") from None
 
 
 def parse_bytes(text: str, option: str) -> int:

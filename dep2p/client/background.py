@@ -14,7 +14,7 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
-from dep2p.client.signals import delay_termination, stop_signals
+from dep2p.base.system.signals import delay_termination, stop_signals
 
 _logger = logging.getLogger("dep2p.client")
 

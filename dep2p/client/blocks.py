@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 import anyio
 import anyio.lowlevel
 
+from dep2p.base.system.signals import is_interrupted
 from dep2p.client.background import runs_in_trio
 from dep2p.client.handler_tasks import is_shielded
-from dep2p.client.signals import is_interrupted
 from dep2p.errors.outside_text import one_line
 
 if TYPE_CHECKING:

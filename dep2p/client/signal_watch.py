@@ -12,7 +12,7 @@ from functools import cache
 from types import FrameType
 from typing import Final
 
-from dep2p.client import signals
+from dep2p.base.system import signals
 
 _Handler = Callable[[int, FrameType | None], object]
 _STOP_SIGNALS: Final = [each for each in signal.Signals if each.name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK")]

@@ -978,7 +978,7 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         It returns when the work in progress is done, or after ``limits.drain_timeout_s``. The node then accepts no new
         work. A second signal does not wait. See docs/howto/handlers.md.
         """
-        from dep2p.client.signals import stop_signals
+        from dep2p.base.system.signals import stop_signals
 
         token = trio.lowlevel.current_trio_token()
         with stop_signals(lambda: token.run_sync_soon(self._stopping.set)):

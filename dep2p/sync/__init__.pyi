@@ -100,7 +100,7 @@ __all__ = ['AccessDeniedError', 'AcknowledgementOptions', 'AlreadyRespondedError
     'TraceOptions', 'TraceRunningError', 'TraceState', 'WireError', 'add_handler_hook', 'code_of', 'create_outbox',
     'create_outbox_async', 'decode_body', 'encode_body', 'publish_in', 'publish_in_async', 'timeout']
 
-class FileStream(Protocol):
+class TransferStream(Protocol):
     @property
     def peer(self) -> PeerId: ...
     @property
@@ -110,7 +110,7 @@ class FileStream(Protocol):
     def send_eof(self) -> None: ...
     def aclose(self) -> None: ...
 
-StreamT = TypeVar("StreamT", bound=FileStream)
+StreamT = TypeVar("StreamT", bound=TransferStream)
 
 class AnyReceipt(Protocol):
     @property

@@ -12,12 +12,12 @@ from types import SimpleNamespace
 from typing import Any, Final, Self, cast
 
 from dep2p.base.aliases.hooks import has_old_names
+from dep2p.base.system.signals import match_termination_handler, stop_signals
 from dep2p.client.background import DRAIN_TIMEOUT_S, Background
 from dep2p.client.client import Client as AsyncClient
 from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
 from dep2p.client.opening import target_of, transport_for
 from dep2p.client.reconnection.outages import reconnect_bounds
-from dep2p.client.signals import match_termination_handler, stop_signals
 from dep2p.config.target import DaemonTarget, TargetArguments
 from dep2p.errors import Dep2pError
 from dep2p.sync.greenlets import check_node_can_run

@@ -11,9 +11,9 @@ from typing import Final, Self
 
 import anyio
 
+from dep2p.base.system.signals import catch_termination
 from dep2p.client.link.blocking_shell import SIGNAL_CHECK_S
 from dep2p.client.publish_buffer import Options, PublishBuffer
-from dep2p.client.signals import catch_termination
 from dep2p.sync.loop_thread import LoopThread
 from dep2p.sync.waits import HANDLER_RUN, LoopCall
 

@@ -84,6 +84,8 @@ class QueueSummary(AdminReply, frozen=True, kw_only=True):
     """Counters since the broker loaded the queue: published, expired, and so on."""
     away: tuple[Whole, ...] = ()
     """The partitions of a distributed queue that are missing from these numbers because their shards did not answer."""
+    capture: str = ""
+    """The topic or pattern that the queue captures. A broker before 0.8.0 leaves it empty."""
 
 
 class QueueList(AdminReply, frozen=True, kw_only=True):
@@ -177,6 +179,9 @@ class QueueInfo(QueueSummary, frozen=True, kw_only=True):
     history_fits_s: float | None = None
     """For a capture in SQLite: the seconds of history that its disk and its bounds have room for, at the rate of the
     last hour. None if nothing has arrived in that time, or since its node started."""
+    history_since_s: float | None = None
+    """For a capture: when its oldest message was first stored by any copy, in Unix seconds. None while it is empty,
+    and just after a start. A restarted copy that fetched old messages late may report a later time."""
     name_owner: str = ""
     """Only in the reply to a node's own program that creates the queue: another member that claims its name."""
     unindexed: Whole = 0

@@ -4,11 +4,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Final, TypedDict, cast
 
+from dep2p.base.text.quantities import finite_history_s
 from dep2p.protocols.queues.names import LOGICAL_PARTITIONS
 from dep2p.types import Headers
 
 ORDERS: Final = ("strict", "best_effort")
 COMPRESSIONS: Final = ("auto", "none", "zstd", "zlib")
+HISTORY_TIMES: Final = ("retention_s", "ttl_s")
+"""The options that take ``math.inf``."""
 _LEASE_MIN_S: Final = 0.5
 _LEASE_MAX_S: Final = 3_600.0
 
@@ -44,7 +47,7 @@ class QueueOptions:
     """Like ``items_max``, but in bytes of message bodies."""
     retention_s: float = 0.0
     """How long finished messages are retained, for seeks and new channels. If all three retention options are 0, none
-    are retained; otherwise the first limit that is reached removes them."""
+    are retained; otherwise the first limit that is reached removes them. ``math.inf`` sets no time limit."""
     retention_items: int = 0
     """The maximum number of finished messages to retain; the newest are kept. 0: ``items_max``, if another retention
     option is set."""
@@ -82,6 +85,8 @@ class QueueOptions:
     """Whether the queue keeps only the last message of each captured topic. By default that message is kept forever."""
 
     def __post_init__(self) -> None:
+        for name in HISTORY_TIMES:
+            object.__setattr__(self, name, finite_history_s(getattr(self, name)))
         for each in fields(self):
             value = getattr(self, each.name)
             if isinstance(value, int | float) and not isinstance(value, bool) and not value >= 0:

@@ -85,6 +85,16 @@ async def test_each_kind_of_handler_is_replaced_and_leaves_the_other_kinds_alone
 
 
 @covers(Node="on_message")
+async def test_a_replaced_topic_handler_leaves_no_backlog_for_its_successors(program, me, peer):
+    seen = []
+    for count in (1, 2, 3, 4):
+        await declare(program, "message", "cell", noting(seen, count), replace=True)
+        await (await peer.publish_reliably("cell", str(count), critical_peers=[me])).wait()
+        await until(lambda: len(seen), count.__le__)
+    assert seen == [(1, b"1"), (2, b"2"), (3, b"3"), (4, b"4")]
+
+
+@covers(Node="on_message")
 async def test_a_durable_handler_continues_where_the_one_with_its_name_stopped(program):
     seen, other = [], []
     await (await program.queues.of()).create("edits", {"capture": "edits.>"})

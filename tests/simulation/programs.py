@@ -177,7 +177,7 @@ async def _ended_by_signal(subscription):
         try:
             yield subscription
         finally:
-            with patch("dep2p.client.signals.is_terminating", lambda: True):
+            with patch("dep2p.base.system.signals.is_terminating", lambda: True):
                 subscription._guess.check_signals()
 
 

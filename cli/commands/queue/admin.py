@@ -14,6 +14,7 @@ from dep2p.cli.commands.queue.backup import register_backup
 from dep2p.cli.commands.queue.consume import consume
 from dep2p.cli.commands.queue.dlq import register_dead_letters
 from dep2p.cli.commands.queue.durables import register_durables
+from dep2p.cli.commands.queue.history import QueueHistory, deletion_question, history_lines, history_of
 from dep2p.cli.commands.queue.land import register_land
 from dep2p.cli.commands.queue.limits import register_limits
 from dep2p.cli.commands.queue.next_door import place_text, queues_next_door, way_to
@@ -45,10 +46,10 @@ from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import name_or_id
 from dep2p.cli.framework.progress import Progress
-from dep2p.cli.framework.quantities import parse_bytes, parse_seconds
-from dep2p.cli.framework.render import byte_count, duration, table
+from dep2p.cli.framework.quantities import parse_bytes, parse_history_seconds, parse_seconds
+from dep2p.cli.framework.render import byte_count, table
 from dep2p.cli.framework.usage import group_by_task
-from dep2p.errors import AccessDeniedError
+from dep2p.errors import AccessDeniedError, Dep2pError
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
@@ -106,7 +107,9 @@ def create(
     ] = None,
     retain: Annotated[
         str | None,
-        typer.Option("--retain", help="Keep finished messages for this long; see `queue retain`.", metavar="TIME"),
+        typer.Option(
+            "--retain", help="Keep finished messages for this long, like 7d or inf; see `queue retain`.", metavar="TIME"
+        ),
     ] = None,
     capture: Annotated[
         str | None,
@@ -184,13 +187,13 @@ def create(
     if msg_timeout is not None:
         options["msg_timeout_s"] = parse_seconds(msg_timeout, "--msg-timeout")
     if ttl is not None:
-        options["ttl_s"] = parse_seconds(ttl, "--ttl")
+        options["ttl_s"] = parse_history_seconds(ttl, "--ttl")
     if max_messages is not None:
         options["items_max"] = max_messages
     if max_bytes is not None:
         options["bytes_max"] = parse_bytes(max_bytes, "--max-bytes")
     if retain is not None:
-        options["retention_s"] = parse_seconds(retain, "--retain")
+        options["retention_s"] = parse_history_seconds(retain, "--retain")
     options |= _capture_options(run, capture, last_only)
     if dedup_window is not None:
         options["dedup_window_s"] = parse_seconds(dedup_window, "--dedup-window")
@@ -261,6 +264,7 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
     if not queues and not others:
         _say_where_queues_are(run, at, is_empty=True)
     if queues:
+        kept_heads = ["KEPT", "KEPT SIZE"] if any(each.kept or each.capture for each in queues) else []
         rows = [
             [
                 printable(each.name),
@@ -270,19 +274,33 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
                     f"{number:,}"
                     for number in (each.in_flight, each.deferred, each.dead, each.channel_count, each.consumers)
                 ),
+                *((f"{each.kept:,}", byte_count(each.kept_bytes)) if kept_heads else ()),
                 ", ".join(filter(None, ("paused" if each.is_paused else "", claims.get(each.name)))),
             ]
             for each in queues
         ]
-        heads = ["QUEUE", "MESSAGES", "SIZE", "IN FLIGHT", "DEFERRED", "DEAD", "CHANNELS", "CONSUMERS", ""]
-        run.print(table(heads, rows, right=[1, 2, 3, 4, 5, 6, 7]))
+        heads = ["QUEUE", "MESSAGES", "SIZE", "IN FLIGHT", "DEFERRED", "DEAD", "CHANNELS", "CONSUMERS", *kept_heads, ""]
+        run.print(table(heads, rows, right=range(1, len(heads) - 1)))
         for each in queues:
             _warn_of_missing_partitions(run, each)
+        _show_captures(run, at, [each.name for each in queues if each.capture])
     if others:
         hosts = [[printable(each.name), name_or_id(each.host), _state_of(each)] for each in others]
         run.print(("\n" if queues else "") + table(["QUEUE", "HOST", "STATE"], hosts))
     if at.realm is None and queues:
         _say_where_queues_are(run, at, is_empty=False)
+
+
+def _show_captures(run: Invocation, at: QueueTarget, names: list[str]) -> None:
+    async def body(client: "Client") -> list[QueueHistory]:
+        queues, found = await at.queues(client), list[QueueHistory]()
+        for name in names:
+            with contextlib.suppress(Dep2pError):  # it was deleted meanwhile, or the caller may only list it
+                found.append(await history_of(queues, name))
+        return found
+
+    for history in run.with_calls(body) if names else ():
+        run.print("\n  ".join([f"\n{printable(history.info.name)}", *history_lines(history)]))
 
 
 def _state_of(queue: "HostedQueue") -> str:
@@ -312,10 +330,12 @@ def _warn_of_missing_partitions(run: Invocation, queue: "QueueSummary") -> None:
 def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     """Show a queue: options, channels, consumers."""
 
-    async def body(client: "Client") -> "QueueInfo":
-        return await (await at.queues(client)).info(queue)
+    async def body(client: "Client") -> QueueHistory:
+        queues = await at.queues(client)
+        return QueueHistory(await queues.info(queue), []) if run.json else await history_of(queues, queue)
 
-    found = run.with_calls(body)
+    history = run.with_calls(body)
+    found = history.info
     if run.json:
         run.emit(reply_fields(found))
         return
@@ -326,23 +346,8 @@ def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
         f"options     {_options(found.options)}\n"
         f"access      {_access(found.access)}"
     )
-    if found.history_fits_s is not None:
-        run.print(f"history     {found.history_fits_s / 86_400:,.1f} days fit at the present rate")
-    if found.unindexed:
-        run.print(f"index       being built; {found.unindexed:,} messages left")
-    for copy in found.copies:
-        aligned = "not caught up yet" if copy.aligned_age_s is None else f"caught up {copy.aligned_age_s:,.0f} s ago"
-        is_counted = copy.behind or copy.aligned_age_s is not None  # a 0 would pass for a complete copy
-        missing = f"{copy.behind:,} messages to fetch" if is_counted else ""
-        state = "; ".join(filter(None, (missing, aligned, copy.problem)))
-        run.print(printable(f"other copy  {name_or_id(copy.node)}: {state}"))
-    for reader in found.readers:
-        state = f"{reader.lag:,} messages behind"
-        if reader.is_stopped:
-            state += f", no progress for {duration(reader.stalled_s)}"
-        if reader.is_overtaken:
-            state = f"messages were removed before it read them; {state}"
-        run.print(printable(f"job         {reader.name}: {state}"))
+    for line in history_lines(history):
+        run.print(line)
     _warn_of_missing_partitions(run, found)
     if not found.channels and found.options.capture:
         run.say("a capture needs no channel: `dep2p queue browse QUEUE` shows its messages without holding them")
@@ -499,7 +504,15 @@ def remove(
     at: QueueTarget,
 ) -> None:
     """Delete a queue and everything in it."""
-    ask(run, f"delete {_named(queue, None)} with all messages and dead letters?", yes=yes)
+
+    async def describe(client: "Client") -> QueueHistory:
+        return await history_of(await at.queues_to_delete_from(client), queue)
+
+    if not yes:
+        question = f"delete {_named(queue, None)} with all messages and dead letters?"
+        with contextlib.suppress(Dep2pError):  # a queue that cannot be read can still be deleted
+            question = deletion_question(run.with_calls(describe))
+        ask(run, question, yes=False)
 
     async def body(client: "Client") -> "list[PendingDeletion]":
         return await (await at.queues_to_delete_from(client)).delete(queue, force=force)

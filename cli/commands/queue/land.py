@@ -14,7 +14,7 @@ from dep2p.base.loading.distributions import extra_advice
 from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, with_target
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
-from dep2p.cli.framework.quantities import parse_seconds, time_option
+from dep2p.cli.framework.quantities import parse_history_seconds, time_option
 from dep2p.cli.framework.resolve import resolve_peer
 from dep2p.errors import ConfigError, Dep2pError
 from dep2p.errors.outside_text import printable
@@ -79,7 +79,7 @@ def land(
     if since is None:
         source["startingOffsets"] = "earliest"
     else:
-        source["startingTimestamp"] = max(0, round(1_000 * (time.time() - parse_seconds(since, "--since"))))
+        source["startingTimestamp"] = max(0, round(1_000 * (time.time() - parse_history_seconds(since, "--since"))))
     with job_errors(), _landing_errors(place):
         parse_options(StreamReadOptions, source)  # before the JVM starts
         from dep2p.spark.landing import job

@@ -25,7 +25,7 @@ from dep2p.cli.commands.queue.options import (
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import PAYLOAD_BYTES_MAX
-from dep2p.cli.framework.quantities import parse_bytes, parse_seconds
+from dep2p.cli.framework.quantities import parse_bytes, parse_history_seconds, parse_seconds
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
@@ -62,7 +62,8 @@ def retain(
     run: Invocation,
     queue: QueueArgument,
     time_text: Annotated[
-        str, typer.Option("--time", help="How long to keep them after they are finished, like 7d.", metavar="TIME")
+        str,
+        typer.Option("--time", help="How long to keep them after they are finished, like 7d or inf.", metavar="TIME"),
     ] = "",
     max_messages: Annotated[
         int | None, typer.Option("--max-messages", help="Keep at most this many of the newest messages.", min=1)
@@ -75,7 +76,7 @@ def retain(
     at: QueueTarget,
 ) -> None:
     """Keep finished messages, so that channels can get them again. The given limits replace all earlier ones."""
-    seconds = parse_seconds(time_text, "--time") if time_text else 0.0
+    seconds = parse_history_seconds(time_text, "--time") if time_text else 0.0
     items, size = max_messages or 0, parse_bytes(max_bytes, "--max-bytes") if max_bytes else 0
     if off is bool(seconds or items or size):
         raise CliError("give at least one of --time, --max-messages and --max-bytes, or --off alone", "D1001")

@@ -16,6 +16,7 @@ from textual.widgets import DataTable, Footer, Input, Static, Tab, Tabs
 from dep2p.api.control.monitor import (
     AnyRow,
     BacklogRow,
+    CaptureRow,
     MonitorColumn,
     MonitorQuery,
     MonitorTable,
@@ -43,6 +44,8 @@ TABS: Final[tuple[TableName, ...]] = (
     "sessions",
     "streams",
     "channels",
+    "captures",
+    "readers",
     "settings",
     "realms",
     "invites",
@@ -54,9 +57,9 @@ TABS: Final[tuple[TableName, ...]] = (
 _ATTENTION_LINES: Final = 4
 _CELL_CHARS: Final = 120
 _COLOURS: Final = {
-    **dict.fromkeys(("up", "direct", "active", "attached", "connected", "mesh"), "green"),
+    **dict.fromkeys(("up", "direct", "active", "attached", "connected", "mesh", "capturing", "up to date"), "green"),
     **dict.fromkeys(("relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn"), "yellow"),
-    **dict.fromkeys(("down", "failed", "expired", "error", "critical", "fail"), "red"),
+    **dict.fromkeys(("down", "failed", "expired", "error", "critical", "fail", "missed messages"), "red"),
 }
 
 
@@ -204,8 +207,10 @@ class TopApp(App[None]):
         self.refresh_bindings()
 
     def on_data_table_row_selected(self) -> None:
-        if isinstance(row := self.selected, BacklogRow | TopicRow):
+        if isinstance(row := self.selected, BacklogRow | CaptureRow | TopicRow):
             table: TableName = "channels" if isinstance(row, BacklogRow) else "neighbours"
+            if isinstance(row, CaptureRow):
+                table = "readers"
             self._want(MonitorQuery(table=table, realm=row.realm, subject=row.name, limit=self.wanted.limit))
 
     def on_tabs_tab_activated(self) -> None:

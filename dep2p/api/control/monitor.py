@@ -18,7 +18,7 @@ ROWS_MAX: Final = 200
 TableName = Literal[
     "peers", "members", "topics", "neighbours", "services", "queues", "channels", "dead-letters", "sessions", "outbox",
     "failed", "streams", "events", "log", "settings", "realms", "invites", "removals", "mqtt", "mqtt-sites",
-    "health",
+    "health", "captures", "readers",
 ]  # fmt: skip
 AttentionKind = Literal[
     "draining", "store", "cut_off", "disk", "problem", "loop_blocked", "members_down", "limited_relay", "dead_letters",
@@ -200,6 +200,38 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     out_per_s: Annotated[float | None, _column("Done/s", "number")] = None
     consumers: Annotated[int | None, _column("Consumers", "count")] = None
     size_bytes: Annotated[int | None, _column("Size", "bytes")] = None
+    kept: Annotated[int | None, _column("Kept", "count")] = None
+    """Finished messages that are still stored, such as the history of a capture."""
+    kept_bytes: Annotated[int | None, _column("Kept size", "bytes")] = None
+
+
+class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
+    """The history of a capturing queue that this node hosts."""
+
+    name: Annotated[str, _column("Queue")]
+    realm: Annotated[str, _column("Realm")]
+    topics: Annotated[str, _column("Topics")]
+    stored: Annotated[int, _column("Stored", "count")]
+    stored_bytes: Annotated[int, _column("Size", "bytes")]
+    since_s: Annotated[float | None, _column("Since", "time")]
+    readers: Annotated[int, _column("Readers", "count")]
+    lag: Annotated[int | None, _column("Largest lag", "count")]
+    copies: Annotated[str, _column("Other copies")]
+
+
+class NamedReaderRow(MonitorRow, frozen=True, kw_only=True, tag="reader"):
+    """A durable name or a job that reads a queue of this node."""
+
+    name: Annotated[str, _column("Reader")]
+    queue: Annotated[str, _column("Queue")]
+    realm: Annotated[str, _column("Realm")]
+    kind: Annotated[str, _column("Kind")]
+    state: Annotated[str, _column("State", "state")]
+    lag: Annotated[int, _column("Lag", "count")]
+    topic: Annotated[str, _column("Topics")] = ""
+    peer: Annotated[str, _column("Member", "peer")] = ""
+    peer_name: str = ""
+    saved_s: Annotated[float | None, _column("Saved", "time")] = None
 
 
 class ChannelBacklogRow(MonitorRow, frozen=True, kw_only=True, tag="channel"):
@@ -311,7 +343,7 @@ class MqttSiteRow(PeerBoundRow, frozen=True, kw_only=True, tag="mqtt_site"):
 AnyRow = (
     PeerRow | MemberRow | TopicRow | NeighbourRow | ServiceRow | BacklogRow | ChannelBacklogRow | SessionRow
     | ReliableMessageRow | StreamRow | NodeEventRow | LogLineRow | SettingRow | RealmRow | InviteRow | RemovalRow
-    | MqttClientRow | MqttSiteRow | HealthRow
+    | MqttClientRow | MqttSiteRow | HealthRow | CaptureRow | NamedReaderRow
 )  # fmt: skip
 
 

@@ -1,8 +1,11 @@
 """Times and sizes as people write them, in flags and in the configuration."""
 
+import math
 import re
 from typing import Final
 
+HISTORY_MAX_S: Final = 1e11
+"""The longest time for which history is kept or read: about 3,000 years."""
 _NUMBER: Final = r"\+?(?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][-+]?\d+)?"
 _SECONDS: Final = {
     **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 0.001),
@@ -14,6 +17,11 @@ _SECONDS: Final = {
 }
 _CHARACTERS_MAX: Final = 64
 _BYTE_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+
+
+def finite_history_s(seconds: float) -> float:
+    """Take ``math.inf`` as the longest time of history, since JSON has no infinity."""
+    return HISTORY_MAX_S if seconds == math.inf else seconds
 
 
 def byte_count(count: float) -> str:

@@ -105,7 +105,7 @@ def json_object(raw: bytes, what: str, *, extra: int = 0) -> dict[str, object]:
 
 
 def _no_constant(text: str) -> NoReturn:
-    raise ValueError(f"{text} is not JSON")
+    raise ValueError(f"{text} is not JSON, so give a finite number")
 
 
 class CarriesPayload(Protocol):

@@ -23,6 +23,7 @@ _CHANNEL: Final = _QUEUE + "/channels/{channel}"
 READ_ONLY_ROUTES: Final = (
     "GET /v1/status",
     "GET /v1/queue-hosts",
+    "GET /v1/monitor",
     "GET /v1/monitor/events",
     f"GET {_QUEUE}",
     f"GET {_QUEUE}/stats",

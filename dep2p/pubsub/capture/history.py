@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.base.seams import entropy
+from dep2p.base.text.quantities import HISTORY_MAX_S
 from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import QueueNotFoundError, StoreError
 from dep2p.protocols.capture.condition import CaptureCondition
@@ -47,6 +48,7 @@ from dep2p.pubsub.capture.damage import LogDamage
 from dep2p.pubsub.capture.durable_lags import DurableLags
 from dep2p.pubsub.capture.durable_names import DurableNames
 from dep2p.pubsub.capture.envelope import captured_envelope, describe, first_stored_us, headers_in
+from dep2p.pubsub.capture.history_start import HistoryStart
 from dep2p.pubsub.capture.index_file import IndexFile, PageKind
 from dep2p.pubsub.capture.last_values import CapturedVersion, LastOfHistory, LastValues, StoredLastValues
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
@@ -117,6 +119,7 @@ class History:
         self.names: DurableNames = DurableNames(engine, queue, self.positions, self._id, self.copy)
         self.lags: DurableLags = DurableLags(queue, self.names, self._search, engine.wall_us)
         self._last = LastValues(CapturedVersion.is_earlier) if queue.options.capture_last else LastOfHistory()
+        self._start = HistoryStart(engine.inspector, queue)
         self._indexing = trio.Lock()
         self._replaced: deque[tuple[float, int, str]] = deque()
         self._loaded_until = self._log.visible
@@ -142,6 +145,7 @@ class History:
             self._recent.add(messages)
         else:
             self._recent = RecentMessages(log.visible)
+        self._start.stored(messages)
         if self.upkeep is not None:
             self.upkeep.stored(len(cached), sum([len(each.body) for each in messages]))
         self._stored.set()
@@ -157,6 +161,7 @@ class History:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow)
             nursery.start_soon(self.lags.run)
+            nursery.start_soon(self._start.run)
             if self.upkeep is not None:
                 nursery.start_soon(self.upkeep.run)
                 nursery.start_soon(self._keep_last_values)
@@ -188,7 +193,8 @@ class History:
         if age_s >= (queue.options.retention_s or math.inf):
             queue.retention.cut_by = ""
             return None
-        return ShortHistory(queue.name, cut_by, log.kept.items, age_s, queue.options.retention_s)
+        period_s = queue.options.retention_s if queue.options.retention_s < HISTORY_MAX_S else 0.0
+        return ShortHistory(queue.name, cut_by, log.kept.items, age_s, period_s)
 
     def condition(self) -> CaptureCondition:
         """Return what its operator may need to know."""

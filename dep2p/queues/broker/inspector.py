@@ -37,6 +37,7 @@ _LOOKED_AT_MAX: Final = 100_000
 
 class _Numbers(TypedDict):
     name: str
+    capture: str
     messages: int
     bytes: int
     kept: int
@@ -87,6 +88,7 @@ class QueueInspector:
             channels=channels,
             limits=queue.pace.limits,
             copies=copies,
+            history_since_s=queue.retention.since_s,
             history_fits_s=None if captures is None else captures.history_fits_s(name),
             unindexed=0 if captures is None else captures.unindexed(name),
             readers=reader_lags(queue, self._engine.wall_us()),
@@ -97,6 +99,7 @@ class QueueInspector:
         channels = list(queue.channels.values())
         return {
             "name": name,
+            "capture": queue.options.capture,
             "messages": queue.items,
             "bytes": queue.size_bytes,
             "kept": queue.kept_items,

@@ -82,6 +82,8 @@ class Retention:
         self._seen_us: dict[int, int] = {}
         """For each period whose end is in the future, since when that is known: its time counts from then."""
         self._is_swept = False
+        self.since_s: float | None = None
+        """For a capture: when its oldest message was first stored, in Unix seconds. The shell keeps it current."""
         self.cut_by: str = ""
         """The bound that has last removed messages before their time; empty if none has."""
         self.crowded_out: list[LogRange] = []

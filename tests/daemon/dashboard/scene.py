@@ -5,6 +5,7 @@ ann is the admin, and each member claims her name in a field.
 """
 
 import itertools
+import math
 import signal
 import tempfile
 import time
@@ -180,6 +181,17 @@ async def _traffic(ann: Client, bob: Client, carol: Client) -> None:
         await anyio.sleep(0.5)
 
 
+async def _capture_orders(ann: Client, bob: Client) -> None:
+    """Store 37 messages in two copies, with a named reader that has handled the first seven."""
+    for client in (ann, bob):
+        await client.queues.of().create("sales", {"capture": "shop.>", "retention_s": math.inf})
+    for number in range(37):
+        await (await ann.publish_reliably("shop.placed", number)).wait()
+    async with ann.subscribe("shop.>", durable="audit") as messages:
+        for _ in range(7):
+            await anext(messages)
+
+
 async def _programs(scene: Scene, *, task_status: TaskStatus[None]) -> None:
     async with (
         Client.open(scene.ann.socket) as ann,
@@ -198,6 +210,7 @@ async def _programs(scene: Scene, *, task_status: TaskStatus[None]) -> None:
         await reject_some(ann, "mail", ["550 mailbox unavailable", "timeout after 30 s", scene.markup])
         await (await ann.queues.create("invoices")).publish_many([b"invoice"] * 1_284)
         await ann.queues.create("thumbnails")
+        await _capture_orders(ann, bob)
         for ttl_s in (0.1, 3_600):
             scene.ann.post(
                 "/v1/deliveries", {"peer": scene.ids["dave"], "name": "orders", "data": "e30=", "ttl_s": ttl_s}

@@ -43,6 +43,7 @@ PAGES = {
     "live-topics": "celsius",
     "queues": "1,284",
     "queue?realm=&name=thumbnails": "99th percentile",
+    "queue?name=sales&realm=team": "audit",
     "dead-letters": "mail",
     "letters?realm=&name=mail&channel=workers": MARKUP,
     "services": "greet",
@@ -426,3 +427,18 @@ def test_mqtt_clients_and_their_topics_are_shown_in_mqtts_spelling(browser: Brow
             assert not findings(page, "overview-with-mqtt")
             page.get_by_role("navigation").get_by_role("link", name="Topics", exact=True).click()
             expect(page.get_by_text("(MQTT: v1.0/+/temp)")).to_be_visible()
+
+
+def test_a_capture_shows_its_history_and_what_deleting_it_would_lose(scene: Scene, page: Page) -> None:
+    show(page, "queues", "capturing")
+    expect(page.get_by_role("row").filter(has_text="capturing")).to_contain_text("37")
+    page.screenshot(path=PICTURES / "captures.png")
+    show(page, "queue?realm=team&name=sales", "37 messages")
+    expect(page.locator(".page")).to_contain_text("no time limit")
+    expect(page.get_by_role("table", name="Named readers").locator("[data-title=Lag]")).to_have_text("30")
+    expect(page.get_by_role("table", name="Other copies")).to_contain_text(scene.ids["bob"][-6:])
+    expect(page.locator(".page")).to_contain_text(re.compile(r"Since\d"))
+    assert not findings(page, "capture")
+    click(page, "Delete the queue")
+    expect(page.get_by_role("dialog")).to_contain_text(re.compile(r"37 messages .* since .*audit.*The copies on"))
+    click(page, "Cancel")

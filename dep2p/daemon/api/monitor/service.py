@@ -257,9 +257,11 @@ class NodeMonitor:
             return kept
 
     async def _page(self, table: TableName, query: MonitorQuery) -> MonitorTable:
-        if (query.subject and table not in _SUBJECT_SERIES) or (table == "neighbours" and not query.subject):
+        if (query.subject and table not in (*_SUBJECT_SERIES, "readers")) or (
+            table == "neighbours" and not query.subject
+        ):
             raise wrong_field(
-                "subject", "must name a topic for the table neighbours, or a queue for the table channels"
+                "subject", "must name a topic for the table neighbours, or a queue for the table channels or readers"
             )
         read = await (self._rows(table, query.realm or "", query.subject) if query.subject else self._rows(table))
         columns, sort = columns_of(TABLES[table].row), query.sort or TABLES[table].sort

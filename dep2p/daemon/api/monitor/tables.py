@@ -13,6 +13,7 @@ from dep2p.api.control.mqtt import filters_text
 from dep2p.config.loader import KEYS
 from dep2p.config.values import as_toml
 from dep2p.daemon.api.context import Control
+from dep2p.daemon.api.monitor.capture_rows import capture_row, reader_rows
 from dep2p.daemon.api.monitor.member_health import health_rows
 from dep2p.daemon.api.monitor.readings import CountRates, fields_text
 from dep2p.daemon.api.whole_outbox import outbox_listing
@@ -272,11 +273,12 @@ def _queues(at: TableReading) -> Iterator[AnyRow]:
             finished += channel.counts.get("finished", 0)
             consumers += len(channel.consumers)
             is_paused |= channel.is_paused
+        state = _state(is_paused=is_paused, is_unattended=is_unattended, consumers=consumers)
         yield rows.BacklogRow(
             key=key,
             name=queue.name,
             realm=realm,
-            state=_state(is_paused=is_paused, is_unattended=is_unattended, consumers=consumers),
+            state="capturing" if state == "idle" and queue.options.capture else state,
             waiting=waiting,
             in_flight=in_flight,
             deferred=deferred,
@@ -286,7 +288,20 @@ def _queues(at: TableReading) -> Iterator[AnyRow]:
             out_per_s=at.rates.per_s(("queue out", key), finished, at.now) if finished else 0.0,
             consumers=consumers,
             size_bytes=queue.size_bytes,
+            kept=queue.kept_items,
+            kept_bytes=queue.kept_bytes,
         )
+
+
+def _captures(at: TableReading) -> Iterator[AnyRow]:
+    found = [(realm, queue) for realm, queue in _kept_queues(at.control) if queue.is_loaded and queue.options.capture]
+    yield from [capture_row(at.control, realm, queue, at.names) for realm, queue in found]
+
+
+def _readers(at: TableReading) -> Iterator[AnyRow]:
+    for realm, queue in _kept_queues(at.control):
+        if queue.is_loaded and (not at.subject or (realm, queue.name) == (at.realm, at.subject)):
+            yield from reader_rows(at.control, realm, queue, at.names)
 
 
 def _channel(at: TableReading, realm: str, queue: "Queue", channel: "Channel") -> AnyRow:
@@ -498,6 +513,8 @@ TABLES: Final[dict[TableName, TableSource]] = {
     "neighbours": TableSource(rows.NeighbourRow, _neighbours, "-link"),
     "services": TableSource(rows.ServiceRow, _services, "name"),
     "queues": TableSource(rows.BacklogRow, _queues, "-waiting"),
+    "captures": TableSource(rows.CaptureRow, _captures, "name"),
+    "readers": TableSource(rows.NamedReaderRow, _readers, "-lag"),
     "channels": TableSource(rows.ChannelBacklogRow, _channels, "name"),
     "dead-letters": TableSource(rows.ChannelBacklogRow, _dead_letters, "-dead"),
     "sessions": TableSource(rows.SessionRow, _sessions, ""),

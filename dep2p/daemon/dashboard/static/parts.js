@@ -4,9 +4,12 @@ import { html } from "./preact.js";
 
 const TONES = new Map(
   Object.entries({
-    good: ["up", "direct", "active", "attached", "connected", "mesh", "ok", "public", "live", "open", "arrived"],
+    good: [
+      ...["up", "direct", "active", "attached", "connected", "mesh", "ok", "public", "live", "open", "arrived"],
+      ...["capturing", "up to date"],
+    ],
     warn: ["relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn", "draining", "stopping"],
-    bad: ["down", "failed", "expired", "error", "critical", "fail", "none", "offline", "removed"],
+    bad: ["down", "failed", "expired", "error", "critical", "fail", "none", "offline", "removed", "missed messages"],
   }).flatMap(([tone, words]) => words.map((word) => [word, tone])),
 );
 

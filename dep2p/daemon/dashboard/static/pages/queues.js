@@ -7,6 +7,7 @@ import { Plot } from "../plot.js";
 import { html, useState } from "../preact.js";
 import { href } from "../route.js";
 import { column, LiveTable, Table } from "../table.js";
+import { Capture, lossText, useReaders } from "./capture.js";
 
 /** The query that names a queue's place. The queues of this machine have no parameter: an empty one is the only realm. */
 export const place = (realm) => ({ realm: realm || null });
@@ -101,10 +102,11 @@ const OLDEST = [
   column("body", "Payload"),
 ];
 
-function Oldest({ name, realm }) {
+function Oldest({ name, realm, kept }) {
   const [rows, setRows] = useState(null);
   const look = async () =>
     setRows((await call("GET", path`v1/queues/${name}/messages`, { query: place(realm) })).messages);
+  const none = kept ? "No message is waiting. `dep2p queue browse` shows the history." : "The queue is empty.";
   const tools = html`<a class="button" href=${href("send", { realm, queue: name })}>Put</a
     ><${Action} label="Peek" run=${look} />`;
   return html`<${Card} title="Oldest messages" tools=${tools}>
@@ -113,7 +115,7 @@ function Oldest({ name, realm }) {
       columns=${OLDEST}
       rows=${rows ?? []}
       cells=${{ body: (row) => html`<${Payload} data=${row.body} />` }}
-      empty=${rows ? "The queue is empty." : "A peek shows ten messages without consuming them."}
+      empty=${rows ? none : "A peek shows ten messages without consuming them."}
     />
   <//>`;
 }
@@ -148,6 +150,8 @@ function Queue({ view, params: { name, realm = "" } }) {
     () => call("GET", path`v1/queues/${name}`, { query: place(realm) }),
     [view.time_s],
   );
+  const readers = useReaders(name, realm, view.time_s);
+  const isCapture = Boolean(info?.options.capture);
   const [label, verb] = info?.is_paused ? ["Resume", "resume"] : ["Pause", "pause"];
   const toggle = () =>
     post(path`v1/queues/${name}/${verb}`, { all_channels: true }, place(realm)).then(() => `${label}d ${name}.`);
@@ -157,7 +161,7 @@ function Queue({ view, params: { name, realm = "" } }) {
   }
   const ask = info && {
     title: `Delete ${name}?`,
-    text: `This also deletes its channels, which currently have ${counted(info.messages, "message")} and ${counted(info.dead, "dead letter")}. This cannot be undone.`,
+    text: lossText(info, readers.data),
     typed: name,
   };
   const settings = Object.entries({ ...info?.options, ...info?.access }).map(([key, value]) => [
@@ -165,6 +169,7 @@ function Queue({ view, params: { name, realm = "" } }) {
     html`<code>${plain(JSON.stringify(value))}</code>`,
   ]);
   return html`<${Failure} problem=${problem} />
+    ${isCapture && html`<${Capture} info=${info} readers=${readers} />`}
     <div class="columns">
       <${Plot}
         title="Depth"
@@ -180,10 +185,10 @@ function Queue({ view, params: { name, realm = "" } }) {
       cells=${{ dead: deadLink }}
       actions=${(row) => channelActions(row, info?.is_paused)}
       tools=${html`<${Action} label="${label} the queue" run=${toggle} />`}
-      empty="No channel yet: the first consumer creates one."
+      empty=${isCapture ? "A capture needs no channel." : "No channel yet: the first consumer creates one."}
     />
     <${Delays} name=${name} realm=${realm} time_s=${view.time_s} />
-    ${mayAct() && html`<${Oldest} name=${name} realm=${realm} />`}
+    ${mayAct() && html`<${Oldest} name=${name} realm=${realm} kept=${info?.kept} />`}
     ${
       info &&
       html`<${Card}

@@ -1,4 +1,4 @@
-"""SIGINT and SIGTERM, for all clients of a process. Python handles signals only in the main thread, so in any other
+"""SIGINT and SIGTERM, for a whole process. Python handles signals only in the main thread, so in any other
 thread these functions install nothing. Their callbacks run inside a signal handler, and may only wake a loop."""
 
 import _thread
@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final
 
-from dep2p.client import sigterm_watch
+from dep2p.base.system import sigterm_watch
 
 _SignalHandler = Callable[[int, FrameType | None], object] | int | None
 _RUNTIME_MODULES: Final = ("_signal", "asyncio.runners", "trio.", __name__)

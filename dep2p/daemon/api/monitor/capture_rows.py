@@ -1,0 +1,70 @@
+"""The rows of the tables ``captures`` and ``readers``."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from dep2p.api.control.monitor import CaptureRow, NamedReaderRow
+from dep2p.daemon.api.context import Control
+
+if TYPE_CHECKING:
+    from dep2p.protocols.queues.queue import Queue
+
+
+def capture_row(control: Control, realm: str, queue: "Queue", names: Mapping[str, str]) -> CaptureRow:
+    """Describe the history of a loaded capture. ``names`` has the names of members, by peer id."""
+    copies = control.node.services(queue.namespace).captures.copies_of(queue.name)
+    readers = reader_rows(control, realm, queue, names)
+    return CaptureRow(
+        key=f"{realm}/{queue.name}",
+        name=queue.name,
+        realm=realm,
+        topics=queue.options.capture,
+        stored=queue.items + queue.kept_items,
+        stored_bytes=queue.size_bytes + queue.kept_bytes,
+        since_s=queue.retention.since_s,
+        copies=", ".join(f"{names.get(each.node, '')} …{each.node[-6:]}".lstrip() for each in copies),
+        readers=len(readers),
+        lag=max((each.lag for each in readers), default=None),
+    )
+
+
+def reader_rows(control: Control, realm: str, queue: "Queue", names: Mapping[str, str]) -> list[NamedReaderRow]:
+    """List the durable names of a loaded queue, and the jobs that read it by offset."""
+    from dep2p.protocols.queues.read_marks import reader_lags
+
+    engine = control.node.queue_store.engine
+    assert engine is not None
+    lags = control.node.services(queue.namespace).captures.durable_lags() if queue.options.capture else []
+    durables = [
+        NamedReaderRow(
+            key=f"{realm}/{queue.name}/durable/{each.id}",
+            name=each.name,
+            queue=queue.name,
+            realm=realm,
+            kind="durable name",
+            state=_state(each.lag, is_overtaken=each.is_overtaken),
+            lag=each.lag,
+            topic=each.topic,
+            peer=each.member,
+            peer_name=names.get(each.member, ""),
+            saved_s=each.saved_s,
+        )
+        for each in (lag.info for lag in lags if lag.queue == queue.name)
+    ]
+    jobs = [
+        NamedReaderRow(
+            key=f"{realm}/{queue.name}/job/{each.name}",
+            name=each.name,
+            queue=queue.name,
+            realm=realm,
+            kind="job",
+            state=_state(each.lag, is_overtaken=each.is_overtaken),
+            lag=each.lag,
+        )
+        for each in reader_lags(queue, engine.wall_us())
+    ]
+    return durables + jobs
+
+
+def _state(lag: int, *, is_overtaken: bool) -> str:
+    return "missed messages" if is_overtaken else "behind" if lag else "up to date"
