@@ -4,10 +4,12 @@ import asyncio
 import re
 import signal
 import sqlite3
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+import tempfile
+from contextlib import AsyncExitStack, asynccontextmanager, chdir, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
+import anyio
 import pytest
 
 import dep2p
@@ -339,3 +341,30 @@ async def test_the_three_ways(ann, _bob):
         assert await printed.receive() == ("tea costs 250",)
     async with running("which-way", "publish_reliably", client=ann) as printed:
         assert await printed.receive() == ("order 17",)
+
+
+@with_clients
+async def test_equal_peers_each_read_everything(ann, bob):
+    async with running("equal-peers", "since_s", client=ann) as printed:
+        assert await printed.receive() == (b"buy milk",)
+        await until(bob.queues.hosts)
+        for client in (ann, bob):
+            async with running("equal-peers", "durable", client=client) as saved:
+                assert await saved.receive() == (b"buy milk",)
+
+
+@with_clients
+async def test_the_cell_of_a_handler_runs_twice(ann, _bob):
+    for _ in range(2):
+        await run("handlers", "replace=True", client=ann)
+    assert await ann.request(await ann.peer_id(), "greet", "bob") == b"hello bob"
+
+
+@with_clients
+async def test_a_program_sends_a_file(ann, bob):
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        await anyio.Path("video.mkv").write_bytes(b"frames")
+        peer = await bob.peer_id()
+        async with running("files", "receive_files", client=bob) as printed:
+            await until(lambda: run("files", "send_file", client=ann, peer=peer))
+            assert await printed.receive() == (Path("inbox/video.mkv"), await ann.peer_id())
