@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from dep2p.client import signals
+from dep2p.base.system import signals
 from dep2p.client.seat_guess import SeatGuess
 
 
