@@ -152,6 +152,9 @@ class Position(Struct):
     chains: ReadChains = field(default_factory=ReadChains)
     read_elsewhere: dict[int, tuple[int, int]] = {}
     """By the run of another log: two numbers between which it has only messages that were passed in a copy of it."""
+    fruitless_runs: int = 0
+    """How many subscriptions in a row, with a running one, have finished no message although one was waiting. A
+    subscription counts itself when it starts, since it may crash before it can save again."""
 
     def __post_init__(self) -> None:
         if self.marks and not (self.runs or self.fingerprint):

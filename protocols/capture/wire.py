@@ -104,6 +104,8 @@ class Opened(Struct, frozen=True):
     now_us: Number = 0
     run_ends: dict[Number, Number] = {}
     """The last number that the log has kept of each of its latest runs."""
+    other_topics: list[str] = []
+    """For a durable name without a position: some other topics or patterns for which its owner has that name."""
 
 
 class ReadLog(HistoryRequest, frozen=True, kw_only=True, tag="read"):

@@ -166,6 +166,11 @@ class Channel:
         state = position.states[seq] = StateRow(self.id, position.log.id, seq, attempts, due_us, history)
         self._touch(position).states_set.append(state)
 
+    def most_attempts(self, sample: int = 256) -> int:
+        """Return the most deliveries of an unfinished message, among each partition's ``sample`` longest pending."""
+        oldest = (itertools.islice(each.states.values(), sample) for each in self._positions.values())
+        return max((state.attempts for state in itertools.chain(*oldest)), default=0)
+
     def take_change(self, partition: int) -> CursorChange | None:
         """Return the changes to commit that were not taken before."""
         position = self._positions.get(partition)

@@ -632,6 +632,8 @@ class ConfirmLine(Reply, frozen=True, kw_only=True):
     confirm: str
     gaps: int | UnsetType = UNSET
     """How many gaps of reliable messages have come before this line, if any."""
+    warning: str | UnsetType = UNSET
+    """In the first line: a text for the program's log, such as that its durable name starts over."""
 
 
 class DeliveryReceipt(Reply, frozen=True, kw_only=True):

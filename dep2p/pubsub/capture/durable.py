@@ -99,6 +99,7 @@ class Durable:
 
     def claim(self, own: PeerId) -> None:
         """Note this member as the name's holder. The one before may be offline, and then gets no error."""
+        self._position.fruitless_runs += 1
         before, self._position.holder = self._position.holder, own
         if before and before != own:
             _logger.warning(
@@ -108,6 +109,18 @@ class Durable:
                 self._topic,
                 one_line(before[:80]),
             )
+
+    @property
+    def fruitless_runs(self) -> int:
+        """See `Position.fruitless_runs`."""
+        return self._position.fruitless_runs
+
+    def note_idle(self) -> None:
+        """Stop counting the run as fruitless, if no message waits for its program."""
+        if self._position.fruitless_runs and not self._steps:
+            self._position.fruitless_runs = 0
+            self._count += 1
+            self._changed.set()
 
     def saved(self) -> SavedPosition:
         """Return the position as it is now."""
@@ -172,6 +185,8 @@ class Durable:
                 end += 1
             if ids and end == start:
                 break
+            if ids:
+                self._position.fruitless_runs = 0
             self._handled.difference_update(ids[start:end])
             self._position.take(step.step(start, end) if isinstance(step, StepRun) else step)
             self._count += end - start or 1

@@ -17,6 +17,7 @@ from dep2p.protocols.queues.aging.retention import DISK, kept_bounds
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.operations.durables import DurableInfo
 from dep2p.protocols.queues.queue import Queue
+from dep2p.pubsub.capture.crash_loops import RUNS_MIN, CrashLoop
 from dep2p.pubsub.capture.durable_names import DurableNames, NameBacklog
 from dep2p.pubsub.capture.envelope import captured_envelope, describe
 
@@ -60,7 +61,7 @@ class DurableLags:
         self._names = names
         self._search = search
         self._wall_us = wall_us
-        self._counted: list[tuple[DurableInfo, _Unread | None]] = []
+        self._counted: list[tuple[NameBacklog, _Unread | None]] = []
         self._counted_us = 0
 
     async def run(self) -> None:
@@ -81,7 +82,7 @@ class DurableLags:
 
     async def _count(self) -> None:
         began_us = self._wall_us()
-        self._counted = [(each.info, await self._oldest(each)) for each in await self._names.backlogs()]
+        self._counted = [(each, await self._oldest(each)) for each in await self._names.backlogs()]
         self._counted_us = began_us
 
     async def _oldest(self, backlog: NameBacklog) -> _Unread | None:
@@ -101,7 +102,12 @@ class DurableLags:
 
     def latest(self) -> list[DurableLag]:
         """Return the lags as of the last count."""
-        return [self._lag(info, oldest) for info, oldest in self._counted]
+        return [self._lag(each.info, oldest) for each, oldest in self._counted]
+
+    def crash_loops(self) -> list[CrashLoop]:
+        """Return the names that keep failing. Their latest run may still succeed, and does not count."""
+        unread = [each for each, _ in self._counted if each.info.lag]
+        return [CrashLoop(each.info.name, each.fruitless_runs) for each in unread if each.fruitless_runs > RUNS_MIN]
 
     def _lag(self, info: DurableInfo, oldest: _Unread | None) -> DurableLag:
         if oldest is None:

@@ -36,6 +36,7 @@ class NameBacklog(NamedTuple):
     info: DurableInfo
     search_after: list[int]
     """Rising numbers, behind each of which the next message of its topics is unread."""
+    fruitless_runs: int
 
 
 class DurableNames:
@@ -101,7 +102,7 @@ class DurableNames:
                 is_lag_partial=is_partial,
                 is_overtaken=await self._is_overtaken(topic, position),
             )
-            found.append(NameBacklog(info, search_after))
+            found.append(NameBacklog(info, search_after, position.fruitless_runs))
         return found
 
     async def _is_overtaken(self, topic: str, position: Position) -> bool:

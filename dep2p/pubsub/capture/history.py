@@ -273,7 +273,10 @@ class History:
         run, ends = self.copy.run, self.copy.run_ends()
         kept_until = ends.get(request.runs[self._id], 0) if self._id in request.runs else None
         times_us = int(since_s * 1e6), engine.wall_us()
-        return Opened(self._id, start, log.visible, age_s, not log.trimmed, saved, run, kept_until, *times_us, ends)
+        opened = Opened(self._id, start, log.visible, age_s, not log.trimmed, saved, run, kept_until, *times_us, ends)
+        if request.durable and saved is None:
+            return replace(opened, other_topics=self.positions.other_topics(owner, request))
+        return opened
 
     async def save(self, request: Save, owner: PositionOwner) -> Saved:
         """Commit the position of a durable subscription. Raises QueueFullError."""

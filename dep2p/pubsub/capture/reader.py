@@ -56,6 +56,7 @@ from dep2p.protocols.capture.wire import (
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
 from dep2p.pubsub.capture.chain import chain_place, continuing, exact_previous, previous_seqno
+from dep2p.pubsub.capture.crash_loops import CrashLoops
 from dep2p.pubsub.capture.durable import Durable, ReaderLoss
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
@@ -63,9 +64,11 @@ from dep2p.pubsub.capture.read_ahead import ReadAhead
 from dep2p.pubsub.capture.runs import CheckedRows, RunFilter, messages_of, take_run, without_own_headers
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
+from dep2p.pubsub.capture.verified import VerifiedMessages
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.interface import RealmGate
 from dep2p.storage.losses import OnLoss
+from dep2p.tracing.event_log import PROGRAM
 from dep2p.types import PeerId
 
 _logger = logging.getLogger("dep2p.pubsub")
@@ -124,6 +127,8 @@ class ReaderContext:
     start_soon: Callable[["Reader"], None]
     on_loss: OnLoss
     pace: LiveFirst
+    crash_loops: CrashLoops
+    verified: VerifiedMessages
 
 
 class Reader:
@@ -205,6 +210,8 @@ class Reader:
             found = await self._take_from_other_member(opened)
             found += await self._take_from_this_node(before)
             self._take_name(found, is_placed)
+            if not found:
+                self._warn_of_other_filters({topic for each in opened.values() for topic in each.other_topics})
             if len(opened) < len(self._sources) and not is_placed:
                 self._report_doubtful_start()
         if not self._catch_up.resume and (self._durable is None or self._durable.is_new):
@@ -291,6 +298,17 @@ class Reader:
         self._durable.claim(context.gate.rights.own)
         self._position = decode(self._durable.saved().position, Position)
 
+    def _warn_of_other_filters(self, topics: set[str]) -> None:
+        if not topics:
+            return
+        others = ", ".join([repr(each) for each in sorted(topics)])
+        warning = self.subscription.start_warning = (
+            f"the durable name {self._name!r} starts over on {self._topic!r}, because a position belongs to one "
+            f"filter, and the name has so far read {others}. Messages that it has handled there can come again: "
+            "`dep2p queue durable reset` skips them, and `dep2p queue durable rm` deletes an unused position"
+        )
+        _logger.log(logging.INFO if PROGRAM.get() else logging.WARNING, "%s", warning)  # a client logs it itself
+
     def _report_doubtful_start(self) -> None:
         """Report a gap if the name starts over, since a copy that has not answered may know where it had stopped.
 
@@ -364,6 +382,9 @@ class Reader:
         """End the reading, and save the position."""
         self._scope.cancel()
         if self._durable is not None:
+            self._durable.note_idle()
+            if self.subscription.taken is None:
+                self._context.crash_loops.note(self._durable_key, self._durable.fruitless_runs)
             await self._durable.record_losses()
         await self.save()
         self._context.readers.pop(self, None)
@@ -378,13 +399,18 @@ class Reader:
         """Note that the program has handled messages."""
         if self._durable is not None:
             self._durable.handled(*message_ids)
-            self.subscription.note_progress()
+            self._note_progress(self._durable)
 
     def skipped(self, message_id: bytes) -> None:
         """Note that the program's handler has failed on a message."""
         if self._durable is not None:
             self._durable.skipped(message_id)
-            self.subscription.note_progress()
+            self._note_progress(self._durable)
+
+    def _note_progress(self, durable: Durable) -> None:
+        self.subscription.note_progress()
+        if not durable.fruitless_runs:
+            self._context.crash_loops.note(self._durable_key, 0)
 
     def waiting(self) -> tuple[str, float] | None:
         """Return `Durable.waiting`, if the subscription is durable."""
@@ -529,6 +555,9 @@ class Reader:
 
     def _report_caught_up(self, *, is_at_end: bool) -> None:
         """Mark the end of the history once, unless last values or another log's messages are still to come."""
+        if is_at_end and self._durable is not None:
+            self._durable.note_idle()
+            self._note_progress(self._durable)
         has_more = self._position.wants_last or bool(self._holes)
         if self._owes_caught_up and is_at_end and not has_more:
             self._owes_caught_up = False
@@ -670,7 +699,7 @@ class Reader:
                         began_s = trio.current_time()
                     if pubsub.hubs.is_leaf and not await self._learn_authors(rows):
                         return False
-                    unread.extend(authentic(rows, pubsub.check_signature))
+                    unread.extend(self._context.verified.of(rows) or authentic(rows, pubsub.check_signature))
                 row, signed = unread.popleft()
                 checked = self._checked(source, opened.log, row, signed, row[0] in repaired)
                 if checked is None:

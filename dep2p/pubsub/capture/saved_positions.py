@@ -8,6 +8,7 @@ capturing members need not agree on who came first.
 
 import hashlib
 from collections import Counter
+from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -27,6 +28,8 @@ _QUEUE_BYTES_MAX: Final = 4 * _BYTES_MAX
 _SWEEP_S: Final = 60
 """The shortest time between two searches for unused names. A search reads every note."""
 _PREFIX: Final = "durable-"
+_TOPICS_SEARCHED: Final = 64
+_TOPICS_NAMED: Final = 3
 _NAME_BYTES: Final = 16
 _UNUSED_S: Final = 30 * 86_400
 """When there is no room, names are deleted that were unused for this long and for the queue's retention time."""
@@ -62,6 +65,8 @@ class SavedPositions:
         self._names: Counter[str] = Counter()
         self._bytes: Counter[str] = Counter()
         """Both are by account: see `_account`."""
+        self._topics: dict[str, Counter[str]] = {}
+        """By name: the topics or patterns of its positions, of all owners."""
         self._all_bytes = 0
         self._swept_us: int | None = None
         self.keys: KeySet = KeySet(_NAME_BYTES + 16)
@@ -87,6 +92,12 @@ class SavedPositions:
         own = shared if owner.is_administrator else notes[0]
         found = [note.saved for note in notes if note is not None and (note is own or not note.saved.is_deleted)]
         return max(found, key=lambda each: each.version, default=None)
+
+    def other_topics(self, owner: PositionOwner, request: Open) -> list[str]:
+        """Return a few topics or patterns on which the owner would find a position under the same name."""
+        latest = islice(reversed(self._topics.get(request.durable, Counter[str]())), _TOPICS_SEARCHED)
+        found = {topic: self.get(owner, replace(request, topic=topic)) for topic in latest}
+        return [topic for topic, saved in found.items() if saved is not None and not saved.is_deleted][:_TOPICS_NAMED]
 
     def held_elsewhere(self, owner: PositionOwner, request: TakeOver) -> PositionNote | None:
         """Return the note of a name that the owner shares, if another member has saved it last."""
@@ -208,6 +219,12 @@ class SavedPositions:
             self._bytes[account] += size
             if not self._names[account]:
                 del self._names[account], self._bytes[account]
+            topics = self._topics.setdefault(note.name, Counter())
+            topics[note.topic] += sign
+            if not topics[note.topic]:
+                del topics[note.topic]
+            if not topics:
+                del self._topics[note.name]
 
 
 def _compared_key(key: str, note: PositionNote) -> bytes:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -62,6 +62,7 @@ from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.statement import TopicGroup, check_group
 from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.chain import Chain, ChainStore
+from dep2p.pubsub.capture.crash_loops import DELIVERIES_MIN, CrashLoop, CrashLoops
 from dep2p.pubsub.capture.live_first import LiveFirst
 from dep2p.pubsub.capture.realm_clock import RealmClock
 from dep2p.pubsub.capture.sources import CaptureSource
@@ -86,6 +87,7 @@ if TYPE_CHECKING:
     from dep2p.pubsub.capture.recorder import Recorder
     from dep2p.pubsub.capture.repair import Repair
     from dep2p.pubsub.capture.saved_positions import PositionNote, PositionOwner
+    from dep2p.pubsub.capture.verified import VerifiedMessages
     from dep2p.queues.broker.engine import QueueEngine
     from dep2p.queues.broker.interfaces import CaptureHost, DurableNameAdmin
 
@@ -159,10 +161,17 @@ class Captures:
         self._counts: Counter[str] = Counter()
         self._running: dict[Queue, _Running] = {}
         self._readers: dict[Reader, None] = {}
+        self._crash_loops = CrashLoops()
         self._pace = LiveFirst()
         self._reviewing = trio.Lock()
         self._needs_review = trio.Event()
         self._nursery: trio.Nursery | None = None
+
+    @cached_property
+    def _verified(self) -> "VerifiedMessages":
+        from dep2p.pubsub.capture.verified import VerifiedMessages
+
+        return VerifiedMessages()
 
     # Life
 
@@ -248,6 +257,15 @@ class Captures:
     def durable_lags(self) -> "list[DurableLag]":
         """Return the lag of each durable name in this node's queues."""
         return [lag for each in self._running.values() for lag in each.history.lags.latest()]
+
+    def crash_loops(self) -> list[CrashLoop]:
+        """Return the failing readers of this node's programs and of its captures."""
+        found = self._crash_loops.recent()
+        for queue, each in self._running.items():
+            found += each.history.lags.crash_loops()
+            channels = [CrashLoop(one.name, one.most_attempts(), queue.name) for one in queue.channels.values()]
+            found += [one for one in channels if one.attempts >= DELIVERIES_MIN]
+        return found
 
     def durable_waits(self) -> list[tuple[str, float]]:
         """Return the name of each durable subscription here, and the seconds that it has waited for its program."""
@@ -474,8 +492,10 @@ class Captures:
         return bool(self._capturing(topic))
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit messages to each queue that captures them; return the first error of each by its id."""
+        """Commit verified messages to each queue that captures them; return the first error of each by its id."""
         self._pace.note_live(len(messages))
+        if self._readers:
+            self._verified.add(messages)
         errors: dict[bytes, Dep2pError] = {}
         topics = {message.topic for message in messages}
         for queue, each in list(self._running.items()):
@@ -582,6 +602,8 @@ class Captures:
             self._start_reader,
             self._on_loss,
             self._pace,
+            self._crash_loops,
+            self._verified,
         )
         return Reader(context, topic, catch_up, buffer_items, buffer_bytes).subscription
 

@@ -76,6 +76,8 @@ class HistorySubscription(Subscription):
         """With `CatchUp.resume`: the place after a message, by its id, and the start under b"". The daemon pops
         them."""
         self._feeder = feeder
+        self.start_warning: str = ""
+        """What its program should log about where it begins."""
         self.taken: SubscriptionTakenError | None = None
         """Set when it has lost its durable name."""
         self.released: trio.Event = trio.Event()

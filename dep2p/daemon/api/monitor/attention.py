@@ -16,6 +16,7 @@ from dep2p.protocols.queues.hosts import HostedQueue
 if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import CopyInfo, ReaderLag
     from dep2p.protocols.queues.aging.retention import ShortHistory
+    from dep2p.pubsub.capture.crash_loops import CrashLoop
     from dep2p.pubsub.capture.durable_lags import DurableLag
 
 _BEHIND_S: Final = 300.0
@@ -52,6 +53,7 @@ class NodeCondition:
     histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
+    crash_loops: Sequence["CrashLoop"] = ()
     lags: Sequence["DurableLag"] = ()
     """The durable names of this node's captures, whether their programs run or not."""
     jobs: Sequence[tuple[str, "ReaderLag"]] = ()
@@ -201,6 +203,17 @@ def _unread(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("delays", text, todo, "queues")
 
 
+def _crash_loops(loops: Sequence["CrashLoop"]) -> Iterator[Attention]:
+    if runs := {each.name: each.attempts for each in loops if not each.queue}:
+        names = [f"{name!r} ({count} runs)" for name, count in runs.items()]
+        text = f"A durable reader keeps crashing or ending on the same message: {_some(names)}"
+        todo = "Its program's log has the cause. Fix the program, or skip the message with `dep2p queue durable reset`."
+        yield _warn("delays", text, todo, "topics")
+    if names := [f"{each.name} on {each.queue} ({each.attempts} attempts)" for each in loops if each.queue]:
+        todo = "Their log has the cause. Fix it, or have them raise RejectMessage, which makes a dead letter."
+        yield _warn("delays", f"Workers keep failing on the same message: {_some(names)}", todo, "queues")
+
+
 def _jobs(node: NodeCondition) -> Iterator[Attention]:
     retire = "If it has ended for good, run `dep2p queue forget-job`."
     if names := [f"{job.name} on {queue}" for queue, job in node.jobs if job.is_overtaken]:
@@ -239,6 +252,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         yield channel_finding(name, trouble)
     yield from _jobs(node)
     yield from _unread(node)
+    yield from _crash_loops(node.crash_loops)
     for name, copy in node.copies:
         how = f"is {_counted(copy.behind, 'message', 'messages')} behind" if copy.behind else "cannot be compared with"
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"

@@ -349,6 +349,7 @@ class NodeMonitor:
             channels=[each for realm in realms for each in node.services(realm.realm_id).channel_troubles()],
             histories=[each for realm in realms for each in node.services(realm.realm_id).captures.short_histories()],
             lags=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_lags()],
+            crash_loops=[each for realm in realms for each in node.services(realm.realm_id).captures.crash_loops()],
             durables=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_waits()],
             readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],
             jobs=list(queue_jobs(control)),

@@ -277,6 +277,7 @@ class TopicLines:
         self._reading = reading
         self._id = entropy.token_hex(8)
         self._last = b""
+        self._warning = ""
         self._send_now: Callable[[bytes], bool] | None = None
         self._was_cancelled: Callable[[], bool] | None = None
         self._started = False
@@ -306,6 +307,7 @@ class TopicLines:
                     self._table.unconfirmed[self._id] = messages.pass_on()
                     if isinstance(messages, HistorySubscription):
                         self._table.histories[self._id] = messages
+                        self._warning = messages.start_warning
                 try:
                     await self._send_all(messages, ending, receive, send)
                 finally:
@@ -397,7 +399,9 @@ class TopicLines:
 
     def _line(self, item: TopicMessage | Lagged) -> TopicLine | ConfirmLine | CaughtUpLine | dict[str, object]:
         if isinstance(item, ConfirmationWanted):
-            return ConfirmLine(confirm=self._id, gaps=self._table.unconfirmed[self._id].gaps_passed or UNSET)
+            gaps, warning = self._table.unconfirmed[self._id].gaps_passed, self._warning
+            self._warning = ""
+            return ConfirmLine(confirm=self._id, gaps=gaps or UNSET, warning=warning or UNSET)
         if isinstance(item, CaughtUp):
             self._is_complete = self._reading.catch_up is not None and not self._reading.catch_up.is_live
             return CaughtUpLine(caught_up=True)
