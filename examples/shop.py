@@ -26,7 +26,8 @@ async def web(client: Client, port: int) -> None:
         except DaemonUnreachableError:
             raise HTTPException(503, "try again") from None
 
-    await client.queues.of().create("shop", {"capture": "shop.>"})
+    # Workers retry a failed order every 30 s, so 120 attempts outlast an hour without their database.
+    await client.queues.of().create("shop", {"capture": "shop.>", "max_attempts": 120})
     app = FastAPI()
     app.put("/orders/{order}", status_code=202)(place)
     await uvicorn.Server(uvicorn.Config(app, port=port, log_level="warning")).serve()
@@ -41,7 +42,7 @@ async def billing(client: Client, db: sqlite3.Connection) -> None:
         print("billed" if is_new else "repeated", order, flush=True)
 
     db.execute("create table if not exists bills (id primary key)")
-    queues = await client.queues.find("shop")
+    queues = await client.queues.find("shop", channel="billing")
     async with queues.consumer("shop", "billing", bill, from_start=True):
         await client.serve()
 
@@ -61,7 +62,7 @@ async def main() -> None:
                 with closing(sqlite3.connect(path)) as db:
                     await billing(client, db)
             case ["audit"]:
-                client.on_message("shop.>", durable="audit", retry_delay_s=5)(audit)
+                client.on_message("shop.>", durable="audit", retry_delay_s=5, concurrency=16)(audit)
                 await client.serve()
             case _:
                 sys.exit(__doc__)

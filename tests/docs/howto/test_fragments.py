@@ -334,13 +334,27 @@ async def test_a_web_application_ends_with_its_subscriber(_ann, _bob):
 
 
 @with_clients
-async def test_the_three_ways(ann, _bob):
+async def test_the_three_ways(ann, bob):
     async with running("which-way", "request_any", client=ann) as printed:
         assert await printed.receive() == (250,)
     async with running("which-way", "on_no_peers", client=ann) as printed:
         assert await printed.receive() == ("tea costs 250",)
     async with running("which-way", "publish_reliably", client=ann) as printed:
         assert await printed.receive() == ("order 17",)
+    bill, billed = recorder()
+    async with running("which-way", "queues.find", client=bob, bill=bill):
+        assert (await billed.get()).body == b"order 17"
+
+
+@with_clients
+async def test_several_messages_are_handled_at_once(ann, _bob):
+    insert, inserted = recorder()
+    await ann.queues.of("team").create("readings", {"capture": "sensors.>"})
+    await ann.publish_reliably("sensors.hall", b"20")
+    async with running("handlers", "hold()", client=ann, insert=insert):
+        assert [each.body for each in await inserted.get()] == [b"20"]
+    await run("handlers", "order_by", client=ann, insert=insert)
+    assert [each.body for each in await inserted.get()] == [b"20"]
 
 
 @with_clients
