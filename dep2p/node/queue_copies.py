@@ -62,10 +62,11 @@ class QueueCopies:
         owning = self._announcing(ANNOUNCED_AS, name=name)
         others = self._announcing(SECOND_KIND, name=name) | self._announcing(MORE_KIND)
         others |= set(filter(self.may_answer, capturing))  # a record may lack the name of a new queue
+        if (own := self._own_queue(name)) is not None:  # by the same rule, so that all workers ask the same copies
+            capturing.add(own.host)
+            (others if own.claim == "second" else owning).add(own.host)
         trusted = owning | {peer for peer in others if not rights.lacks(peer, RightKind.QUEUE_ADMINISTER, name)}
         hosts = {peer for peer in capturing & trusted if not rights.lacks(peer, RightKind.QUEUE_HOST, name)}
-        if self._own_queue(name) is not None:
-            hosts.add(rights.own)
         if origin is not None and not rights.is_shut_out(origin):
             if self.may_answer(origin) or topology.is_expected_back(origin):
                 hosts.add(origin)

@@ -44,7 +44,7 @@ class AwaitCopy(Struct, frozen=True):
 
     host: PeerId
     role: Literal["home", "other"]
-    """``home``: the copy has the channel. ``other``: it may have continued the channel."""
+    """``home``: the copy has the channel. ``other``: it may have it, or have continued it."""
 
 
 class RivalChannels(Struct, frozen=True):
@@ -77,9 +77,7 @@ def meeting_of(query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silen
     if len(found) > 1:
         return RivalChannels(sorted(each.host for each in found))
     if not found:
-        if origin is None or origin in places or not silent:
-            return None
-        return AwaitCopy(origin, "home") if origin in silent else AwaitCopy(min(silent), "other")
+        return _before_creating(query, places, silent)
     ((host, sighting, is_held),) = found
     if is_held:
         return UseChannel(host)
@@ -89,6 +87,19 @@ def meeting_of(query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silen
         return AwaitCopy(min(others), "other")
     able = [peer for peer, place in places.items() if place.log and not place.held]
     return ContinueChannel(sighting.lineage, sorted(able, key=lambda peer: (places[peer].created_us, peer)))
+
+
+def _before_creating(
+    query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silent: Sequence[PeerId]
+) -> AwaitCopy | None:
+    """Return a silent copy that may know the channel, although none of the answering ones does."""
+    origin = query.origin
+    if origin is not None and origin not in places and silent:
+        return AwaitCopy(origin, "home") if origin in silent else AwaitCopy(min(silent), "other")
+    if query.is_named and places and all(place.log for place in places.values()):
+        if strangers := set(silent).difference(*(place.compared_with for place in places.values())):
+            return AwaitCopy(min(strangers), "other")
+    return None
 
 
 def _lineages(places: Mapping[PeerId, ChannelPlace]) -> list[_Lineage]:

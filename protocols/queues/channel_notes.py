@@ -10,6 +10,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 LOG_NOTE: Final = "log"
+_COMPARED_NOTE: Final = "compared-with"
+_COMPARED_MAX: Final = 256
 SHADOW_NOTES: Final = "shadow-"
 _WORKERS_MAX: Final = 256
 _MARK_CHARS: Final = 12
@@ -57,6 +59,16 @@ class ChannelRecord(Struct, frozen=True, omit_defaults=True):
 def log_id(queue: NotedQueue) -> int:
     """Return the random id of a capture's log; 0 before the capture's first start."""
     return int.from_bytes(queue.notes.get(LOG_NOTE, b""))
+
+
+def compared_with(queue: NotedQueue) -> tuple[str, ...]:
+    """Return the latest members whose copies a capture has asked for their channels."""
+    return tuple(queue.notes.get(_COMPARED_NOTE, b"").decode(errors="replace").split())
+
+
+def note_compared(queue: NotedQueue, member: str) -> None:
+    """Add a member to `compared_with`."""
+    queue.set_note(_COMPARED_NOTE, " ".join([*compared_with(queue), member][-_COMPARED_MAX:]).encode())
 
 
 def record_note(channel_id: int) -> str:

@@ -8,7 +8,8 @@ from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.protocols.rights.captured_topics import capture_denial
 from dep2p.protocols.rights.right_set import RightKind, RightSet
-from tests.rights.matrix.world import CAPTURED, CAPTURING, PLAIN, REALM, open_world
+from tests.rights.matrix.ways import HttpWay
+from tests.rights.matrix.world import CAPTURED, CAPTURING, OF_TOPIC, PLAIN, REALM, open_world
 
 CONSUME, PUBLISH = RightKind.QUEUE_CONSUME, RightKind.QUEUE_PUBLISH
 
@@ -55,3 +56,17 @@ async def test_the_check_of_a_far_queue_follows_changes_and_waits_for_no_absent_
         for queue in (CAPTURING, "changing"):  # neither the answer for a publish nor an outdated one lets a token read
             with pytest.raises(Dep2pError):
                 await check(CONSUME, queue)
+
+
+async def test_a_token_that_follows_a_channel_is_checked_at_the_copy_that_serves_it(autojump_clock, tmp_path):
+    async with open_world(tmp_path) as world:
+        await world.broker().delete_channel(CAPTURING, "c")
+        await trio.sleep(12)
+        await world.broker(is_far=True).delete(CAPTURING)
+        await trio.sleep(12)
+        way, target = HttpWay(world), f"/v1/queues/{CAPTURING}/channels/c/receive?peer={world.far.peer_id}&follow="
+        await way.become(RightSet.parse("queue-consume"))
+        assert (await way.exchange("POST", f"{target}{CAPTURING}/c", b"{}")).is_denied
+        await way.become(RightSet.parse(f"queue-consume,subscribe:{CAPTURED}"))
+        assert (await way.exchange("POST", f"{target}{CAPTURING}/c", b"{}")).shows(OF_TOPIC)
+        assert b"neither QUEUE nor QUEUE/CHANNEL" in (await way.exchange("POST", f"{target}a/b/c", b"{}")).seen

@@ -11,7 +11,7 @@ from dep2p.errors import ProtocolError
 from dep2p.protocols.capture.condition import ChannelTrouble
 from dep2p.protocols.capture.shadows import SHADOWS_MAX, Shadow, ShadowTable, StoredShadow, are_twins, next_page
 from dep2p.protocols.capture.wire import ChannelReport, ChannelReports, Compared, decode, encode
-from dep2p.protocols.queues.channel_notes import SHADOW_NOTES, log_id, shadow_note
+from dep2p.protocols.queues.channel_notes import SHADOW_NOTES, compared_with, log_id, note_compared, shadow_note
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.pubsub.capture.channel_reports import ChannelReporter
@@ -95,6 +95,14 @@ class ChannelShadows:
 
     def take(self, peer: PeerId, state: Compared) -> list[TakenReport]:
         """Learn which channels another copy has. Return the reports to `translate` once its messages are here."""
+        taken = self._take(peer, state)
+        if peer not in compared_with(self._queue) and not self._queue.is_deleted:
+            note_compared(self._queue, peer)
+            self.save()
+            self._engine.changed()
+        return taken
+
+    def _take(self, peer: PeerId, state: Compared) -> list[TakenReport]:
         channels = state.channels or ChannelReports([], is_all=False)
         direct = [each.terms for each in channels.reports if each.terms.log == state.log]
         noticed = self._noticed[peer] = list[ChannelTrouble]()
@@ -116,7 +124,8 @@ class ChannelShadows:
                 continue
             if (shadow := self.table.accept(report, is_direct=is_direct)) is not None:
                 spans = sorted((low, min(high, state.end)) for low, high in report.finished)
-                taken.append(TakenReport(shadow, report, Ranges(joined(x for x in spans if 0 < x[0] <= x[1]))))
+                finished = Ranges(joined((low, high) for low, high in spans if 0 < low <= high))
+                taken.append(TakenReport(shadow, report, finished))
             elif len(self.table.shadows) >= SHADOWS_MAX:
                 noticed.append(ChannelTrouble("too many", terms.name, peer))
         return taken

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dep2p.errors import ChannelNotFoundError, OverloadedError
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, ChannelRequest, ChannelsRequest
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.channel_notes import log_id, record_of, shadow_note, store_record
+from dep2p.protocols.queues.channel_notes import compared_with, log_id, record_of, shadow_note, store_record
 from dep2p.protocols.queues.operations.copies import ChannelPlace, ChannelSighting, LocateChannel
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.absent_consumers import peer_label
@@ -81,7 +81,8 @@ async def locate_channel(engine: EngineCore, queue: Queue, request: LocateChanne
     )
     channel = queue.channels.get(request.channel)
     if channel is None or queue.is_deleted:
-        return place if shadowed is None else replace(place, shadows=shadowed.sightings(request.channel, member))
+        shadows = () if shadowed is None else shadowed.sightings(request.channel, member)
+        return replace(place, shadows=shadows, compared_with=compared_with(queue))
     record = record_of(queue, channel.id)
     if request.is_named and request.claim == record.lineage:
         store_record(queue, channel.id, replace(record, is_named=True))

@@ -36,6 +36,8 @@ class ChannelPlace(AdminReply, frozen=True, kw_only=True):
     """Its own channel."""
     shadows: tuple[ChannelSighting, ...] = ()
     """The channels of other copies."""
+    compared_with: tuple[str, ...] = ()
+    """Without a channel of its own: the members whose copies it has ever asked for theirs."""
 
 
 class LocateChannel(ChannelRequest[ChannelPlace], frozen=True, kw_only=True, tag="locate_channel"):

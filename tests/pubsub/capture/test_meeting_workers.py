@@ -110,6 +110,22 @@ async def test_a_channel_does_not_continue_while_a_copy_that_may_have_it_is_down
         assert (await billing(app)).peer == third.peer_id
 
 
+async def test_an_absent_copy_delays_a_new_channel_only_if_no_other_knows_its_channels(autojump_clock, tmp_path):
+    async with hubs_and_app(tmp_path) as (hubs, app, first, second):
+        await publish(app, [0])
+        await work(await billing(app))
+        await trio.sleep(ROUND_S)
+        await hubs.stop(second)
+        assert (await app.queues.find("events", channel="new")).peer == first.peer_id
+        await first.queues.of().delete("events")
+        await hubs.add_copy()
+        with pytest.raises(PeerNotFoundError, match=second.peer_id):
+            await billing(app)
+        await hubs.start(second)
+        await trio.sleep(2 * ROUND_S)
+        assert await work(await billing(app)) == []
+
+
 async def test_a_forgotten_copy_that_returns_is_reported_and_attracts_no_worker(autojump_clock, tmp_path):
     async with hubs_and_app(tmp_path) as (hubs, app, first, second), running(await billing(app)) as got:
         await hubs.lose(first)

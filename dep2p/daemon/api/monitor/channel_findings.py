@@ -17,7 +17,7 @@ def channel_finding(queue: str, trouble: ChannelTrouble) -> Attention:
         case "down":
             text, todo = f"The workers of the {channel} wait for its copy on {host}, which is down", forget
         case "undecided":
-            text, todo = f"The {channel} has lost its copy, and cannot continue while that on {host} is down", forget
+            text, todo = f"The {channel} cannot continue while the copy on {host}, which may have it, is down", forget
         case "twin":
             kind, text = "queue_twins", f"The {channel} is both here and on {host}, so its jobs may be done twice"
             todo = f"Delete the outdated one: `dep2p queue rm-channel {arguments} --peer {trouble.stale_host}`."
