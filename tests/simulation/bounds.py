@@ -28,6 +28,7 @@ PACING = {
     "delivery.sending.disk_tail": ("PAGE_ITEMS",),
     "protocols.mqtt.routing": ("_CACHED_MAX",),
     "pubsub.access": ("_KEPT_MAX",),
+    "protocols.capture.shadows": ("_NEARBY_SEQS",),
     "pubsub.capture.durable": ("_SAVE_INTERVAL_S",),
     "pubsub.capture.history": ("_PAGE_ITEMS",),
     "pubsub.capture.repair": ("INTERVAL_S",),

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 import shutil
 
 import trio
@@ -24,6 +25,7 @@ class Changes:
             "removal": self._remove,
             "retire": self._retire,
             "replace": self._replace,
+            "forget": self._forget_and_return,
             "add-capture": self._add_capture,
             "delete-capture": self._delete_capture,
             "move-capture": self._move_capture,
@@ -87,6 +89,29 @@ class Changes:
         else:
             for number in self._plan.members:
                 await self._insist(number, forget)
+
+    async def _forget_and_return(self, step):
+        """All members forget a machine that is off. It returns, and the operator does what `check` advises."""
+
+        async def forget(client):
+            with contextlib.suppress(PeerNotFoundError):
+                await client.forget_member(self._fleet.peers[step.machine])
+
+        async def delete_outdated_channels(client):
+            for each in (await client.admin.monitor()).attention:
+                if advice := re.search(r"rm-channel (\S+) (\S+) --realm REALM --peer (\w+)", each.todo):
+                    await client.queues.at(advice[3]).delete_channel(advice[1], advice[2])
+
+        await self._world.stop_node(step.machine, kill=True)
+        await trio.sleep(step.lasts_s)
+        for number in self._plan.members:
+            if number != step.machine:
+                await self._insist(number, forget)
+        await trio.sleep(step.lasts_s)
+        await self._world.start_node(step.machine)
+        for _ in range(3):
+            await trio.sleep(2 * step.lasts_s)
+            await self._insist(step.machine, delete_outdated_channels)
 
     async def _replace(self, step):
         fleet, number = self._fleet, step.machine

@@ -16,6 +16,7 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 
 A realm also behaves as one broker. Every site knows whether a device is online, a client that moves between two sites
 gets nothing twice, and the workers of a shared subscription take jobs as they have room.
+The channel of a capture outlives its copy, as moving_channel.py says.
 A `Lagged` never counts too few. It may also count messages whose confirmation never reached their author.
 
 A breach of these rules is blocking. A false alarm, extra traffic and a large store (costs.py) are only counted.
@@ -30,6 +31,7 @@ from tests.simulation.costs import large_stores, wasted_traffic
 from tests.simulation.excuses import Excuses
 from tests.simulation.features import rules_of
 from tests.simulation.loss_reports import EXPIRY, REJECTION, RETENTION, LossReports, cause_in
+from tests.simulation.moving_channel import channel_breaches, skipped_jobs
 from tests.simulation.paths import HEALING_S
 from tests.simulation.plan import ACTOR_FAULTS, COMPETING, DAEMON_STEPS, ROLLBACKS
 from tests.simulation.scripts import stale_values
@@ -73,6 +75,8 @@ def breaches_of(history):
 def is_settled(history):
     """Whether waiting longer can change nothing: all have their messages, and agree."""
     judge = _Judge(history)
+    if judge.skipped_jobs():
+        return False
     return not any(judge.agreement(math.inf)) and not any(any(judge.missing(group)) for group in judge.groups)
 
 
@@ -95,7 +99,7 @@ class _Judge:
         self._excuses = Excuses(history, self._events, self._tried, self._accepted)
         groups = defaultdict(list)
         for each in self._plan.readers:
-            if not each.is_retained and not each.kind.endswith("spy") and not each.retention_s:
+            if not each.is_retained and not each.kind.endswith(("spy", "follower")) and not each.retention_s:
                 groups[(each.channel, each.kind) if each.kind in COMPETING else each.name].append(each)
         self.groups = sorted(map(tuple, groups.values()), key=lambda group: group[0].kind == "shared")
         """Readers that compete for messages count as one. Shared ones come last, since most reports fit them."""
@@ -116,6 +120,7 @@ class _Judge:
         yield from self._status_order()
         yield from self._last_values()
         yield from self._recovery()
+        yield from starmap(Breach, channel_breaches(self._plan, self._events, self._excuses.paths))
         named = {
             "no-false-gap": self._false_gaps,
             "no-false-loss": self._false_losses,
@@ -151,6 +156,9 @@ class _Judge:
     def _is_owed(self, message, group):
         is_theirs = message in self._accepted and self._actors[message[0]].channel == group[0].channel
         return is_theirs and not self._excuses.is_void(message, group)
+
+    def skipped_jobs(self):
+        return skipped_jobs(self._plan, self._events)
 
     def missing(self, group):
         arrivals = self._arrivals(group)

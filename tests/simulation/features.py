@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation import actions, bounds, days, workloads
+from tests.simulation import actions, bounds, days, moving_channel, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 from tests.simulation.scripts import scripts
@@ -70,6 +70,7 @@ FEATURES = {
     "site-traffic": Feature(workloads.site_traffic, ("leaves", "nat")),
     "mesh": Feature(workloads.mesh, ("crowd",)),
     "bridge": Feature(workloads.bridge),
+    "moving-channel": Feature(moving_channel.add_to, ("equals", "leaves", "nat")),
     # These two change what the others have added.
     "many-topics": Feature(workloads.many_topics),
     "mqtt3": Feature(workloads.mqtt3),

@@ -34,7 +34,7 @@ ACTOR_FAULTS = ("crash", "stuck")
 FAULTS = (*PROCESS_FAULTS, *NETWORK_FAULTS, *ACTOR_FAULTS, "full-disk", "clock", "removal")
 ROLLBACKS = ("snapshot", "restore")
 DEPARTURES = ("removal", "retire")
-DAEMON_STEPS = (*PROCESS_FAULTS, "restore", "install", "replace", "retire", "upgrade")
+DAEMON_STEPS = (*PROCESS_FAULTS, "restore", "install", "replace", "retire", "forget", "upgrade")
 """The steps that start, pause or stop a daemon."""
 TWISTS = ("only-leaves", "hub-listeners", "sleeper", "roaming", "late", "unplug", "overflow")
 """The features that `plan_of` adds to a basic plan."""

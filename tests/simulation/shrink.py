@@ -48,5 +48,5 @@ def _without(plan, parts):
 
 def _is_whole(plan):
     present = {(each.kind, each.channel) for each in plan.actors.values()}
-    needs = {"durable": "capture", "session": "push"}
+    needs = {"durable": "capture", "follower": "capture", "session": "push"}
     return all((needs.get(kind, kind), channel) in present for kind, channel in present)
