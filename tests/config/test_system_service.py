@@ -33,6 +33,16 @@ def test_the_paths_are_those_of_the_unit():
     assert f" --data-dir {system_service.DATA_DIR} " in unit.read_text()
 
 
+def test_the_unit_for_one_user_stops_and_restarts_alike_and_needs_no_privilege():
+    def settings(name):
+        lines = (Path(__file__).resolve().parents[2] / "packaging" / name).read_text().splitlines()
+        return {line for line in lines if "=" in line and not line.startswith("#")}
+
+    user = settings("dep2p-user.service")
+    assert user - settings("dep2p.service") == {"ExecStart=%h/.local/bin/dep2p daemon", "WantedBy=default.target"}
+    assert not [each for each in user if each.startswith(("Protect", "Private", "Capability", "DynamicUser"))]
+
+
 def test_the_running_service_is_found_unless_another_daemon_is_named(service, found):
     own = found().config.socket_path  # where `dep2p daemon` would listen
     assert found().socket == service != own
