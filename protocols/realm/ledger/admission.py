@@ -439,7 +439,7 @@ class RealmAdmission:
             is_for_all = is_for_all or self._is_revised
             visited = list((self._links if is_for_all else links).values())
             effects += self._redeem(visited, time, with_bearers=has_changed or is_for_all)
-            self._amend(visited, time, with_conflicts=is_for_all)
+            self._name_members(visited, time)
             has_changed = self._refresh(time) or has_changed
             self._rotate_when_due(visited, time)
             has_changed = self._refresh(time) or has_changed
@@ -789,21 +789,16 @@ class RealmAdmission:
         except GovernanceError:
             self.counts["ledger_signing_failed"] += 1
 
-    def _amend(self, links: Iterable[LinkState], time: RealmTime, *, with_conflicts: bool) -> None:
-        """As an admin, sign the result of concurrent changes, and name the members that joined without their name."""
+    def _name_members(self, links: Iterable[LinkState], time: RealmTime) -> None:
+        """As an admin, name the members that joined without their name."""
         ledger = self.ledger
         if not ledger.is_admin(self._own) or self._wait.until is not None:
             return
-        merged = [peer for peer in ledger.conflicts() if ledger.histories[peer].needs_merge] if with_conflicts else []
-        merged = [peer for peer in merged if peer != self._own and not ledger.is_appointed(peer)]
         unnamed = {each.peer: each.proposed_name for each in links if self._awaits_name(each)}
-        if not (merged or unnamed) or self.clock_doubt(time) or ledger.fill >= 1.0:
+        if not unnamed or self.clock_doubt(time) or ledger.fill >= 1.0:
             return
         signer = self.signer(time)
         try:
-            for peer in merged:
-                self._has_signed = True
-                signer.merge(peer)
             for peer, proposed in unnamed.items():
                 if name := signer.free_name(peer, proposed):
                     self._has_signed = True

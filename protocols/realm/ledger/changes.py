@@ -1,7 +1,7 @@
 """Which changes of one member's certificate were made without knowledge of each other (docs/spec/realm.md §9.4). Pure.
 
-A change lists the certificates that it replaces in its table *kept*, where release 0.2.0 ignores them. The changes
-that no other one replaces are the heads. Two heads are concurrent, and the member gets only what both allow.
+A change lists the certificates that it replaces in its table *kept*. The changes that no other one replaces are
+the heads. Two heads are concurrent, and the member gets only what both allow.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from dep2p.protocols.rights.roles import lesser_role
 LISTS_REPLACED: Final = bytes(ID_BYTES)
 """The mark, in *kept*, of a change that lists what it replaces. Any other replaces all certificates of a lower rank."""
 IS_MERGE: Final = b"\x01" * ID_BYTES
-"""The mark of a change that an admin's node has signed by itself, to give older nodes the result of a conflict."""
+"""The mark of a change in which a node of 0.7.0 or earlier has restated a conflict's result. The conflict stays."""
 HEADS_MAX: Final = 16
 
 CertificateRank = tuple[bool, int, int, bytes]
@@ -56,11 +56,6 @@ class CertificateHistory:
         """The certificate of the highest rank, with the role and rights that all heads allow."""
         (entry, top), *others = self.heads
         return entry, (replace(top, grant=reduce(_lesser, (c.grant for _, c in others), top.grant)) if others else top)
-
-    @property
-    def needs_merge(self) -> bool:
-        """Whether a node of release 0.2.0, which follows the highest rank, gives the member too much."""
-        return len(self._heads) > 1 and self.counting[1].grant != self.heads[0][1].grant
 
     @property
     def has_conflict(self) -> bool:

@@ -7,7 +7,7 @@ from typing import Final
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.errors import GovernanceError
 from dep2p.identity import Identity
-from dep2p.protocols.realm.ledger.changes import IS_MERGE, LISTS_REPLACED
+from dep2p.protocols.realm.ledger.changes import LISTS_REPLACED
 from dep2p.protocols.realm.ledger.clocks import CLOCK_SET_MS
 from dep2p.protocols.realm.ledger.entries import (
     AUTHORITY_KEYS_MAX,
@@ -179,19 +179,14 @@ class LedgerSigner:
             raise GovernanceError("an admin cannot lower its own role: do that on another admin's node")
         self._certify(peer, grant, signer)
 
-    def merge(self, peer: PeerId) -> None:
-        """Sign the terms that concurrent changes leave to a member, so that nodes of release 0.2.0 follow them too."""
-        self._require_clock()
-        self._certify(peer, self._ledger.certificates[peer][1].grant, self._identity, marks=[IS_MERGE])
-
-    def _certify(self, peer: PeerId, grant: MemberGrant, signer: Identity, marks: Sequence[bytes] = ()) -> None:
+    def _certify(self, peer: PeerId, grant: MemberGrant, signer: Identity) -> None:
         ledger, number = self._ledger, 1
         kept = [] if grant.role is Role.ADMIN else list(ledger.signed_by(peer))
         if (held := ledger.certificates.get(peer)) is not None:
             # By the clock, too: a ledger from a backup lacks later certificates, which must not outrank this one.
             number = max(held[1].number + 1, self._now_ms // 1000)
             heads = ledger.histories[peer].heads if peer in ledger.histories else [held]
-            kept += [LISTS_REPLACED, *marks, *(entry.id for entry, _ in heads)]
+            kept += [LISTS_REPLACED, *(entry.id for entry, _ in heads)]
         self._sign(replace(self._certificate(peer, grant), number=number, kept=tuple(kept)), signer)
 
     def invite(self, terms: InviteTerms) -> InviteTicket:

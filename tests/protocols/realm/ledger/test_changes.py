@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from dep2p.protocols.realm.ledger.changes import IS_MERGE, LISTS_REPLACED
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
@@ -76,15 +77,19 @@ def test_a_member_applies_the_lesser_rights_without_an_admin_and_in_any_order():
         assert str(ledger.listed()[peer(2)].grant.rights) == "publish:a.b" and ledger.conflicts() == [peer(2)]
 
 
-def test_an_admin_signs_the_result_for_nodes_that_follow_the_highest_number():
+def test_no_admin_signs_the_result_and_a_stored_one_keeps_its_rights_and_its_conflict():
     world = apart()
     change(world, 0, READER)
     change(world, 1, RENAME)
     meet(world, (0, 1))
-    entries = world.nodes[0].ledger.entries.values()
-    own = [each.content for each in entries if getattr(each.content, "peer", None) == peer(2)]
-    newest = max(own, key=lambda each: each.number).grant
-    assert (newest.name, newest.role) == ("kiosk", Role.READER) and len(own) <= 5
+    ledger = world.nodes[0].ledger
+    heads, result = ledger.histories[peer(2)].heads, ledger.certificates[peer(2)][1]
+    assert len(heads) == 2
+    kept = (LISTS_REPLACED, IS_MERGE, *(entry.id for entry, _ in heads))
+    ledger.restore([world.entry(replace(result, number=result.number + 1, kept=kept), identity(1))])
+    world.calm()
+    assert len(ledger.histories[peer(2)].heads) == 1
+    assert (grant(world, 0).name, grant(world, 0).role) == ("kiosk", Role.READER) and reported(world, 0)
 
 
 def test_changes_that_follow_each_other_or_are_equal_are_no_conflict():
