@@ -21,7 +21,8 @@ def top_level_names(path: Path) -> set[str]:
 
 def test_classes_are_in_the_files_that_the_page_names() -> None:
     """`Messaging` (`dep2p/messaging/service.py`); a method, `Node.request`, stands for its class."""
-    named = re.findall(r"`([A-Z]\w+)(?:\.\w+)?`\s+\(`([\w/]+\.py)`", PAGE)
+    pages = PAGE + (ROOT / "docs/design/log.md").read_text()
+    named = re.findall(r"`([A-Z]\w+)(?:\.\w+)?`\s+\(`([\w/]+\.py)`", pages)
     assert len(named) > 15
     assert not [(name, path) for name, path in named if name not in top_level_names(ROOT / path)]
 
