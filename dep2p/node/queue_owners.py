@@ -204,7 +204,7 @@ class QueueOwners:
         return None
 
     async def _says_it_stands_in(self, peer: PeerId, absent: Sequence[PeerId], name: str) -> bool:
-        """Ask a member whether it shares its store with the absent ones, which dep2p 0.3 does not announce.
+        """Ask a member whether it shares its store with the absent ones, whose records may be older than it.
 
         Only the word of a member that may administer the queue counts.
         """

@@ -706,7 +706,7 @@ class Reader:
                     continue
                 step, message = checked
                 if message.headers.own and source.capture.is_last_only:
-                    # A member of dep2p 0.3 does not set `lacks_replaced`, and no member knows of what it never got.
+                    # `lacks_replaced` cannot cover a value that never reached this copy.
                     previous = previous_seqno(message.headers, self._topic)
                     if not page.lacks_replaced and self._position.lacks(step.author, previous):
                         self._gap(_REPLACED)
