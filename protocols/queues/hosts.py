@@ -55,7 +55,7 @@ def found_second_warning(name: str) -> str:
     """Return what a program is told when it finds this node's queue, and programs on other members find another."""
     return (
         f"queues.find({name!r}) returns this node's own queue, but another member owns the name. Workers there do not "
-        "share its channels, so with copies of a capture each job may be done twice. To share the work, call "
+        "share its channels, so with copies of a capture each job is done twice. To share the work, call "
         f"queues.find({name!r}, channel=...) or queues.at. To use this node's queue, call queues.of"
     )
 
