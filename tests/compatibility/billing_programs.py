@@ -19,16 +19,20 @@ def record(body):
 
 
 async def handle(order):
-    await asyncio.sleep(0.01 * (int(order.body) % 5))
+    await asyncio.sleep(0.005 * (int(order.body) % 5))
     record(order.body)
 
 
 async def shop(client):
+    async def place(body):
+        await client.publish_reliably("shop.placed", body, ttl_s=86_400)
+        record(body)
+
     began_s = time.monotonic()
-    for number in itertools.count():
-        await asyncio.sleep(began_s + number / ORDERS_PER_S - time.monotonic())
-        await client.publish_reliably("shop.placed", b"%d" % number, ttl_s=86_400)
-        record(b"%d" % number)
+    async with asyncio.TaskGroup() as placing:  # so that slow commits do not lower the rate
+        for number in itertools.count():
+            await asyncio.sleep(began_s + number / ORDERS_PER_S - time.monotonic())
+            placing.create_task(place(b"%d" % number))
 
 
 async def billing(client):

@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -53,12 +54,21 @@ class Business:
     def repeats(self):
         return [len(each) - len(set(each)) for each in (self.orders(*WORKERS), self.orders("audit"))]
 
+    def _await_orders(self, due, *roles):
+        """Wait for as long as these programs advance towards the orders that are due."""
+
+        def handled():
+            return [each for each in self.orders(*roles) if each in due]
+
+        while set(before := handled()) != due:
+            wait_for(f"progress of {roles[0]}", lambda: len(handled()) > len(before))
+
     def trade(self, seconds, *hubs):
         """Let orders flow, until all are billed, audited and in these hubs, and every worker has had new ones."""
         before = len(self.orders("shop"))
         due = set(range(before + seconds * ORDERS_PER_S))
-        wait_for("billing", lambda: due <= set(self.orders(*WORKERS)))
-        wait_for("the audit", lambda: due <= set(self.orders("audit")))
+        self._await_orders(due, *WORKERS)
+        self._await_orders(due, "audit")
         wait_for("work for all", lambda: all(max(self.orders(each), default=0) > before for each in WORKERS))
         wait_for("repair", lambda: all(due <= stored_in(each) for each in hubs))
 
@@ -70,7 +80,7 @@ def stored_in(hub):
 
 @pytest.mark.parametrize("old", [None, "first", "second"])
 def test_every_order_is_billed_and_audited_and_a_replacement_repeats_only_seconds(tmp_path_factory, tree_of, old):
-    """A hub of 0.7.0 neither reports nor continues a channel, so billing then starts over once."""
+    """A channel starts over when it moves to or from a hub of 0.7.0."""
     programs = {old: [*python_of(tree_of("0.7.0")), *DEP2P[1:]]} if old else {}
     with ExitStack() as stack:
         business, hubs = Business(tmp_path_factory.mktemp("hubs"), stack), {}
@@ -89,11 +99,13 @@ def test_every_order_is_billed_and_audited_and_a_replacement_repeats_only_second
         print("the restarts repeat [billed, audited]:", business.repeats())
         for name in hubs:
             before = business.repeats()
+            began_s, placed = time.monotonic(), len(business.orders("shop"))
             hubs[name].kill(signal.SIGKILL)
             hubs[name] = business.add_hub(f"new-{name}", "--replace", name)
             business.trade(12, *hubs.values())
             billed, audited = (now - then for now, then in zip(business.repeats(), before, strict=True))
             total = len(business.orders("shop"))
-            print(f"replacing {name} repeats, of {total} orders: {billed} billed, {audited} audited")
+            rate = (total - placed) / (time.monotonic() - began_s)
+            print(f"at {rate:.0f}/s, replacing {name} repeats, of {total} orders: {billed} billed, {audited} audited")
             assert audited <= REPEATED_S * ORDERS_PER_S
             assert billed <= (total if old in (name, "second") else REPEATED_S * ORDERS_PER_S)
