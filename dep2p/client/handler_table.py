@@ -92,13 +92,16 @@ class HandlerTable:
             await _retire(predecessors)
             started()
 
+        def has_registered() -> None:
+            group.start_soon(finish_start)
+
         try:
             if entry.is_exclusive or entry.name.durable:
                 await _retire(predecessors)
             async with tasks() as group:
                 group.start_soon(self._stop_with_client, entry)
                 group.start_soon(self._stop_when_replaced, entry, predecessors, group.cancel_scope)
-                await work(lambda: group.start_soon(finish_start))
+                await work(has_registered)
         finally:
             self._entries.pop(entry, None)
             entry.withdrawn.set()

@@ -7,11 +7,11 @@ import json
 import os
 import shutil
 import stat
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Self
 
+from dep2p.base.seams import time
 from dep2p.base.system.files import BINARY, NO_FOLLOW, NO_WAIT, rename_new, sync_directory
 from dep2p.base.system.locks import lock_file
 from dep2p.base.system.permissions import is_own, set_mode

@@ -290,7 +290,7 @@ def test_a_queue_is_made_paused_emptied_and_deleted(scene: Scene, page: Page) ->
         page.get_by_label(f"Type {name} to confirm").fill(name)
         click(page.get_by_role("dialog"), verb)
         expect(page.get_by_role("main")).to_contain_text(then)
-    assert scene.ann.get("/v1/queues?realm=team")["queues"] == []
+    assert [each["name"] for each in scene.ann.get("/v1/queues?realm=team")["queues"]] == ["sales"]
 
 
 @pytest.mark.long
