@@ -67,7 +67,7 @@ async def main(directory: str) -> None:
             match text.split(maxsplit=2):
                 case ["/send", member, path]:
                     tasks.create_task(send_attachment(client, member, path))
-                case [_, *_]:
+                case _:
                     await add_line(client, text)
         receiving.cancel()
 
