@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import trio
 from msgspec import Struct
 
-from dep2p.errors import ProtocolError
+from dep2p.errors import ProtocolError, StoreError
 from dep2p.protocols.capture.condition import ChannelTrouble
 from dep2p.protocols.capture.shadows import SHADOWS_MAX, Shadow, ShadowTable, StoredShadow, are_twins, next_page
 from dep2p.protocols.capture.wire import ChannelReport, ChannelReports, Compared, decode, encode
@@ -21,6 +21,7 @@ from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.time_search import TimeSearch
 from dep2p.types import PeerId
 
+_REPORT_S: Final = 5.0
 _PAGES_PER_ROUND: Final = 256
 """New messages get their turn after so many pages of a long first translation."""
 
@@ -85,10 +86,15 @@ class ChannelShadows:
 
     # Reports
 
-    async def reports(self, end: int, turn: int) -> ChannelReports:
-        """Describe the channels here, and those whose own copies cannot do so now. Raises StoreError."""
+    async def reports(self, end: int, turn: int) -> ChannelReports | None:
+        """Describe the channels here, and those whose own copies cannot do so now.
+
+        Return None if the dead letters cannot be read in time: the other copies must still get this one's messages.
+        """
         absent = [each for each in self.table.active() if each.is_orphan or not self._reports_itself(each.terms.host)]
-        return await self._reporter.reports([each for each in absent if each.is_complete], end, turn)
+        with trio.move_on_after(_REPORT_S), suppress(StoreError):
+            return await self._reporter.reports([each for each in absent if each.is_complete], end, turn)
+        return None
 
     def _reports_itself(self, host: str) -> bool:
         return self._members.is_up(PeerId(host)) and self._members.has_copy(PeerId(host))

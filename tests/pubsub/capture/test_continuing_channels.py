@@ -3,8 +3,9 @@
 import pytest
 import trio
 
-from dep2p import ChannelLimits, ChannelNotFoundError, ProtocolError
+from dep2p import ChannelLimits, ChannelNotFoundError, ProtocolError, StoreFullError
 from dep2p.pubsub.capture.repair import Repair
+from dep2p.queues.broker.dead_letters import DeadLetters
 from tests.pubsub.capture.hubs import ROUND_S, billing, findings, hubs_and_app, publish, running, work
 
 
@@ -188,3 +189,14 @@ async def test_more_channels_than_a_copy_can_follow_are_reported(autojump_clock,
         await hubs.lose(first)
         await publish(app, [1])
         assert got == [0, 1]
+
+
+async def test_a_copy_that_cannot_read_its_dead_letters_still_serves_repair(autojump_clock, tmp_path, monkeypatch):
+    async def fail(*_):
+        raise StoreFullError("the disk is full")
+
+    monkeypatch.setattr(DeadLetters, "unfinished", fail)
+    async with hubs_and_app(tmp_path, 1) as (hubs, app, _):
+        await publish(app, [0])
+        await work(await billing(app))
+        assert await work((await hubs.add_copy()).queues.of()) == [0]

@@ -14,7 +14,10 @@ from dep2p import (
     QueueNotFoundError,
     RequestTimeoutError,
 )
+from dep2p.protocols.rights.member_rights import MemberRights
+from dep2p.protocols.rights.right_set import RightKind
 from tests.pubsub.capture.hubs import ROUND_S, billing, channels_of, findings, hubs_and_app, publish, running, work
+from tests.pubsub.capture.test_repair import cut_off
 
 
 async def test_workers_that_name_their_channel_share_it_and_a_new_one_is_created_at_the_owner(autojump_clock, tmp_path):
@@ -181,6 +184,35 @@ async def test_the_channel_of_a_queue_that_captures_nothing_is_at_its_owner(auto
             await app.queues.find("none", channel="workers")
         with pytest.raises(ValueError, match="channel name"):
             await app.queues.find("jobs", channel="a/b")
+
+
+@pytest.mark.parametrize("flaw", ["other topics", "no right"])
+async def test_a_queue_that_only_has_the_same_name_attracts_no_worker(autojump_clock, tmp_path, monkeypatch, flaw):
+    async with hubs_and_app(tmp_path, 1) as (hubs, app, owner):
+        other = await hubs.add_copy(capture="other.>" if flaw == "other topics" else "shop.>")
+        await other.queues.of().create_channel("events", "billing")
+        if flaw == "no right":
+            lacked = other.peer_id, RightKind.QUEUE_ADMINISTER
+            monkeypatch.setattr(MemberRights, "lacks", lambda _, peer, kind, _name: (peer, kind) == lacked)
+            monkeypatch.setattr(MemberRights, "allows", lambda _, peer, kind, _name="": (peer, kind) != lacked)
+        assert (await billing(app)).peer == owner.peer_id
+
+
+async def test_a_worker_that_has_missed_a_move_does_not_create_the_old_channel_again(autojump_clock, tmp_path):
+    async with hubs_and_app(tmp_path) as (hubs, app, first, second), running(await billing(app)) as got:
+        await publish(app, [0])
+        await trio.sleep(ROUND_S)
+        await cut_off(hubs.network, app, [first, second])
+        await hubs.stop(first)
+        await trio.sleep(60)
+        second.forget_member(first.peer_id)
+        await billing(second)
+        first = await hubs.start(first)
+        await first.queues.of().delete_channel("events", "billing")
+        hubs.network.heal()
+        await publish(app, [1])
+        await trio.sleep(90)
+        assert (got, await channels_of(first)) == ([0, 1], [])
 
 
 async def same_id_for_different_messages(first, second):
