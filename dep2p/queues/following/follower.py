@@ -63,7 +63,7 @@ class ChannelFollower:
     async def ask(self, channel: str, request: AdminRequest[R]) -> R:
         """Send a request to the copy that has a channel. Search again if that copy has lost the channel."""
         query = self._query(channel)
-        if not isinstance(request, SIMPLE_REQUESTS):
+        if type(request) not in SIMPLE_REQUESTS:
             self._locator.forget(query)
         home = await self._locator.remembered(query)
         try:
