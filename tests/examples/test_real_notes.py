@@ -43,8 +43,7 @@ class Laptop:
     def power_off(self):
         self.program.end(signal.SIGKILL)
         self.daemon.end(signal.SIGKILL, WAIT_S)
-        # The how-to announces this warning.
-        assert not [line for line in unexpected(self.program.errors) if "follow now, out of order" not in line]
+        assert not unexpected(self.program.errors)
 
     def command(self, *words):
         command = [sys.executable, "-m", "dep2p", "--data-dir", self.directory, *words]

@@ -147,7 +147,8 @@ class Reader:
         self._name = catch_up.durable
         self._durable_key = (catch_up.token, catch_up.durable, topic)
         self._prefers_last_only = catch_up.last and not catch_up.durable
-        since_s = 0.0 if catch_up.since_s is None else max(1.0, time.time() - catch_up.since_s)
+        # A start before 1970 is a start with all history, so even an author's first messages are due.
+        since_s = 0.0 if catch_up.since_s is None else max(0.0, time.time() - catch_up.since_s)
         chains = ReadChains(is_whole=not (since_s or catch_up.last or catch_up.resume))
         self._position = Position(since_s=since_s, wants_last=catch_up.last, chains=chains)
         """The position after the last message that entered the subscription's buffer."""

@@ -93,3 +93,9 @@ async def test_the_loss_of_a_lanes_first_message_since_the_start_is_a_gap(autoju
         await hub.services().captures.store([first, last])
         async with hub.subscribe(PATTERN, since_s=60) as messages:
             assert gaps_marked(await all_of(messages, 5)) == [b"0", "gap", b"2"]
+
+
+async def test_a_reader_without_a_time_limit_misses_an_authors_first_message(autojump_clock):
+    async with fleet(1) as (hub,):
+        await hub.services().captures.store(signed_by(hub, [("sensors.b", False)] * 2)[1:])
+        assert gaps_marked(await history(hub, PATTERN, float("inf"))) == ["gap", b"1"]
