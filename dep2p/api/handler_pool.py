@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import anyio
 import anyio.abc
 
-from dep2p.api.topics import BaseSubscription, HandlerFailure, MessageHold
+from dep2p.api.topics import BaseSubscription, MessageHold, TopicFailure
 from dep2p.gossipsub.topic_types import OrderBy, TopicMessage
 
 _WINDOW_PER_SLOT: Final = 16
@@ -36,7 +36,7 @@ class HandlerPool:
     def __init__(
         self,
         messages: BaseSubscription,
-        handle: Callable[[TopicMessage], Awaitable[HandlerFailure | None]],
+        handle: Callable[[TopicMessage], Awaitable[TopicFailure | None]],
         concurrency: int,
         order_by: OrderBy | None,
         on_exit: Callable[[BaseException], None] | None,

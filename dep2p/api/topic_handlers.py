@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, get_args
 
-from dep2p.api.topics import BaseSubscription, HandlerFailure, rejection_reason
+from dep2p.api.topics import BaseSubscription, TopicFailure, rejection_reason
 from dep2p.base.arguments import check_number, check_whole_number
 from dep2p.base.encoding.typed_handlers import Handler
 from dep2p.base.handler_path import report_failure
@@ -90,20 +90,20 @@ class TopicHandler:
                 hold.finish(await self._failed(logger, message, error))
                 await hold.report()
 
-    async def _handle(self, logger: logging.Logger, message: TopicMessage) -> HandlerFailure | None:
+    async def _handle(self, logger: logging.Logger, message: TopicMessage) -> TopicFailure | None:
         try:
             await self._call(message)
         except Exception as error:
             return await self._failed(logger, message, error)
         return None
 
-    async def _failed(self, logger: logging.Logger, message: TopicMessage, error: Exception) -> HandlerFailure:
+    async def _failed(self, logger: logging.Logger, message: TopicMessage, error: Exception) -> TopicFailure:
         """Log a failure, and send it to an author who gathers answers."""
         text = report_failure(logger, "topic", self._topic, error)
         if message.wants_answer:
             with suppress(Dep2pError):  # the author is gone
                 await message.fail(text)
-        return HandlerFailure(rejection_reason(text), is_deliberate(error))
+        return TopicFailure(rejection_reason(text), is_deliberate(error))
 
     def _log_gap(self, logger: logging.Logger, gap: Lagged) -> None:
         if isinstance(gap, HistoryGap):

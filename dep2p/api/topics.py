@@ -192,7 +192,7 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
     def _subscribe(self, reading: ReaderOptions) -> SubscriptionT: ...
 
 
-class HandlerFailure(NamedTuple):
+class TopicFailure(NamedTuple):
     """Why a handler has not handled its message."""
 
     reason: str
@@ -203,7 +203,7 @@ class HandlerFailure(NamedTuple):
 class MessageHold(Protocol):
     """A message that stays unconfirmed while its subscription reads on."""
 
-    def finish(self, failure: HandlerFailure | None) -> None:
+    def finish(self, failure: TopicFailure | None) -> None:
         """Record the message's outcome. Only the first call counts."""
         ...
 

@@ -8,7 +8,7 @@ import trio
 from msgspec import msgpack
 
 from dep2p import Lagged
-from dep2p.api.topics import HandlerFailure
+from dep2p.api.topics import TopicFailure
 from dep2p.client.confirmation import ClientHold, HandledMessages, TopicReader
 from dep2p.client.topics import ClientSubscription, TopicPlace
 from dep2p.daemon.api.caller_names import subscriber_of
@@ -159,7 +159,7 @@ def test_a_message_that_is_held_through_a_reconnection_is_neither_repeated_nor_c
     lost.close()
     handled.add(lost)
     finished.finish(None)
-    failed.finish(HandlerFailure("no", is_deliberate=False))
+    failed.finish(TopicFailure("no", is_deliberate=False))
     assert handled.skip(got[1:], new) == got[3:]
     assert (new.holds, running.reader) == ({running: 2}, new)
 

@@ -4,7 +4,7 @@ from typing import Final, Protocol, Self
 
 import trio
 
-from dep2p.api.topics import HandlerFailure
+from dep2p.api.topics import TopicFailure
 from dep2p.errors import SubscriptionTakenError
 from dep2p.gossipsub.topic_types import CaughtUp, HistoryGap, OnFull, TopicMessage
 from dep2p.pubsub.subscription import Subscription
@@ -102,7 +102,7 @@ class HistorySubscription(Subscription):
         with trio.CancelScope(shield=True):
             await self._feeder.stop()
 
-    def _reports(self, failure: HandlerFailure) -> bool:
+    def _reports(self, failure: TopicFailure) -> bool:
         """A deliberate failure is no loss, and no receipt waits for a reader of history."""
         return not failure.is_deliberate
 
