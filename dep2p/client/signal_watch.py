@@ -102,7 +102,7 @@ def _replace(number: int, old: _Handler, new: _Handler) -> None:
             signal.signal(number, new)
     # `asyncio.run` and `trio.run` handle Ctrl-C only if this very object is installed, and install it at their end.
     if number == signal.SIGINT and signal.default_int_handler is old:
-        vars(signal)["default_int_handler"] = new
+        signal.__dict__["default_int_handler"] = new
 
 
 @contextmanager

@@ -35,6 +35,7 @@ _TOPICS_MAX: Final = 256
 """Losses on further topics are counted for the most similar of these."""
 _CAUSES: Final = {
     "messages_dropped_slow_program": "the outbox could not keep the backlog of a slow subscription",
+    # Only release 0.7.0 has stored this one.
     "messages_missed_at_restart": "several processes of one script restarted together, and one was behind the others",
     "messages_expired_in_seat": "they had expired when their program subscribed again",
     "messages_dropped_program_gone": "their program did not subscribe again after this node's start",

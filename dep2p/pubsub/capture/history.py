@@ -313,11 +313,13 @@ class History:
             messages, end = await self._search(request.topic, after)
             if self._queue.options.capture_last:
                 messages = await self._without_outdated(messages)
-            # Damage gets a page of its own, so that the reader's gap is in the right place.
-            first = list(next(groupby(messages, is_damaged))[1]) if messages else []
+            # Damaged and withheld messages get pages of their own, so that the reader's gap is in the right place.
+            first = self._first_alike(messages)
             if len(first) < len(messages):
                 messages, end = first, first[-1].seq
             page = await self._annotated(self._page(request, messages, end), request.topic, after)
+            if page.rows and self._is_withheld(first[0]):
+                return Page([], end, is_cut=True)
             if first and is_damaged(first[0]) and await self.damage.is_lost([each.seq for each in first]):
                 page = replace(page, is_cut=True, removed=[], is_damaged=True)
             if await self._has_removed_values(request.topic, after, page.after):
@@ -328,6 +330,15 @@ class History:
             if page.rows or page.is_cut or page.overtakers or is_late or pages >= _PAGES_MAX:
                 return replace(page, covered=covered, left_out=left_out) if page.is_end else page
             after = end
+
+    def _first_alike(self, messages: list[QueuedMessage]) -> list[QueuedMessage]:
+        """Return the leading messages that are all sound, all damaged or all withheld."""
+        if messages and self._queue.options.ttl_s:
+            messages = list(next(groupby(messages, self._is_withheld))[1])
+        return list(next(groupby(messages, is_damaged))[1]) if messages else []
+
+    def _is_withheld(self, message: QueuedMessage) -> bool:
+        return self._queue.expiry.withholds(message.expires_us, self._engine.wall_us())
 
     async def _rest_if_far_behind(self, after: int, began_s: float, items: int) -> None:
         if self._log.count(after + 1, self._log.visible) > LONG_JOB_ITEMS:
@@ -368,7 +379,8 @@ class History:
             seqs, end = [seq for seq in [self._last.of(request.topic)] if after < seq <= until], until
         now_us = self._engine.wall_us()
         seqs = [seq for seq in seqs if (version := self._last.version_at(seq)) and version.ends_us > now_us]
-        return await self._read_listed(request, seqs, end)
+        messages, end = await self._get(seqs, end)
+        return self._page(request, [each for each in messages if not self._is_withheld(each)], end)
 
     async def _read_listed(self, request: ReadLog, seqs: list[int], end: int) -> Page:
         return self._page(request, *await self._get(seqs, end))

@@ -76,6 +76,10 @@ class Expiry:
         self.now_us(wall_us)
         return self.is_older(expires_us - round(options.ttl_s * 1e6), options.ttl_s, wall_us)
 
+    def withholds(self, expires_us: int, wall_us: int) -> bool:
+        """Whether a message has expired by the machine's clock, and is only kept because that is in doubt."""
+        return 0 < expires_us <= wall_us and not self.has_expired(expires_us, wall_us)
+
     def confirm(self, wall_us: int, members_us: Callable[[], Sequence[int]]) -> None:
         """After a leap, ask for the times that the members' clocks have reached."""
         if self._clock is not None and self._clock.leaps:

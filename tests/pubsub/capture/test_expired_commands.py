@@ -6,7 +6,7 @@ import trio
 from dep2p.protocols.queues.aging.withheld import OVERTAKEN
 from dep2p.protocols.timing.steady_clock import SETTLE_S
 from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import hubs, send
+from tests.pubsub.capture.test_long_history import hubs, read, send
 from tests.pubsub.capture.test_reading_and_recording import warnings
 from tests.pubsub.capture.test_repair import add_copy, network, stored
 from tests.queues.conftest import machine_clock
@@ -76,3 +76,40 @@ async def test_when_the_clock_is_put_back_commands_run_unless_their_key_has_move
         machine_clock.wrong_by_s = 0
         async with hubs.run() as hub:
             await check_after_correction(hub)
+
+
+@each_channel
+async def test_a_backlog_of_many_pages_is_withheld_and_then_delivered(autojump_clock, machine_clock, hubs, exclusive):
+    backlog = numbered(100, 1_300)
+    async with hubs.run() as hub:
+        await leave_commands(hub, exclusive)
+        for number, body in enumerate(backlog):
+            await hub.publish(f"sensors.{number % 8}", body)
+        await trio.sleep(3)
+    machine_clock.wrong_by_s = NIGHT_S
+    async with hubs.run() as hub:
+        await hub.publish_reliably("sensors.new", b"new")
+        assert await work(hub, exclusive) == [b"new"]
+        machine_clock.wrong_by_s = 0
+        await trio.sleep(SETTLE_S + 5)
+        assert sorted(await work(hub, exclusive)) == sorted([*OLD, *backlog])
+
+
+async def test_a_durable_name_gets_a_gap_for_withheld_commands_and_they_stay_readable(
+    autojump_clock, machine_clock, hubs
+):
+    async with hubs.run() as hub:
+        await add_copy(hub, ttl_s=600)
+        await send(hub, [b"first"])
+        assert await read(hub, durable="valve") == [b"first"]
+        await send(hub, OLD)
+    machine_clock.wrong_by_s = NIGHT_S
+    async with hubs.run() as hub:
+        await send(hub, [b"new"])
+        *gaps, last = await read(hub, durable="valve")
+        assert (set(gaps), last) == ({"gap"}, b"new")
+        assert hub.losses.unacknowledged
+        assert await read(hub, last=True) == [b"new"]
+    machine_clock.wrong_by_s = 0
+    async with hubs.run() as hub:
+        assert await read(hub) == [b"first", *OLD, b"new"]

@@ -294,8 +294,8 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_messages_missed_at_restart", "drops", "topics",
-        "A program may have missed messages at a restart: it came back late, or another has its script and filter",
-        "Give each program a script of its own, or capture the topic and use durable names.",
+        "A program may have missed messages at a restart: it came back over a minute after its node",
+        "Start each program with its node, or capture the topic and use durable names.",
     ),
     ShownCounters(
         "delivery_programs_returned_late", "drops", "log",
