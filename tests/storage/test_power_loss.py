@@ -99,17 +99,18 @@ def test_each_join_of_a_member_is_synced(tmp_path):
 
 @pytest.mark.parametrize("kind", [Queues, Outbox])
 def test_a_store_has_sqlite_sync_each_commit(tmp_path, monkeypatch, kind):
-    connections, open_database = [], sqlite3.connect
+    connections, open_database = {}, sqlite3.connect
 
-    def noted(*arguments, **options):
-        connections.append(open_database(*arguments, **options))
-        return connections[-1]
+    def noted(name, **options):
+        connections[name] = open_database(name, **options)
+        return connections[name]
 
     monkeypatch.setattr(sqlite3, "connect", noted)
     user = kind(tmp_path / "store", [])
     with closing(user.store):
         user.add(1)
-        settings = [connections[-1].execute(f"pragma {each}").fetchone() for each in ("synchronous", "fullfsync")]
+        db = connections[(tmp_path / "store").as_uri()]
+        settings = [db.execute(f"pragma {each}").fetchone() for each in ("synchronous", "fullfsync")]
     assert settings == [(2,), (1,)]
 
 
