@@ -9,10 +9,10 @@ import pytest
 import zstandard
 
 from dep2p import Identity, Realm
+from dep2p.api.files.partial_file import PartialFile
 from dep2p.base.files.formats import BLOCKED
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.seams import time
-from dep2p.cli.commands.stream.partial_file import PartialFile
 from dep2p.daemon.backup.unfinished import new_file
 from dep2p.protocols.messaging.file_transfer import FileOffer
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
