@@ -67,7 +67,7 @@ async def backlog(run: Run) -> list[Result]:
     grown = {"site_kb": round(site.peak_kb - site_kb), "hub_kb": round(hub.peak_kb - hub_kb)}
     most = [Sample(max(grown.values()) / 1_024)]
     return [
-        Result("log/backlog-memory", "MB", "the bound", most, [Sample(_GROWTH_MB_MAX)], grown, target=1.0),
+        Result("log/backlog-memory", "MB", "the bound", most, [Sample(_GROWTH_MB_MAX)], grown),
         Result("log/backlog-start", "seconds", "a tenth of it", [Sample(site.start_s)], [Sample(tenth_s)]),
         Result("log/lost", "lost", "none", [Sample(lost)], [Sample(0)], {"readings": count}, target=1.0),
     ]

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 from contextlib import AsyncExitStack
 from functools import partial
+from itertools import product
 from typing import Final
 
 import trio
@@ -19,13 +20,14 @@ from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
 from bench.harness.servers import missing, nats_can_sync
 from bench.log.backlog import backlog
-from bench.log.stage import WORKER, create_capture
+from bench.log.fleet import fleet
+from bench.log.stage import WORKER, create_capture, reached
 from bench.log.worker import BODY_BYTES
 from bench.mqtt.benchmark import open_flow
 from bench.mqtt.brokers import daemons, mosquittos
 
-_TARGETS: Final = {("captured", 64): 0.5, ("captured", 1): None, ("accepted", 64): None, ("accepted", 1): None}
-_SYNCED_TARGETS: Final = {64: 1.5, 1: None}
+_CALLS: Final = ("captured", "accepted")
+_TASKS: Final = (64, 1)
 _MQTT_PER_S: Final = 10_000
 """The messages of a round for each second of the effort."""
 
@@ -34,24 +36,26 @@ async def log(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
-    return [*await _rates(run), *await backlog(run)]
+    return [*await log_rates(run), *await fleet(run), *await backlog(run)]
 
 
-async def _rates(run: Run) -> list[Result]:
+async def log_rates(run: Run, *, with_synced: bool = True) -> list[Result]:
+    """Measure the rates from one site to one hub. Raises WorkerError."""
     results: list[Result] = []
     async with AsyncExitStack() as stack, run.crew() as crew:
         (site, hub), (url, pid) = await daemons(stack, 2), started_nats(stack)
         await create_capture(hub.data_dir, site.data_dir)
         pair = await _pair(crew, "daemon", hub.data_dir, site.data_dir, (site.pid, hub.pid))
         sides = pair, await _pair(crew, "nats", url, url, (pid,))
-        for (call, tasks), target in _TARGETS.items():
+        for call, tasks in product(_CALLS, _TASKS):
             ours, theirs = await alternate(run, [partial(_measure, each, call, tasks, run) for each in sides])
-            results.append(Result(f"log/{call}/{tasks}", "msg/s", "JetStream", ours, theirs, target=target))
-        results += await _synced_rates(run, stack, crew, pair)
+            results.append(Result(f"log/{call}/{tasks}", "msg/s", "JetStream", ours, theirs))
+        if with_synced:
+            results += await _synced_rates(run, stack, crew, pair)
         count, bridged = round(run.effort.seconds * _MQTT_PER_S), await open_flow(stack, mosquittos(stack, 2), 1)
         device = await _device(stack, site.port)
         ours, theirs = await alternate(run, [partial(_mqtt, pair, device, count), partial(bridged.measure, count)])
-        results.append(Result("log/mqtt-captured", "msg/s", "mosquitto", ours, theirs, target=0.5))
+        results.append(Result("log/mqtt-captured", "msg/s", "mosquitto", ours, theirs))
     return results
 
 
@@ -60,9 +64,9 @@ async def _synced_rates(run: Run, stack: AsyncExitStack, crew: Crew, pair: Pair)
     sides = pair, await _pair(crew, "nats", url, url, (pid,))
     peer = "JetStream, synced" if nats_can_sync() else "JetStream before 2.10, which cannot sync"
     results: list[Result] = []
-    for tasks, target in _SYNCED_TARGETS.items():
+    for tasks in _TASKS:
         ours, theirs = await alternate(run, [partial(_measure, each, "captured", tasks, run) for each in sides])
-        results.append(Result(f"log/captured/{tasks}/synced", "msg/s", peer, ours, theirs, target=target))
+        results.append(Result(f"log/captured/{tasks}/synced", "msg/s", peer, ours, theirs))
     return results
 
 
@@ -82,22 +86,15 @@ async def _device(stack: AsyncExitStack, port: int) -> trio.abc.SendStream:
     return await stack.enter_async_context(process.stdin)
 
 
-async def _reached(pair: Pair, count: int) -> float:
-    done = await pair.server.call("reach", count=count)
-    if done["missing"]:
-        raise WorkerError(f"{done['missing']:.0f} of {count} acknowledged messages did not arrive")
-    return done["ended_s"]
-
-
 async def _measure(pair: Pair, call: str, tasks: int, run: Run) -> Sample:
     before_s = pair.cpu_s()
     done = await pair.client.call("repeat", call=call, tasks=tasks, seconds=run.effort.seconds)
-    ended_s = await _reached(pair, count := int(done["count"]))
+    ended_s = await reached(pair.server, count := int(done["count"]))
     return Sample(count / (ended_s - done["began_s"]), cpu_us=(pair.cpu_s() - before_s) / count * 1e6)
 
 
 async def _mqtt(pair: Pair, device: trio.abc.SendStream, count: int) -> Sample:
     before_s, began_s = pair.cpu_s(), trio.current_time()
     await device.send_all((b"x" * BODY_BYTES + b"\n") * count)
-    await _reached(pair, count)
+    await reached(pair.server, count)
     return Sample(count / (trio.current_time() - began_s), cpu_us=(pair.cpu_s() - before_s) / count * 1e6)

@@ -4,7 +4,7 @@ from typing import Final
 
 import trio
 
-from bench.harness.processes import WorkerError
+from bench.harness.processes import Worker, WorkerError
 from bench.log.worker import BODY_BYTES, PATTERN
 from dep2p.client import Client
 
@@ -20,6 +20,14 @@ async def create_capture(hub: str, site: str) -> None:
         await here.connect((await there.listen_addrs())[0])
         await there.queues.of("bench").create("readings", {"capture": PATTERN})
     await trio.sleep(_SPREAD_S)
+
+
+async def reached(reader: Worker, count: int) -> float:
+    """Wait until the reader has handled so many further messages, and return that time. Raises WorkerError."""
+    done = await reader.call("reach", count=count)
+    if done["missing"]:
+        raise WorkerError(f"{done['missing']:.0f} of {count} acknowledged messages did not arrive")
+    return done["ended_s"]
 
 
 async def publish_numbers(port: int, numbers: range, topic: str = "sensors/hall/temp") -> None:

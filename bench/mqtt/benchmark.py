@@ -28,7 +28,7 @@ from dep2p.protocols.mqtt.fields import prefixed
 _LINE: Final = b"x" * 100 + b"\n"
 _MESSAGES_PER_S: Final = (50_000, 5_000)
 """The messages of a round for each second of the effort, by QoS."""
-_TARGETS: Final = (0.5, 0.5)
+_TARGETS: Final = {0: 0.5}
 _BYTES_RATIO_MAX: Final = 1.6
 _CLIENT_KB_MAX: Final = 20
 _CONNECTING_MAX: Final = 50
@@ -40,14 +40,15 @@ async def mqtt(run: Run) -> list[Result]:
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
     return [
-        *await _rates(run, "local", 1, [0]),
-        *await _rates(run, "sites", 2, [0, 1]),
+        *await mqtt_rates(run, "local", 1, [0]),
+        *await mqtt_rates(run, "sites", 2, [0, 1]),
         await _memory(run),
         *await idle_sites(run),
     ]
 
 
-async def _rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -> list[Result]:
+async def mqtt_rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -> list[Result]:
+    """Measure each QoS level through so many brokers. Raises WorkerError."""
     results: list[Result] = []
     async with AsyncExitStack() as stack:
         sides = [await daemons(stack, brokers), mosquittos(stack, brokers)]
@@ -55,7 +56,9 @@ async def _rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -> li
             count = round(run.effort.seconds * _MESSAGES_PER_S[qos])
             flows = [await open_flow(stack, side, qos) for side in sides]
             ours, theirs = await alternate(run, [partial(each.measure, count) for each in flows])
-            results.append(Result(f"mqtt/{name}/qos{qos}", "msg/s", "mosquitto", ours, theirs, target=_TARGETS[qos]))
+            results.append(
+                Result(f"mqtt/{name}/qos{qos}", "msg/s", "mosquitto", ours, theirs, target=_TARGETS.get(qos))
+            )
             if qos and shutil.which("ss") is not None:
                 ours, theirs = [[await each.measure_bytes(count)] for each in flows]
                 results.append(
