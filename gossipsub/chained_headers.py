@@ -4,7 +4,8 @@ The general codec makes and checks each template, and handles every message that
 """
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+import struct
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, cast
 
@@ -61,6 +62,32 @@ def chained_headers(
                 own = {**template.own, _INDEXES: indexes, _PREVIOUS: previous, _TIME: at_us}
                 return MessageHeaders(template, own, front + parts[3] + at_us.to_bytes(8) + parts[4])
     return _general(given, marks, previous, indexes, at_us)
+
+
+def chained_encoder(
+    given: MessageHeaders, marks: bytes, pattern: int, at_us: int
+) -> Callable[[bytes, int, int], bytes]:
+    """Return a function that gives the bytes of `chained_headers` for the messages of one batch and one pattern.
+
+    It takes a message's indexes, its previous seqno on the topic, and that in the pattern.
+    """
+
+    def encode_slowly(indexes: bytes, on_topic: int, in_pattern: int) -> bytes:
+        return _general(given, marks, [on_topic, pattern, in_pattern], indexes, at_us).encoded
+
+    parts = _template_for(given, marks, pattern)[1] if given.size_bytes <= _BYTES_MAX and at_us in _LONG else []
+    if len(parts) != 5:
+        return encode_slowly
+    front, after_indexes, after_topic, end = *parts[:3], parts[3] + at_us.to_bytes(8) + parts[4]
+    pack = struct.Struct(f">{len(front)}s8s{len(after_indexes)}sQ{len(after_topic)}sQ{len(end)}s").pack
+    least, too_large = _LONG.start, _LONG.stop
+
+    def encode(indexes: bytes, on_topic: int, in_pattern: int) -> bytes:
+        if least <= on_topic <= in_pattern < too_large:
+            return pack(front, indexes, after_indexes, on_topic, after_topic, in_pattern, end)
+        return encode_slowly(indexes, on_topic, in_pattern)
+
+    return encode
 
 
 def dated_headers(given: MessageHeaders, at_us: int) -> MessageHeaders:

@@ -131,6 +131,15 @@ class Publisher:
                 self._checked.clear()
             self._checked.add(name)
 
+    def are_valid(self, names: set[str]) -> bool:
+        """Whether all these topics pass `check`."""
+        try:
+            for name in sorted(names - self._checked):
+                self.check(name, 0)
+        except ValueError:
+            return False
+        return True
+
     def take_rate(self, now: float) -> None:
         """Count a message of the log against the rate. Raises :class:`RateLimitedError`."""
         if self._rate.is_limited:

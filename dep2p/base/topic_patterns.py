@@ -6,6 +6,7 @@ or more. A name with neither as a whole token is a plain name: ``a*`` and ``->``
 
 import re
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final, Generic, TypeVar
 
 TOKENS_MAX: Final = 16
@@ -47,6 +48,7 @@ def matches(subscribed: str, topic: str) -> bool:
     return len(wanted) == len(tokens) and all(one in ("*", token) for one, token in zip(wanted, tokens, strict=True))
 
 
+@lru_cache(maxsize=256)
 def matcher(subscribed: str) -> Callable[[str], object]:
     """Return a fast form of `matches` for many topics; its result is true or None."""
     tokens = [r"[^.]*" if token == "*" else re.escape(token) for token in subscribed.split(".")]

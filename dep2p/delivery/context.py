@@ -101,6 +101,11 @@ class DeliveryContext:
             else:
                 self.notes[key] = value
 
+    def note_all(self, values: dict[str, bytes]) -> None:
+        """Do `note` for new values."""
+        self.notes.update(values)
+        self.journal.note_all(self.realm_id, values)
+
     @property
     def protocol(self) -> str:
         """The id of the realm's delivery protocol."""

@@ -59,6 +59,10 @@ def with_marks(headers: MessageHeaders, members: Iterable[PeerId]) -> MessageHea
     return message_headers(headers, {**headers.own, OwnHeader.LOGGED_FOR: b"".join(map(mark_of, members))})
 
 
+def _id_of(author: bytes, seqno: bytes) -> bytes:
+    return sha256(author + seqno).digest()[:16]
+
+
 class LoggedTopics:
     """Numbers this node's messages, and finds the subscriptions for those that lanes bring."""
 
@@ -84,6 +88,10 @@ class LoggedTopics:
         """Check a topic, and the size of data and headers. Raises ``ValueError``, MessageTooLargeError."""
         self._router.publisher.check(topic, size_bytes)
 
+    def are_valid(self, topics: set[str]) -> bool:
+        """Whether all these topics pass `check`."""
+        return self._router.publisher.are_valid(topics)
+
     async def pace(self, topic: str, size_bytes: int, *, wait: bool, is_gossiped: bool) -> None:
         """Wait for the rate limit, and for room in the queues of gossip. Raises RateLimitedError without ``wait``."""
         await self._publishing.pace(topic, size_bytes if is_gossiped else None, wait=wait)
@@ -106,9 +114,7 @@ class LoggedTopics:
             message, sent_to, dropped = self._publishing.compose(topic, data, headers, OwnHeader.LOGGED_FOR in own)
         else:
             seqno = self._publishing.take_seqno()
-            message = RpcMessage(
-                sha256(self._author + seqno).digest()[:16], self._author, seqno, topic, data, headers=headers
-            )
+            message = RpcMessage(_id_of(self._author, seqno), self._author, seqno, topic, data, headers=headers)
         number = int.from_bytes(message.seqno)
         self._publishing.log.add(number, "")  # a subscriber that lacks it has not missed it: it is only late
         if pubsub.router_trace.log is not None:
@@ -120,6 +126,18 @@ class LoggedTopics:
         else:
             local = pubsub.deliver_local(message, origin)
         return message, PublishResult(message.id, sent_to, False, dropped, number, local)
+
+    def is_unobserved(self, topics: Iterable[str]) -> bool:
+        """Whether no subscription, handle or trace of this node takes note of a publish to these topics."""
+        return self._pubsub.router_trace.log is None and not any(map(self._matching, topics))
+
+    def publish_unobserved(self, count: int) -> tuple[range, list[PublishResult]]:
+        """Do `publish` for so many such messages, which gossip does not carry. Returns their seqnos and results."""
+        first, author = int.from_bytes(self._publishing.take_seqno()), self._author
+        self._router.publisher.seqnos.take(count - 1)
+        self._publishing.log.add_all(first, [""] * count)
+        seqnos = range(first, first + count)
+        return seqnos, [PublishResult(_id_of(author, each.to_bytes(8)), (), False, (), each) for each in seqnos]
 
     def next_hops(self, topic: str, sender: PeerId | None) -> list[PeerId]:
         """See `Router.next_hops`."""

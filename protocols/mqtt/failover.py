@@ -136,6 +136,11 @@ class Failover:
             self._is_stored = False
             self._journal.put(MOVED_KEY, None, is_urgent=False)
 
+    @property
+    def has_lost_clients(self) -> bool:
+        """Whether `was_for_moved_client` can hold."""
+        return bool(self._left_names)
+
     def was_for_moved_client(self, name: str, published_s: float) -> bool:
         """Whether a message may have been sent here for a client that gets it at its new site."""
         since_s = published_s - _NEWS_S

@@ -8,6 +8,7 @@ between the two copies repeats the message, and loses nothing.
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -145,6 +146,15 @@ class LaneReader:
         await self._values.store(arrivals)
         await self._take_in_order(arrivals)
         self._values.door.settle(self._clock())
+
+    def skip_unwanted(self, arrivals: Sequence[Arrival], topics: set[str]) -> bool:
+        """See `BrokerReader`."""
+        if self._is_closed or self._traced.moved or self._dispatch.jobs.expected(self._clock()):
+            return False
+        if self._failover.has_lost_clients or any(map(self._is_followed, topics)):
+            return False
+        self._pass(max(arrivals, key=attrgetter("number")))
+        return True
 
     def note_unwanted(self, arrival: Arrival) -> None:
         """See `BrokerReader`."""

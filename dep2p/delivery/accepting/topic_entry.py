@@ -13,6 +13,7 @@ import trio
 from msgspec import Struct, structs
 
 from dep2p.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.delivery.arrival import message_of_record
 from dep2p.delivery.log.entry import LogEntry
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.losses.reboot_gaps import RebootGaps
@@ -25,8 +26,7 @@ from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.types import TopicDraft
 from dep2p.errors import MessageTooLargeError, StoreError
 from dep2p.gossipsub.chained_headers import dated_headers
-from dep2p.gossipsub.headers import MessageHeaders
-from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.topic_types import PublishResult
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES, PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord, encode_topic_record
@@ -83,7 +83,7 @@ class TopicEntry(LogEntry):
         self.size_bytes: int = sum([len(each.data) + each.headers.size_bytes + OVERHEAD_BYTES for each in drafts])
         self.ttl_s = ttl_s
         self._parts = parts
-        self._chained: list[RpcMessage] = []
+        self._records: list[TopicRecord] = []
         self.audience: Audience = audience
         self.is_from_client: bool = audience.is_from_client
         self.is_long_lived: bool = audience.is_from_client
@@ -141,10 +141,13 @@ class TopicEntry(LogEntry):
             audience.groups or audience.lapsed or audience.is_provisional
         )
         receipts: list[Receipt] = []
-        for draft in self.drafts:
-            record = self._publish(draft, lanes, has_jobs)
+        if self._is_plain_run():
+            self._records = self._publish_run(has_jobs)
+        else:
+            self._records = [self._publish(draft, lanes, has_jobs) for draft in self.drafts]
+        for record in self._records:
             record.run = run
-            topic, shared_body = draft.topic, encode_topic_record(record)
+            topic, shared_body = record.topic, encode_topic_record(record)
             for copy in copies:
                 body = encode_topic_record(structs.replace(record, **copy.changes)) if copy.changes else shared_body
                 receipts.append(Receipt(b"", 0, body, now, False, ttl_s, peer=copy.peer, name=topic, topic=topic))
@@ -174,6 +177,29 @@ class TopicEntry(LogEntry):
             return _Copy(lane.peer, _NO_CAPTURES)
         return _Copy(lane.peer, _ONLY_CAPTURES if lane.peer in self.audience.inheriting else {})
 
+    def _is_plain_run(self) -> bool:
+        """Whether this is a batch for one captured pattern, whose messages need only a seqno and chained headers."""
+        audience, given = self.audience, self.drafts[0].headers
+        if self.items == 1 or not audience.capturing or len(audience.patterns) != 1:
+            return False
+        if audience.lapsed or audience.seemingly_lapsed or audience.closing or OwnHeader.RETAIN in given.own:
+            return False
+        has_same_headers = all([each.headers.encoded == given.encoded for each in self.drafts])
+        return has_same_headers and self._parts.pubsub.logged.is_unobserved({each.topic for each in self.drafts})
+
+    def _publish_run(self, has_jobs: bool) -> list[TopicRecord]:
+        """Do `_publish` for all messages of such a batch. `append_batch` has checked their sizes."""
+        parts, audience, drafts = self._parts, self.audience, self.drafts
+        assert not self.is_gossiped and parts.own not in audience.readers
+        seqnos, self.results = parts.pubsub.logged.publish_unobserved(self.items)
+        topics, (pattern,) = [each.topic for each in drafts], audience.patterns
+        headers = parts.captures.chain_run(drafts[0].headers, topics, seqnos[0], pattern, audience.capturing)
+        is_from_client, sent_to, group = audience.is_from_client, audience.sent_to, NO_GROUP if has_jobs else None
+        return [
+            TopicRecord(each.topic, seqno.to_bytes(8), encoded, each.data, is_from_client, sent_to=sent_to, group=group)
+            for each, seqno, encoded in zip(drafts, seqnos, headers, strict=True)
+        ]
+
     def _publish(self, draft: TopicDraft, lanes: Sequence[PeerSender], has_jobs: bool) -> TopicRecord:
         """Number a message, and tell those that do not wait for its commit."""
         parts, audience, topic = self._parts, self.audience, draft.topic
@@ -184,7 +210,6 @@ class TopicEntry(LogEntry):
         self.results.append(result)
         if audience.capturing:
             parts.captures.published(message, audience.patterns)
-            self._chained.append(message)
         if is_own_reader and self.notes:  # QoS 2: if the commit fails, its client sends it again
             parts.programs.leave_to_lane()
         elif is_own_reader:
@@ -218,6 +243,9 @@ class TopicEntry(LogEntry):
             sent_to = (*audience.present, *workers)
             results = [structs.replace(each, sent_to=sent_to) for each in results]
         copies = len(self.receipts) // self.items
+        if copies == 1 and audience.readers and audience.counted == audience.readers:  # there is nothing to choose
+            pairs = zip(results, self.receipts, strict=True)
+            return [TopicPublish(result, [receipt], audience.wait_for) for result, receipt in pairs]
         return [
             TopicPublish(result, awaited(audience, self.receipts[at * copies : (at + 1) * copies]), audience.wait_for)
             for at, result in enumerate(results)
@@ -226,8 +254,8 @@ class TopicEntry(LogEntry):
     def refuse(self, error: Exception) -> None:
         for draft, result in zip(self.drafts, self.results, strict=True):
             self._parts.pubsub.router_trace.not_accepted(result.id, draft.topic)
-        for message in self._chained:
-            self._parts.captures.refused(message, self.audience.patterns)
+        for record in self._records if self.audience.capturing else ():
+            self._parts.captures.refused(message_of_record(b"", record), self.audience.patterns)
         super().refuse(error)
 
     def _signed_headers(self, draft: TopicDraft, lanes: Sequence[PeerSender]) -> MessageHeaders:

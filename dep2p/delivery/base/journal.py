@@ -302,6 +302,11 @@ class Journal:
         if self.is_durable:
             self._changed(is_lazy=True).notes[realm, key] = value
 
+    def note_all(self, realm: str, values: Mapping[str, bytes]) -> None:
+        """Do `note` for several values."""
+        if self.is_durable:
+            self._changed(is_lazy=True).notes.update({(realm, key): value for key, value in values.items()})
+
     async def note_epoch(self, realm: str, lane: str, window: SendWindowRow) -> bool:
         """Write a lane's new epoch. Returns when it is on disk; False when that failed."""
         self._changed().epochs[realm, lane] = window

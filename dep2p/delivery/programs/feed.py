@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.delivery.arrival import Arrival, LaneSource, TopicVerdict, public_message
 from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.programs.filters import ProgramFilters
@@ -73,6 +74,9 @@ class _Verdicts:
 
     def of(self, message_id: bytes) -> _Verdict | None:
         return self._older.get(message_id) or self._newer.get(message_id)
+
+    def has_any(self, message_ids: Sequence[bytes]) -> bool:
+        return not (self._older.keys().isdisjoint(message_ids) and self._newer.keys().isdisjoint(message_ids))
 
     def remove(self, message_id: bytes) -> None:
         self._older.pop(message_id, None)
@@ -174,6 +178,18 @@ class ProgramFeed:
     def is_unused(self) -> bool:
         """Whether no program of this node subscribes, did so lately, or is expected to."""
         return self.filters.is_empty and not (self._awaited or self._table.logs or self._origins)
+
+    def ignores(self, arrivals: Sequence[Arrival], topics: set[str]) -> bool:
+        """Whether no program of this node reads the topics of these messages, did so lately, or is expected to."""
+        if self.is_unused:
+            return True
+        filters = {*self.filters.known(), *(log.filter for log in self._table.logs.values())}
+        if not filters.isdisjoint(topics):
+            return False
+        if any(any(map(matcher(each), topics)) for each in filters if has_wildcard(each)):
+            return False
+        ids = [each.message.id for each in arrivals]
+        return self._awaited.keys().isdisjoint(ids) and not self._verdicts.has_any(ids)
 
     def was_returned(self, arrival: Arrival) -> bool:
         """Whether a message that no program takes now still lacks the verdict of one that had it."""

@@ -105,6 +105,10 @@ class ProgramFilters:
         """Whether it knows of no subscription."""
         return not (self._open or self._unkept or self._ended or self._returning or self._overdue)
 
+    def known(self) -> list[str]:
+        """Return the filters of all subscriptions that are open, have ended lately, or are expected back."""
+        return [*self._open, *self._unkept, *self._ended, *self._returning, *self._overdue]
+
     def is_returning(self, topic: str) -> bool:
         """Whether a program read the topic until this node restarted, and may still come back."""
         return bool(self._returning) and any(matches(name, topic) for name in self._returning)

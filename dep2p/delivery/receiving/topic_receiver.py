@@ -21,6 +21,7 @@ from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.log.record_entry import RecordEntry
 from dep2p.delivery.programs.feed import ProgramFeed
 from dep2p.delivery.programs.seat_store import SeatedMessage
+from dep2p.delivery.receiving.runs import topics_of_run
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.types import TTL_MAX_S
 from dep2p.errors import (
@@ -60,6 +61,10 @@ class BrokerReader(Protocol):
 
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
+
+    def skip_unwanted(self, arrivals: Sequence[Arrival], topics: set[str]) -> bool:
+        """Do `take` for messages of one link if the broker has no use for any of their topics; return whether so."""
+        ...
 
     def note_unwanted(self, arrival: Arrival) -> None:
         """Set the ``departure`` of a message that no session wants, if its client has moved."""
@@ -147,7 +152,11 @@ class TopicReceiver:
     async def _deliver(self, arrivals: list[Arrival]) -> None:
         source = arrivals[0].source
         await self._programs.gaps.until_stored()
-        arrivals = await self._admitted(arrivals)
+        topics = topics_of_run(arrivals, self._pubsub.params.message_bytes_max)
+        if not (topics and self._may_publish_all(arrivals[0].author, topics) and self._only_captures(arrivals, topics)):
+            arrivals = await self._admitted(arrivals)
+        elif await self._capture_run(arrivals, topics):
+            return
         if jobs := [each for each in arrivals if each.job_of and each.is_shared_job]:
             arrivals = [each for each in arrivals if not each.is_shared_job]
             await self._give_to_broker(jobs)
@@ -169,26 +178,59 @@ class TopicReceiver:
         """See `ArrivalReader`."""
         self._programs.gaps.count(author, gaps)
 
+    # A frame that only captures read
+
+    def _may_publish_all(self, author: PeerId, topics: set[str]) -> bool:
+        """Whether `_admitted` would let another member's messages on these topics pass, without a validator."""
+        rights = self._rights.of(author)
+        if rights is None or author == self._rights.own or not topics.isdisjoint(self._pubsub.validators.by_topic):
+            return False
+        if not all([rights.allows(RightKind.PUBLISH, topic) for topic in topics]):
+            return False
+        return self._pubsub.logged.are_valid(topics)
+
+    def _only_captures(self, arrivals: list[Arrival], topics: set[str]) -> bool:
+        """Whether the messages have a capture here, and no other reader. The broker has then skipped them."""
+        if not (self._captures.captures_all(topics) and self._programs.ignores(arrivals, topics)):
+            return False
+        if any([self._outcome_of(each) is not None for each in arrivals if each.place is not None]):
+            return False
+        if self.broker is None:
+            return _BROKER_NOTE not in self._context.notes
+        return self.broker.skip_unwanted(arrivals, topics)
+
+    async def _capture_run(self, arrivals: list[Arrival], topics: set[str]) -> bool:
+        """Commit and confirm such messages. After False they go on one by one, and the captures recognise repeats."""
+        source, author, messages = arrivals[0].source, arrivals[0].author, [each.message for each in arrivals]
+        for each in arrivals:
+            each.payload = each.message.data
+            self._pubsub.logged.count(each.message, author)
+        for each in arrivals if self._router_trace.log is not None else ():
+            self._trace_delivery(each)
+        if source.is_over or len(await self._proved(arrivals)) < len(arrivals):
+            return False
+        errors = await self._captures.store(messages)
+        if errors or source.is_over or not self._programs.ignores(arrivals, topics):  # one may have just subscribed
+            return False
+        for each in arrivals:
+            source.settle(each, "kept")
+        return True
+
     # Checks
 
     async def _admitted(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Open and check messages, reject those that fail, and return the others."""
         admitted: list[Arrival] = []
-        allowed_bytes: dict[tuple[PeerId, str], int] = {}  # the largest message that has passed since the last wait
         validated, own = self._pubsub.validators.by_topic, self._rights.own
         for each in arrivals:
-            message, reason = each.message, ""
-            key, size = (each.author, message.topic), len(message.data) + message.headers.size_bytes
-            if size > allowed_bytes.get(key, -1) and not each.is_for_programs:
-                if not (reason := self._objection(each)):
-                    allowed_bytes[key] = size
+            message, reason = each.message, self._objection(each)
             if not (reason or each.is_question):
                 is_foreign = each.author != own and not each.is_for_programs
                 is_new = is_foreign and not self._programs.has_come(each)
                 is_judged = is_foreign and message.topic in validated
                 each.payload = message.data
                 if is_judged or is_sealed(message.data):
-                    allowed_bytes.clear()  # the author may lose its right during either wait
+                    # The author may lose its right during either wait.
                     reason = await self._open(each, is_judged=is_judged) or self._objection(each)
                 if is_new and not reason:
                     self._count(each)
@@ -207,14 +249,17 @@ class TopicReceiver:
 
     def _trace(self, arrival: Arrival) -> None:
         """Record a delivery, unless the message has no reader now, and stays with its sender."""
-        message, topic, now = arrival.message, arrival.message.topic, trio.current_time()
+        topic = arrival.message.topic
         is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
         is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
+        if is_kept or is_read or self._is_kept_for_programs(arrival):
+            self._trace_delivery(arrival)
+
+    def _trace_delivery(self, arrival: Arrival) -> None:
+        message, now = arrival.message, trio.current_time()
         has_id = message.seqno != bytes(8)  # a job that a site has passed on has none
-        has_reader_now = is_kept or is_read
-        if has_id and (has_reader_now or self._is_kept_for_programs(arrival)):
-            if self._traced_as.setdefault(message.id, arrival.job_of) == arrival.job_of:
-                self._router_trace.delivered_directly(message.id, topic, message.data, arrival.author, now)
+        if has_id and self._traced_as.setdefault(message.id, arrival.job_of) == arrival.job_of:
+            self._router_trace.delivered_directly(message.id, message.topic, message.data, arrival.author, now)
 
     def _objection(self, arrival: Arrival) -> str:
         message = arrival.message

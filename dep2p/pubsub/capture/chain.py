@@ -16,7 +16,7 @@ from msgspec import Struct, structs
 
 from dep2p.base.encoding.shapes import is_list
 from dep2p.base.topic_patterns import has_wildcard
-from dep2p.gossipsub.chained_headers import ChainedHeaders, chained_headers
+from dep2p.gossipsub.chained_headers import ChainedHeaders, chained_encoder, chained_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.chains import ChainPlace
@@ -43,6 +43,7 @@ class ChainStore(Protocol):
     notes: dict[str, bytes]
 
     def note(self, key: str, value: bytes | None) -> None: ...
+    def note_all(self, values: dict[str, bytes]) -> None: ...
 
 
 def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:
@@ -137,17 +138,16 @@ class _Published(Struct, gc=False):
         is_counted = self.by_clients or self.by_programs
         return _INDEX.pack(index + _SWITCHED if is_counted and is_from_client != self.is_from_client else index)
 
-    def advance(self, seqno: int, is_from_client: bool) -> bytes:
-        """Count a publish, and return the stored form."""
+    def advance(self, seqno: int, is_from_client: bool) -> None:
+        """Count a publish."""
         self.seqno, self.is_from_client = seqno, is_from_client
         if is_from_client:
             self.by_clients = (self.by_clients + 1) % _SWITCHED
         else:
             self.by_programs = (self.by_programs + 1) % _SWITCHED
-        return _STORED.pack(seqno, is_from_client, self.by_programs, self.by_clients)
 
-    def withdraw(self, refused: _Refused, is_from_client: bool) -> bytes:
-        """Undo `advance`, and return the stored form. A later publish that may yet be accepted stays the last."""
+    def withdraw(self, refused: _Refused, is_from_client: bool) -> None:
+        """Undo `advance`. A later publish that may yet be accepted stays the last."""
         if self.refused is not None and self.refused.seqno == refused.previous:
             refused = structs.replace(self.refused, seqno=refused.seqno)
         self.refused = refused
@@ -157,6 +157,8 @@ class _Published(Struct, gc=False):
             self.by_clients = max(0, self.by_clients - 1)
         else:
             self.by_programs = max(0, self.by_programs - 1)
+
+    def stored(self) -> bytes:
         return _STORED.pack(self.seqno, self.is_from_client, self.by_programs, self.by_clients)
 
 
@@ -197,16 +199,49 @@ class Chain:
 
     def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
         """Note a publish."""
-        by_name, store = self._last, self._store
         seqno, is_from_client = int.from_bytes(message.seqno), _MQTT_QOS in message.headers.own
-        for name in patterns if message.topic in patterns else (message.topic, *patterns):
-            last = by_name.pop(name, None) or _Published()
-            by_name[name] = last
-            stored = last.advance(seqno, is_from_client)
+        names = patterns if message.topic in patterns else (message.topic, *patterns)
+        chains = self._recently_used(names)
+        for last in chains.values():
+            last.advance(seqno, is_from_client)
+        self._save(chains, patterns)
+
+    def extend(
+        self, given: MessageHeaders, topics: Sequence[str], first: int, pattern: str, members: Iterable[PeerId]
+    ) -> list[bytes]:
+        """Do `headers` and `published` for a batch with seqnos from ``first`` on; return the encoded headers.
+
+        Only ``pattern`` captures its topics. The messages share one signed time.
+        """
+        marks, is_from_client = b"".join(map(mark_of, members)), _MQTT_QOS in given.own
+        encode = chained_encoder(given, marks, zlib.crc32(pattern.encode()), self._now_us())
+        chains = self._recently_used((topics[0], pattern, *topics))
+        in_pattern, encoded = chains[pattern], list[bytes]()
+        for seqno, topic in enumerate(topics, first):
+            on_topic = chains[topic]
+            indexes = on_topic.next_index(is_from_client) + in_pattern.next_index(is_from_client)
+            encoded.append(encode(indexes, on_topic.seqno, in_pattern.seqno))
+            on_topic.advance(seqno, is_from_client)
+            if in_pattern is not on_topic:
+                in_pattern.advance(seqno, is_from_client)
+        self._save(chains, (pattern,))
+        return encoded
+
+    def _recently_used(self, names: Iterable[str]) -> dict[str, _Published]:
+        """Return the chains of some topics and patterns, and make them the last to be forgotten."""
+        by_name = self._last
+        chains = {name: by_name.pop(name, None) or _Published() for name in dict.fromkeys(names)}
+        by_name.update(chains)
+        return chains
+
+    def _save(self, chains: dict[str, _Published], patterns: Sequence[str]) -> None:
+        by_name, store, changed = self._last, self._store, dict[str, bytes]()
+        for name, last in chains.items():
             is_new = (key := _NOTE + name) not in store.notes
             if not is_new or self._stored_count < _STORED_MAX or name in patterns:
                 self._stored_count += is_new
-                store.note(key, stored)
+                changed[key] = last.stored()
+        store.note_all(changed)
         if len(by_name) > _TOPICS_MAX:
             for name in list(islice(by_name, _TOPICS_MAX // 16)):
                 del by_name[name]
@@ -221,6 +256,6 @@ class Chain:
             assert place is not None
             is_previous_from_client = place.is_from_client != place.may_pass_previous
             refused = _Refused(seqno, exact_previous(message.headers, name), is_previous_from_client)
-            stored = self._last[name].withdraw(refused, place.is_from_client)
+            self._last[name].withdraw(refused, place.is_from_client)
             if _NOTE + name in self._store.notes:
-                self._store.note(_NOTE + name, stored)
+                self._store.note(_NOTE + name, self._last[name].stored())

@@ -37,6 +37,7 @@ from dep2p.types import peer_id_from_bytes
 
 _SENDER_KEY: Final = encode_text(SENDER_HEADER)
 _ENVELOPE_KEY: Final = encode_text(CAPTURED_HEADER)
+_CAPTURED_BY: Final = int(OwnHeader.CAPTURED_BY)
 _CHECKED_TOGETHER: Final = 128
 AUTHOR_KEY_BYTES: Final = 15
 """The end of an author's id, with which the names of its streams begin."""
@@ -153,13 +154,13 @@ def _stream(author: bytes, is_reliable: bool) -> bytes:
 
 def stream_of(message: RpcMessage) -> bytes:
     """Return the name of the author's reliable messages, or of its plain ones: each kind has an order of its own."""
-    return _stream(message.author, OwnHeader.CAPTURED_BY in message.headers.own_keys)
+    return _stream(message.author, _CAPTURED_BY in message.headers.own_keys)
 
 
 def identify(envelope: bytes) -> tuple[bytes, int, str]:
     """Return the stream, seqno and topic of an envelope from `envelope_in`."""
     topic, author, seqno = describe(envelope)
-    return _stream(author, OwnHeader.CAPTURED_BY in headers_in(envelope).own_keys), seqno, topic
+    return _stream(author, _CAPTURED_BY in headers_in(envelope).own_keys), seqno, topic
 
 
 def headers_in(envelope: bytes) -> MessageHeaders:

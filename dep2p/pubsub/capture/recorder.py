@@ -8,9 +8,10 @@ import logging
 from collections import Counter, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
+from msgspec import Struct
 
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import (
@@ -51,7 +52,7 @@ _LINES_PER_S: Final = 1 / 60
 _RECENT_IDS: Final = 8_192
 
 
-class _Entry(NamedTuple):
+class _Entry(Struct, gc=False):
     """A message that is ready to be written."""
 
     message: RpcMessage
@@ -320,13 +321,13 @@ class Recorder:
         has_ids = not queue.has_blocks or may_remove_soon(queue.options)
         batch = [
             NewMessage(
-                message.data,
-                attributes,
-                message.topic,
-                dedup_id=message.id.hex() if has_ids else "",
-                published_us=stored_us,
+                each.message.data,
+                each.attributes,
+                each.message.topic,
+                dedup_id=each.message.id.hex() if has_ids else "",
+                published_us=each.stored_us,
             )
-            for message, attributes, stored_us in entries
+            for each in entries
         ]
         size = sum([len(each.body) for each in batch])
         if (realm := engine.realms.get(queue.namespace)) is not None:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.limits import Limits
-from dep2p.base.topic_patterns import has_wildcard, includes, matches, pattern_tokens
+from dep2p.base.topic_patterns import has_wildcard, includes, matcher, matches, pattern_tokens
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
@@ -480,6 +480,12 @@ class Captures:
         """Note a publish of this node."""
         self._chain.published(message, patterns)
 
+    def chain_run(
+        self, given: MessageHeaders, topics: Sequence[str], first: int, pattern: str, members: Sequence[PeerId]
+    ) -> list[bytes]:
+        """See `Chain.extend`."""
+        return self._chain.extend(given, topics, first, pattern, members)
+
     def refused(self, message: RpcMessage, patterns: Sequence[str]) -> None:
         """See `Chain.refused`."""
         self._chain.refused(message, patterns)
@@ -491,6 +497,10 @@ class Captures:
         """Return whether a queue of this node captures the topic."""
         return bool(self._capturing(topic))
 
+    def captures_all(self, topics: set[str]) -> bool:
+        """Return whether one queue of this node captures all these topics."""
+        return any(all(map(matcher(queue.options.capture), topics)) for queue in self._running)
+
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
         """Commit verified messages to each queue that captures them; return the first error of each by its id."""
         self._pace.note_live(len(messages))
@@ -499,7 +509,7 @@ class Captures:
         errors: dict[bytes, Dep2pError] = {}
         topics = {message.topic for message in messages}
         for queue, each in list(self._running.items()):
-            if wanted := {topic for topic in topics if matches(queue.options.capture, topic)}:
+            if wanted := set(filter(matcher(queue.options.capture), topics)):
                 its = [message for message in messages if message.topic in wanted]
                 try:
                     for first in {message.author: message for message in reversed(its)}.values():

@@ -12,7 +12,10 @@ OF_CLIENT = message_headers(None, {OwnHeader.MQTT_QOS: 1})
 def signed_by(node, publishes):
     """``publishes``: the topic of each message, and whether it is from a client. The bodies count from 0."""
     notes, pubsub = {}, node.services().captures._pubsub
-    chain, messages = Chain(lambda: 2**50, SimpleNamespace(notes=notes, note=notes.__setitem__)), []
+    chain, messages = (
+        Chain(lambda: 2**50, SimpleNamespace(notes=notes, note=notes.__setitem__, note_all=notes.update)),
+        [],
+    )
     for number, (topic, is_from_client) in enumerate(publishes):
         headers = chain.headers(OF_CLIENT if is_from_client else NO_HEADERS, topic, [PATTERN], [node.peer_id])
         message, *_ = pubsub.logged._publishing.compose(topic, b"%d" % number, headers, False)

@@ -20,7 +20,7 @@ PUBLISHES = st.lists(st.tuples(st.booleans(), st.sampled_from(["a.one", "a.two"]
 
 def publish(notes, seqno, topic, is_from_client=False):
     """Its author has restarted since the last one."""
-    chain = Chain(lambda: 1, SimpleNamespace(notes=notes, note=notes.__setitem__))
+    chain = Chain(lambda: 1, SimpleNamespace(notes=notes, note=notes.__setitem__, note_all=notes.update))
     message = RpcMessage(b"", b"", seqno.to_bytes(8), topic, b"")
     message.headers = chain.headers(OF_CLIENT if is_from_client else NO_HEADERS, topic, [PATTERN], [])
     chain.published(message, [PATTERN])
@@ -70,7 +70,7 @@ def test_the_seqnos_that_the_previous_release_has_stored_still_link_messages():
 @given(st.lists(st.tuples(st.booleans(), st.lists(st.booleans(), max_size=4)), max_size=8))
 def test_refused_commits_leave_the_chains_as_they_were(commits):
     notes, without_refused, seqnos = {}, {}, itertools.count(1)
-    chain = Chain(lambda: 1, SimpleNamespace(notes=notes, note=notes.__setitem__))
+    chain = Chain(lambda: 1, SimpleNamespace(notes=notes, note=notes.__setitem__, note_all=notes.update))
     for is_refused, senders in [*commits, (False, [False])]:
         messages = [RpcMessage(b"", b"", next(seqnos).to_bytes(8), "a.one", b"") for _ in senders]
         for message, is_from_client in zip(messages, senders, strict=True):
