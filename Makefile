@@ -13,7 +13,7 @@ FUZZ_S ?= 60
 # Without bytecode each run of pytest rewrites all tests again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-node wine home-assistant services run test test-changed test-real test-spark test-long long-others long-spark test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
+.PHONY: help setup setup-node wine home-assistant services run test test-changed test-real test-spark test-long long-others long-spark test-tools test-dependencies check quick demo demo-mqtt demo-spark fuzz simulate mutate interop-peer spark bench simulator-compiled lock linters tour generate docs release release-check clean
 
 help:  ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 16
@@ -83,6 +83,10 @@ SEED ?= 0
 SEEDS ?= 200
 simulate: setup  ## whole daemons under faults in virtual time, for SEEDS seeds (200) from SEED (0)
 	$(PY) -m tests.simulation --seed $(SEED) --seeds $(SEEDS)
+
+mutate: setup  ## plant small faults in FILES (the protocols' core), and list those that no fast test notices
+	@$(PY) -c 'import cosmic_ray' 2>/dev/null || $(PY) -m pip install -q 'cosmic-ray>=8.9,<9'
+	$(PY) -m tests.mutation $(FILES) --seed $(SEED) $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(TESTS),--tests $(TESTS))
 
 fuzz: setup  ## each fuzz target for FUZZ_S seconds (60); keeps new inputs and findings, prints executions and coverage
 	@rm -f .fuzz-report
