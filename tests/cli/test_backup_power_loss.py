@@ -17,7 +17,7 @@ def test_an_archive_that_is_redirected_to_a_file_is_synced(tmp_path):
         writer = ArchiveWriter(file, compress=False)
         writer.add_empty("a")
         writer.finish()
-        assert not disk.unsynced().contents
+    assert not disk.unsynced().contents
 
 
 def test_an_unpacked_archive_is_synced(archive, tmp_path):
@@ -54,3 +54,10 @@ def test_added_checksums_are_synced(data):
         add_checksums(data)
     assert all(each.read_bytes() != each.read_bytes().rstrip() for each in files)
     assert not disk.unsynced().contents
+
+
+def test_a_restore_into_a_new_directory_syncs_its_mark_before_the_first_file(cli, archive, tmp_path):
+    (new := tmp_path / "new").mkdir()
+    with watching(new) as disk:
+        assert cli("restore", str(archive), "--data-dir", str(new)).code == 0
+    assert RESTORING not in disk.renaming_to("[!.]*").unsynced.names

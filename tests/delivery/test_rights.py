@@ -3,12 +3,13 @@
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, DeliveryFailedError, Lagged, NoPeersSubscribedError
+from dep2p import AccessDeniedError, DeliveryFailedError, Lagged, MemberTerms, NoPeersSubscribedError, RightSet
 from dep2p.delivery.forwarding.packing import sign_parcel
 from dep2p.protocols.delivery.mesh import MeshAddress, MeshParcel
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.testing import open_nodes
 from tests.delivery.test_log import WEEK_S, in_a_fleet, publish_as_batch, read
+from tests.pubsub.capture.test_repair import cut_off
 from tests.rights.certificates import certify
 
 
@@ -138,3 +139,56 @@ async def test_the_mesh_passes_a_parcel_on_only_within_the_rights_to_all_its_top
         assert author.delivery().topics._mesh.publish(sign_parcel(author.delivery().log, parcel), records)
         await trio.sleep(1)
         assert relay.delivery().counters().get("mesh_parcels_sent", 0) == passed
+
+
+@in_a_fleet
+async def test_a_stored_message_is_not_replayed_after_its_author_has_lost_the_right(fleet):
+    await fleet.leave_subscribed("reader", "a.b")
+    async with fleet.running("author") as author:
+        await author.publish_reliably("a.b", b"open the door")
+        async with fleet.running("reader") as reader:
+            await trio.sleep(5)
+            certify(author, "publish:other", at=[reader])
+            async with reader.subscribe("a.b") as messages:
+                assert await bodies_of(messages) == []
+
+
+async def test_each_waiting_message_fails_if_its_reader_has_lost_the_right(autojump_clock):
+    async with open_nodes(2) as (author, reader), reader.subscribe("*") as messages:
+        await trio.sleep(5)
+        await cut_off(author.host.network, author, [reader])
+        receipts = [
+            (await author.publish_reliably(each, each.encode(), [reader.peer_id])).receipts[0] for each in "abc"
+        ]
+        certify(reader, "subscribe:b", at=[author])
+        author.host.network.heal()
+        assert [each for each in await read(messages) if isinstance(each, bytes)] == [b"b"]
+        assert [each.state for each in receipts] == ["failed", "acknowledged", "failed"]
+
+
+@pytest.mark.parametrize(
+    ("rights", "filters"),
+    [("subscribe,queue-host", "abc"), ("subscribe", "ab"), ("subscribe:a,queue-host", "a"), ("subscribe:b", "b")],
+)
+async def test_a_members_declared_readers_count_only_within_its_certificate(autojump_clock, rights, filters):
+    async with open_nodes(2) as (admin, member), member.subscribe("a"), member.subscribe("b"):
+        await admin.governance().rotate()
+        await member.queues.of().create("history", {"capture": "c"})
+        await trio.sleep(5)
+        await admin.publish_reliably("c", b"")
+        await trio.sleep(5)
+        admin.host.network.partition(admin.peer_id, member.peer_id)
+        await admin.governance().admit(member.peer_id, MemberTerms(rights=RightSet.parse(rights)))
+        await trio.sleep(2)
+        listing = admin.delivery().topics.readers.known.directory.get(member.peer_id)
+        assert {each.filter for each in listing.rows} == set(filters)
+
+
+@in_a_fleet
+async def test_an_author_finds_the_one_holder_that_may_read_its_message(fleet):
+    await fleet.leave_subscribed("reader", "a")
+    async with fleet.running("other") as other, fleet.running("author") as author:
+        certify(fleet.hub, "subscribe:b", at=[author])
+        await author.publish_reliably("a", b"", ttl_s=WEEK_S)
+        await trio.sleep(60)
+        assert [bool(each.delivery().counters().get("parcels_stored")) for each in (fleet.hub, other)] == [False, True]

@@ -63,3 +63,10 @@ def test_tests_that_documents_name_exist() -> None:
             if not re.search(pattern, there, re.MULTILINE):
                 missing.append(f"{document.name}: {name}")
     assert not missing
+
+
+def test_each_promise_of_the_threat_model_names_a_test() -> None:
+    for section in (ROOT / "docs/design/threat-model.md").read_text().split("\n## ")[1:]:
+        protected = section.partition("**Protected.**")[2].partition("**Not protected.**")[0]
+        _head, _rule, *promises = protected.strip().splitlines()
+        assert promises and [each for each in promises if "| `test_" not in each] == []

@@ -711,3 +711,13 @@ def test_the_trace_buffer_is_bounded_and_counts_what_it_drops() -> None:
     assert buffer.dropped == 3
     assert buffer.drain() == [(0.0, trace.JoinTopic("0")), (1.0, trace.JoinTopic("1"))]
     assert len(buffer) == 0
+
+
+def test_each_id_of_an_iwant_needs_the_right_to_its_topic() -> None:
+    router = joined(2, may_read=lambda reader, topic: (reader, topic) != (peer(2), "u"))
+    router.handle(Join("u"), 0.0)
+    allowed, denied = message_from(9, 1, "t"), message_from(9, 2, "u")
+    for each in (allowed, denied):
+        assert delivered(receive(router, each))
+    effects = router.handle(RpcReceived(peer(2), Rpc(iwant=(allowed.id, denied.id))), 0.6)
+    assert [each.id for rpc in sends(effects) for each in rpc.messages] == [allowed.id]

@@ -12,7 +12,9 @@ from dep2p.config.loader import load_config
 from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.link.over_realm import CONTROL_STREAM, serve_members
+from dep2p.daemon.api.monitor.drops import drop_findings
 from dep2p.daemon.http.server import HttpServer
+from dep2p.daemon.recent_counts import CountKey, Rise
 from dep2p.protocols.control_link.opening import MEMBER_LINK_PATH, MEMBER_TOKEN_HEADER, HttpAnswer, upgrade_request
 from dep2p.testing import open_nodes
 from tests.rights.matrix.ways import call_asgi
@@ -115,3 +117,9 @@ async def test_ended_links_leave_their_places_to_new_ones(autojump_clock, tmp_pa
             assert answer.status == 101
             await client.aclose()
             await trio.sleep(0.1)
+
+
+@pytest.mark.parametrize(("refusals", "findings"), [(3, 0), (20, 1)])
+def test_many_refused_tokens_are_a_finding(refusals, findings):
+    rises = {CountKey("control_member_logins_refused", ""): Rise(amount=refusals, minutes=frozenset({0}))}
+    assert len(list(drop_findings(rises))) == findings

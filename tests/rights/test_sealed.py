@@ -27,6 +27,7 @@ from dep2p import (
 from dep2p.config.loader import load_config
 from dep2p.protocols.queues.attributes import CAPTURED_HEADER
 from dep2p.protocols.queues.operations.offsets import FindOffsets, ReadColumns
+from dep2p.protocols.queues.operations.schedules import SetSchedule
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
@@ -238,3 +239,16 @@ async def test_a_distributed_queue_is_decrypted_by_its_reader_and_never_by_its_c
         pages = [await each.ask(read) for each in (own, keyless)]
         assert (await keyless.peek("copied"))[0].body == captured
         assert [(each.bodies, each.sealed) for each in pages] == [(SECRET, ()), (captured, (0,))]
+
+
+async def test_a_broker_refuses_a_plain_payload_behind_a_sealed_one_and_in_a_schedule(
+    autojump_clock: MockClock,
+) -> None:
+    async with admin_and(Role.QUEUE_HOST) as (ann, host):
+        queues = ann.services().queues.service().at(host.peer_id)
+        await queues.create("hr")
+        batch = [WireMessage(b"", each) for each in (ann.membership().sealer.outgoing("queue", "hr", SECRET), SECRET)]
+        with pytest.raises(AccessDeniedError, match="only sealed"):
+            await queues.publish_to_broker("hr", batch, None)
+        with pytest.raises(AccessDeniedError, match="only sealed"):
+            await queues.ask_broker(SetSchedule(queue="hr", schedule="often", timing=Timing(every_s=2), body=SECRET))

@@ -2,6 +2,7 @@
 
 import dataclasses
 import errno
+import json
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import trio
 
 from dep2p import CollectorTakenError, Node, NotInRealmError, Realm, TraceError, TraceSettings, TraceSharing
 from dep2p.api.trace_collector import collector, hour_keeper
+from dep2p.base.encoding.length_prefixed import encode_length_prefixed
 from dep2p.base.seams import time
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.protocols.traces.collection import trace_protocol
@@ -335,3 +337,15 @@ async def test_a_running_collector_merges_once_a_stopped_pipeline_has_read(fleet
             await until(lambda: not read_hours(place).open)
     assert {len(list(hour.iterdir())) for hour in fleet.folder.glob("date=*/*")} <= {1, 2}
     fleet.assert_each_event_once()
+
+
+async def test_a_member_cannot_choose_the_directory_of_a_trace(fleet, autojump_clock, tmp_path):
+    chosen = dict.fromkeys(("directory", "dir", "path"), str(tmp_path / "chosen"))
+    async with fleet.node() as ann, fleet.node() as bob:
+        await trio.sleep(2)
+        (protocol,) = (each for each in bob.host.handlers if "/trace/" in each)
+        stream = await ann.host.connections(bob.peer_id)[0].open_stream(protocol)
+        await stream.write(encode_length_prefixed(json.dumps({"op": "start", "settings": chosen, **chosen}).encode()))
+        await stream.read()
+        assert bob.tracer.is_on
+    assert not (tmp_path / "chosen").exists()

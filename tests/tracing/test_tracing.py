@@ -1,5 +1,6 @@
 """The trace of nodes: what comes into the files, and what of it is left when disks, processes and readers are bad."""
 
+import base64
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
@@ -368,3 +369,22 @@ async def test_the_ids_of_a_received_ihave_are_kept_up_to_a_bound(count: int) ->
     (event,) = log.take()
     assert isinstance(event, RecvRpcEvent) and event.ihave
     assert (event.ihave[0].count, event.ihave[0].msgs) == (count, ids if count <= IHAVE_IDS_MAX else None)
+
+
+async def test_a_trace_has_no_payload_and_no_secret(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
+    payload = b"confidential"
+    async with pubsub_nodes(2, trace_dir=tmp_path, trace_settings=TraceSettings(rpcs=True)) as (ann, bob):
+        async with bob.subscribe("salaries") as messages, bob.listen("note") as notes:
+            await trio.sleep(3)
+            await ann.publish("salaries", payload)
+            await ann.publish_reliably("salaries", payload)
+            await ann.notify(bob.peer_id, "note", payload)
+            await bob.queues.of().create("jobs")
+            await ann.queues.at(bob.peer_id).publish("jobs", payload)
+            await take(messages, 2)
+            await anext(notes)
+        secret = ann.realm().psk
+    text = repr(list(runs_in(tmp_path)))
+    assert "salaries" in text and "confidential" not in text
+    for hidden in (payload, secret[:12]):
+        assert hidden.hex() not in text and base64.b64encode(hidden).decode() not in text

@@ -174,3 +174,25 @@ async def test_each_listener_has_its_own_users_and_prefix(autojump_clock, files,
         assert [each.topic for each in await guest.messages()] == ["welcome"]
         (tmp_path / "guests").write_text("")
         assert await guest.end_reason() == 0x87
+
+
+async def test_a_password_with_the_older_hash_is_checked_too(autojump_clock, files, tmp_path):
+    salt = b"twelve bytes"
+    digest = hashlib.sha512(b"pw" + salt).digest()
+    (tmp_path / "passwords").write_bytes(b"ha:$6$%b$%b\n" % (b64encode(salt), b64encode(digest)))
+    logins = MqttLogins(MqttConfig(**files))
+    assert [await logins.user_of("ha", each, "a", needs_login=True) for each in (b"pw", b"PW", b"")] == [
+        "ha",
+        None,
+        None,
+    ]
+
+
+async def test_a_denial_holds_for_each_retained_message_and_each_session(autojump_clock, files):
+    async with open_sites(**files) as (site,):
+        early = [await site.subscriber("home/#", name, **HA) for name in ("first", "second")]
+        plug = await site.connect("p", **PLUG)
+        for name in ("a", "secret", "z"):
+            await plug.publish(f"home/p/{name}", name.encode(), 1, retain=True)
+        for each in (*early, await site.subscriber("home/#", "late", **HA)):
+            assert sorted(await each.payloads()) == [b"a", b"z"]

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from dep2p import MemberTerms, SealedNames
+from dep2p import MemberTerms, RightSet, SealedNames
 from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import SealedContentError
 from dep2p.protocols.mqtt.journal import encode_record
@@ -128,3 +128,92 @@ async def test_a_client_keeps_its_id_when_tokens_become_necessary(autojump_clock
         await (await site.connect("device", stream=site.open(needs_token=False), **PERSISTENT)).drop()
         client = await site.connect("device", password=await issue(site, "device", "publish"), **PERSISTENT)
         assert (client.reason, client.has_session, len(site.server.clients())) == (0, 0, sessions)
+
+
+async def test_a_client_and_its_will_have_no_more_rights_than_their_node(autojump_clock):
+    async with open_sites() as (site,):
+        reader, device = await site.subscriber("#"), await site.connect(will=("b", b"will"))
+        certify(site.node, "subscribe,publish:a", at=[site.node])
+        assert [await device.publish(topic, topic.encode(), 1) for topic in "ab"] == [0, 0x87]
+        await device.drop()
+        assert await reader.payloads() == [b"a"]
+
+
+@pytest.mark.parametrize("rights", ["publish,subscribe:a", "removed"])
+async def test_a_site_gets_no_message_without_the_right_to_it(autojump_clock, rights):
+    async with open_sites(2) as (site, other):
+        reader, writer = await other.subscriber("a"), await site.connect()
+        await reader.subscribe("b")
+        await trio.sleep(2)
+        certify(other.node, rights, at=[site.node])
+        for qos in (0, 1):
+            for topic in "ab":
+                await writer.publish(topic, topic.encode(), qos)
+        assert await reader.payloads(wait_s=5) == ([] if rights == "removed" else [b"a", b"a"])
+
+
+async def test_each_will_of_a_lost_site_needs_that_sites_present_right(autojump_clock):
+    async with open_sites(2) as (site, other):
+        reader = await site.subscriber("#")
+        for topic in "abc":
+            await other.connect(will=(topic, topic))
+        await trio.sleep(2)
+        certify(other.node, "subscribe,publish:b", at=[site.node])
+        other.node.host.kill()
+        assert await reader.payloads(wait_s=120) == [b"b"]
+
+
+async def test_a_removed_site_is_forgotten_and_leaves_only_the_wills_that_it_could_publish(autojump_clock):
+    async with admin_member_and_reader() as (admin, member, _):
+        reader = await admin.subscriber("#")
+        for topic in "abc":
+            await member.connect(will=(topic, topic))
+        await trio.sleep(2)
+        member.node.host.kill()
+        await admin.node.governance().admit(member.node.peer_id, MemberTerms(rights=RightSet.parse("publish:b")))
+        await admin.node.governance().remove(member.node.peer_id)
+        assert await reader.payloads(wait_s=10) == [b"b"]
+        assert member.node.peer_id not in admin.server.site.broker.federation.sites
+
+
+async def test_each_will_in_an_update_needs_its_right(autojump_clock):
+    async with open_sites(natives=1) as (site, member):
+        certify(member, "publish:a", at=[site.node])
+        wills = {1: Will(MqttMessage(b"a", b"x")), 2: Will(MqttMessage(b"b", b"x"))}
+        await member.request(site.node.peer_id, "$dep2p/mqtt", encode_record(SiteUpdate(1, 1, 1, 0.0, wills=wills)))
+        assert list(site.server.site.broker.federation.sites[member.peer_id].wills) == [1]
+
+
+async def test_a_site_is_not_sent_the_wills_that_it_may_not_read(autojump_clock):
+    async with open_sites(2) as (site, other):
+        certify(other.node, "publish,subscribe:a", at=[site.node])
+        for topic in "ab":
+            await site.connect(will=(topic, topic))
+        await trio.sleep(2)
+        assert len(other.server.site.broker.federation.sites[site.node.peer_id].wills) == 1
+
+
+async def test_narrowed_rights_take_a_sessions_will_filters_and_waiting_messages(autojump_clock, tmp_path):
+    async with open_sites(tokens=TokenTable(tmp_path / "tokens")) as (site,):
+        broker, watcher = site.server.site.broker, await site.subscriber("will")
+        login = {"password": await issue(site, "t", "publish,subscribe"), **PERSISTENT}
+        device = await site.connect("d", will=("will", b"x"), will_properties=b"\x18" + (9).to_bytes(4), **login)
+        for topic in "abc":
+            await device.subscribe(topic)
+        await device.drop()
+        for topic in "abc":
+            await watcher.publish(topic, topic.encode(), 1)
+        site.tokens.named("t").rights = RightSet.parse("subscribe:b")
+        broker.refresh_rights(broker.sessions.values())
+        assert list(broker.sessions["d"].record.filters) == ["b"] and broker.sessions["d"].record.will is None
+        assert await (await site.connect("d", **login)).payloads() == [b"b"]
+
+
+@pytest.mark.parametrize("chosen", [0, 1])
+async def test_the_will_of_a_lost_site_is_published_by_a_site_that_may(autojump_clock, chosen):
+    async with open_sites(3, natives=1) as (lost, *sites, native), native.subscribe("a") as messages:
+        certify(sites[1 - chosen].node, "subscribe", at=[each.node for each in sites])
+        await lost.connect(will=("a", b"will"))
+        await trio.sleep(5)
+        lost.node.host.kill()
+        assert await bodies(messages, 120) == [b"will"]

@@ -3,6 +3,7 @@
 import datetime
 import json
 import ssl
+from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -22,10 +23,13 @@ from dep2p.config.nsq import NsqConfig
 from dep2p.daemon.http.client_listeners import ListenerDemands
 from dep2p.daemon.nsq import http
 from dep2p.daemon.nsq.connection import STRANGER_S
+from dep2p.daemon.nsq.directory import LISTING_NAME, RealmDirectory
 from dep2p.daemon.nsq.listeners import listener_tls, open_listeners
 from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import RightSet
+from dep2p.testing import open_nodes
 from tests.daemon.nsq.world import NsqClient, NsqWorld, nsq_world
+from tests.rights.certificates import certify
 
 Clock = trio.testing.MockClock
 PUBLIC = ListenerDemands(tls=True, token=True)
@@ -157,3 +161,19 @@ async def test_a_listener_beyond_loopback_demands_both() -> None:
     for each in listeners.values():
         await each.socket.aclose()
     assert [each.demands for each in listeners.values()] == [PUBLIC, ListenerDemands()]
+
+
+async def test_a_web_page_is_refused_over_tls_too(autojump_clock: Clock, tmp_path: Path) -> None:
+    async with secured(tmp_path) as site:
+        app = partial(http.NsqHttp(site.world.server), caller=http.HttpCaller(demands=PUBLIC, has_tls=True))
+        headers = {"authorization": f"Bearer {site.secret}", "origin": "https://page.example"}
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://far") as client:
+            assert "ORIGIN_REFUSED" in (await client.post("/pub?topic=in", headers=headers, content=b"x")).text
+
+
+async def test_only_an_observer_gets_a_members_list_of_topics(autojump_clock: Clock) -> None:
+    async with open_nodes(2) as (node, member):
+        RealmDirectory(node, node.realm().name, Counter()).answer_with(lambda: "topics")
+        for rights, answer in [("observe", b'"topics"'), ("request", b"")]:
+            certify(member, rights, at=[node])
+            assert await member.request(node.peer_id, LISTING_NAME, b"") == answer

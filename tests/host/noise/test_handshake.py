@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from libp2p.crypto.ed25519 import create_new_key_pair
+from libp2p.crypto.keys import KeyPair
 from libp2p.crypto.x25519 import create_new_key_pair as create_static_pair
 from libp2p.peer.id import ID
 
@@ -141,3 +142,20 @@ def test_a_finished_handshake_is_no_work_for_the_garbage_collector() -> None:
         assert [state() for state in states] == [None, None]
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("is_initiator", [False, True])
+def test_a_peer_that_shows_the_public_key_of_another_is_refused(is_initiator: bool) -> None:
+    borrowed = create_new_key_pair().private_key
+    borrowed.get_public_key = lambda: OTHER_KEYS.public_key
+    impostor = NoiseHandshake(KeyPair(borrowed, OTHER_KEYS.public_key), OTHER_STATIC, is_initiator=is_initiator)
+    honest = NoiseHandshake(KEYS, STATIC, is_initiator=not is_initiator)
+    with pytest.raises(ProtocolError, match="signature"):
+        messages(*((impostor, honest) if is_initiator else (honest, impostor)))
+    assert honest.result is None
+
+
+def test_the_key_that_a_handshake_yields_accepts_only_its_peers_signatures() -> None:
+    messages(one := initiator(), responder())
+    signatures = [each.private_key.sign(b"data") for each in (OTHER_KEYS, KEYS)]
+    assert [one.result.remote_public_key.verify(b"data", each) for each in signatures] == [True, False]

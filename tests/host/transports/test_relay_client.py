@@ -247,3 +247,15 @@ async def test_a_client_names_no_relay_that_has_withdrawn_and_none_when_it_needs
         await trio.sleep(0.1)
         assert client.at() == []
         nursery.cancel_scope.cancel()
+
+
+async def test_a_removed_member_is_not_used_as_a_public_relay(autojump_clock: Clock) -> None:
+    network = MemoryNetwork()
+    async with trio.open_nursery() as nursery:
+        client, removed, public = Client(network, nursery), new_relay(network), new_relay(network)
+        client.client.is_removed = lambda peer: peer == removed.peer_id
+        for each in (removed, public):
+            await client.meet(each)
+        await trio.sleep(1.0)
+        assert client.at() == [public.peer_id]
+        nursery.cancel_scope.cancel()

@@ -319,3 +319,18 @@ async def test_a_holder_that_has_dialled_keeps_its_reservation_and_its_circuits(
     stream.reset()
     await trio.sleep(1)
     assert await relayed.reserve(relayed.network.host()) == circuit_pb2.RESERVATION_REFUSED, "it was used"
+
+
+async def test_a_relay_for_members_reserves_for_no_stranger_and_leads_to_no_former_member(
+    autojump_clock: Clock,
+) -> None:
+    relayed = Relayed()
+    relayed.server = relay.RelayServer(relayed.middle, relayed.counters, timeout_s=5.0, members_only=True)
+    assert await relayed.reserve(relayed.target) == circuit_pb2.PERMISSION_DENIED
+    (load,) = (each for each in relayed.middle.handlers if "load" in each)
+    assert await (await relayed.target.connections()[0].open_stream(load)).read() == b""
+    await relayed.become_member(relayed.target)
+    assert await relayed.reserve(relayed.target) == circuit_pb2.OK
+    for connection in relayed.middle.connections(relayed.target.peer_id):
+        relayed.middle.unprotect(connection, "realm")
+    assert (await relayed.connect(relayed.network.host()))[0] == circuit_pb2.NO_RESERVATION

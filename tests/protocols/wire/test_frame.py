@@ -213,8 +213,8 @@ def test_a_large_frame_in_small_pieces_is_not_copied_for_each_piece() -> None:
     data, decoder = encode_frame(FrameType.NOTIFY, bytes(500_000)), FrameDecoder(1 << 20)
     tracemalloc.start()
     try:
-        for at in range(0, 500_000, 10_000):
-            assert decoder.feed(data[at : at + 10_000]) == []
+        for at in range(0, 500_000, 1_000):
+            assert decoder.feed(data[at : at + 1_000]) == []
         _held, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

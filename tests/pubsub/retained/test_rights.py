@@ -1,0 +1,64 @@
+"""Keepers check each value that they take, and give a member only those that it may read."""
+
+import pytest
+import trio
+
+from dep2p import AccessDeniedError, MemberTerms, RightSet
+from dep2p.protocols.capture.retained_wire import FetchValues, ValuesPage
+from dep2p.pubsub.retained.checks import authentic, parsed
+from dep2p.testing import open_nodes
+from tests.pubsub.retained.test_retained import kept, read, service, table_of
+from tests.rights.certificates import certify
+
+
+async def signed_rows(node, topics):
+    for topic in topics:
+        await node.publish(topic, b"true", retain=True)
+    await trio.sleep(2)
+    return [(0, table_of(node).get(topic).envelope, b"true") for topic in topics]
+
+
+async def verdicts(keeper, sender, rows):
+    return await authentic(service(keeper)._keepers, sender.peer_id, [(each, row[0]) for row, each in parsed(rows)])
+
+
+async def test_each_value_of_a_page_needs_its_signature_and_its_authors_right(autojump_clock):
+    async with open_nodes(3) as (keeper, free, limited):
+        rows = await signed_rows(free, "ab") + await signed_rows(limited, "cd")
+        rows[1] = (*rows[1][:2], b"forged")
+        certify(limited, "publish:c", at=[keeper])
+        assert await verdicts(keeper, free, rows) == [True, False, True, False]
+
+
+async def test_a_value_from_before_a_loss_of_rights_needs_a_witness_that_could_set_it(autojump_clock):
+    async with open_nodes(3) as (admin, witness, author):
+        await admin.governance().rotate()
+        ((_, envelope, body),) = await signed_rows(author, "a")
+        await trio.sleep(10)
+        await admin.governance().admit(author.peer_id, MemberTerms(rights=RightSet.parse("publish:b")))
+        await trio.sleep(10)
+        rows = [(age_ms, envelope, body) for age_ms in (15_000, 0)]
+        assert await verdicts(admin, witness, rows) == [True, False]
+        assert await verdicts(admin, author, rows) == [False, False]
+
+
+async def test_a_member_is_neither_sent_nor_can_fetch_values_that_it_may_not_read(autojump_clock):
+    async with open_nodes(3) as nodes:
+        keeper, *others = nodes
+        await signed_rows(keeper, "a")
+        for each in others:
+            certify(each, "subscribe:a,subscribe:c", at=[one for one in nodes if one is not each])
+        await signed_rows(keeper, "bcd")
+        await trio.sleep(10)
+        assert [sorted(kept(each)) for each in others] == [["a", "c"]] * 2
+        request = FetchValues([table_of(keeper).get(topic).key for topic in "bcd"])
+        page = await service(others[0])._keepers.ask(keeper.peer_id, request, ValuesPage)
+        assert [message.topic for _, message in parsed(page.rows)] == ["c"]
+
+
+async def test_a_node_without_the_right_does_not_read_its_own_copy(autojump_clock):
+    async with open_nodes(1) as (node,):
+        await signed_rows(node, "a")
+        certify(node, "publish", at=[node])
+        with pytest.raises(AccessDeniedError):
+            await read(node, "a")
