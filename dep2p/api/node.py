@@ -64,7 +64,7 @@ from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions, Servi
 from dep2p.types import Headers, PeerId
 
 if TYPE_CHECKING:
-    from dep2p.api.files.transfer import TransferStream, FileTransfer
+    from dep2p.api.files.transfer import FileTransfer, TransferStream
 
 ReceiptT = TypeVar("ReceiptT")
 StreamT = TypeVar("StreamT", bound="TransferStream")

@@ -120,7 +120,7 @@ def test_a_graft_right_after_a_prune_costs_more_than_a_later_one_in_the_backoff(
         assert prunes(near.graft(*[1] * 10)) == [Prune("t", 60)]
         return near.router.scores()[peer(1)]
 
-    assert score_after_grafts(9.9) < score_after_grafts(10) < 0
+    assert score_after_grafts(9.9) < score_after_grafts(10) == score_after_grafts(10.05) < 0
 
 
 def test_a_full_mesh_names_other_peers_to_an_inbound_peer_and_takes_an_outbound_one():
@@ -180,3 +180,13 @@ def test_a_shrinking_mesh_favours_outbound_peers_only_until_it_has_d_out(best_ou
         assert near.mesh() > {1, 2, 3, 4}
         counts.add(len(near.mesh() & {9, 10, 11, 12}))
     assert counts == kept
+
+
+@pytest.mark.parametrize(("left", "kept"), ["tu", "ut"])
+def test_a_reopened_stream_brings_a_peer_back_to_the_meshes_that_remain(left, kept):
+    near = Neighbourhood(1)
+    near.receive(1, graft=("t", "u"))
+    near.handle(StreamDown(peer(1)))
+    near.handle(Leave(left))
+    near.handle(StreamUp(peer(1)))
+    assert near.mesh(kept) == {1}

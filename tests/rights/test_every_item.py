@@ -14,6 +14,7 @@ from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.api.monitor.feeds import following
 from dep2p.daemon.tokens import TokenTable
 from dep2p.testing import open_nodes
+from tests.pubsub.capture.test_repair import cut_off
 from tests.pubsub.fleet import open_fleet
 from tests.rights.certificates import bodies, certify
 
@@ -149,6 +150,7 @@ async def test_a_hub_sends_another_hub_no_topic_that_it_may_not_read(autojump_cl
         (leaf,) = fleet.leaves
         far = fleet.hub_of(leaf)
         (near,) = (each for each in fleet.hubs if each is not far)
+        await cut_off(fleet.network, near, [leaf])
         async with leaf.subscribe("t"):
             await trio.sleep(5)
             for rights, is_sent in [("subscribe", True), ("subscribe:other", False)]:

@@ -76,5 +76,5 @@ async def test_only_a_member_that_may_host_a_queue_reads_it_as_a_moving_shard(au
 async def test_a_name_like_a_shards_is_no_way_around_the_right_to_create(autojump_clock):
     async with open_nodes(2) as (host, member):
         certify(member, "observe", at=[host])
-        with pytest.raises(QueueAccessError):
+        with pytest.raises(QueueAccessError, match="lacks the right"):
             await member.queues.at(host.peer_id).create(f"jobs.1.{member.peer_id[-8:]}")

@@ -15,7 +15,7 @@ from anyio.to_thread import run_sync
 
 from dep2p.api.files.options import ReceiveFileOptions
 from dep2p.api.files.partial_file import BATCH_ITEMS, Declined, PartialFile, already_there
-from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, TransferStream, FileTransfer, OnProgress
+from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.seams import time
 from dep2p.base.system.process import IS_WINDOWS

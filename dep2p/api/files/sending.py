@@ -10,7 +10,7 @@ import anyio
 from anyio.to_thread import run_sync
 
 from dep2p.api.files.partial_file import SourceFile
-from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, TransferStream, FileTransfer, OnProgress
+from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.seams import time
 from dep2p.errors import FileTransferError, ProtocolError, RequestTimeoutError, StreamClosedError

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dep2p.errors import ProtocolError
 from dep2p.protocols.delivery.sender import SLOWEST_BYTES_PER_S, DeliveryPolicy, Outgoing, SendWindow
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import WINDOW_MAX, Ack, Hello
@@ -134,3 +135,29 @@ def test_published_and_long_lived_messages_get_time_for_their_bytes_until_these_
     assert window.next_deadline() == timeout_s
     window.on_ack(Ack(1), 1)
     assert window.next_deadline() == 6
+
+
+def test_a_message_expires_also_when_its_deadline_is_noticed_late():
+    window_with(late := message()).on_deadline(1_000)
+    assert late.state == "expired"
+
+
+def test_a_new_epoch_takes_no_acknowledgement_before_its_first_message():
+    window = window_with(next_number=9)
+    window.renew(b"next")
+    with pytest.raises(ProtocolError, match="last one sent is 0"):
+        window.on_ack(Ack(1), 0)
+
+
+def test_only_a_lower_reserved_number_counts_as_being_stored():
+    window = window_with()
+    assert not window.is_storing(1)
+    number = window.reserve()
+    assert (window.is_storing(number), window.is_storing(number + 1)) == (False, True)
+
+
+def test_no_retry_is_due_without_a_link():
+    never_linked, unlinked = window_with(message()), having_sent(message())
+    unlinked.link_down()
+    for window in (never_linked, unlinked):
+        assert taken(window) == [1] and window.next_deadline() == 300

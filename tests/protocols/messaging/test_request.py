@@ -33,7 +33,7 @@ from dep2p.protocols.wire.frame import (
     FrameType,
     encode_error,
 )
-from dep2p.protocols.wire.headers import encode_headers
+from dep2p.protocols.wire.headers import HeaderKey, encode_headers
 from dep2p.protocols.wire.payload import PayloadReader, retry_after_headers
 from tests.protocols.messaging.request_frames import (
     LIMITS,
@@ -373,3 +373,10 @@ def test_a_deadline_that_is_noticed_late_still_ends_its_job_and_only_cancels_are
 def test_a_refusal_repeats_only_the_start_of_a_long_name() -> None:
     refusal = refusal_of(responder().handle([request_frame(1, name="x" * 250)], 0.0))
     assert refusal.payload.count(b"x") == 200
+
+
+@pytest.mark.parametrize("is_idempotent", [False, True])
+def test_a_job_knows_whether_its_request_is_idempotent(is_idempotent: bool) -> None:
+    headers = encode_headers({HeaderKey.NAME: "echo", HeaderKey.IDEMPOTENT: is_idempotent})
+    (job,) = begun(responder().handle([Frame(FrameType.REQUEST, HEADERS, 1, headers)], 0.0))
+    assert job.idempotent is is_idempotent

@@ -432,3 +432,16 @@ def test_an_abandoned_handshake_tells_the_peer_why_once(error: WireError) -> Non
     assert effects[-1] == HandshakeFailed(error, by_peer=False) and r.abandon(error) == []
     told = failure(feed(i, sent(effects)))
     assert type(told) is type(error) and vars(told).get("retry_after_ms") == vars(error).get("retry_after_ms")
+
+
+@pytest.mark.parametrize(("type_", "req_id"), [(FrameType.REQUEST, 1), (FrameType.RESPONSE, 2)])
+def test_a_true_proof_in_the_wrong_frame_is_refused(type_: int, req_id: int) -> None:
+    i = initiator()
+    (answer,) = FrameDecoder(4096).feed(sent(feed(responder(), sent(i.start()))))
+    assert isinstance(failure(feed(i, encode_frame(type_, answer.payload[-64:], req_id=req_id))), ProtocolError)
+
+
+def test_a_message_of_the_wrong_size_is_refused_with_the_right_one() -> None:
+    (i := initiator()).start()
+    for side, type_ in ((i, FrameType.RESPONSE), (responder(), FrameType.REQUEST)):
+        assert str(failure(feed(side, encode_frame(type_, b"abc", req_id=1)))).endswith("3 bytes instead of 64")

@@ -232,3 +232,9 @@ def test_only_a_batch_of_notifies_has_the_higher_cap(type_: int, size_max: int) 
 def test_an_oversized_error_text_is_refused_with_its_size() -> None:
     with pytest.raises(ProtocolError, match="of 11 bytes: at most 10"):
         decode_error(bytes(4 + 11), text_bytes_max=10)
+
+
+def test_the_frame_behind_a_large_one_of_an_odd_size_is_found() -> None:
+    payloads = [bytes(65_535), b"next"]
+    frames = FrameDecoder(1 << 20).feed(b"".join(encode_frame(FrameType.NOTIFY, each) for each in payloads))
+    assert [each.payload for each in frames] == payloads
