@@ -32,8 +32,14 @@ def test_a_capture_shows_what_it_retains_and_who_reads_it(office):
     wait_for("the lag", lambda: "audit events team durable name behind 5" in run("top readers --once"))
     assert "events team shop.> 7 " in run("top captures --once")
     assert "events team capturing" in run("top queues --once")
+    assert "capturing" in run("queue ls --realm team")
+    (row,) = json.loads(run("top queues --once --json"))["table"]["rows"]
+    assert (row["state"], row["state_label"]) == ("idle", "capturing"), "programs rely on the released state"
+
+    run("subscribe shop.placed --durable audit -n 1")
+    assert "audit: 6 messages behind on shop.placed" in run("queue info events --realm team")
     question = run("queue rm events --realm team", code=2)
-    assert "7 messages" in question and "audit" in question and "No other copy" in question
+    assert "7 messages" in question and question.count("audit") == 1 and "No other copy" in question
 
     def since_s():
         return json.loads(run("queue info events --realm team --json"))["history_since_s"]

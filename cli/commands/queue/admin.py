@@ -275,7 +275,7 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
                     for number in (each.in_flight, each.deferred, each.dead, each.channel_count, each.consumers)
                 ),
                 *((f"{each.kept:,}", byte_count(each.kept_bytes)) if kept_heads else ()),
-                ", ".join(filter(None, ("paused" if each.is_paused else "", claims.get(each.name)))),
+                _remarks(each, claims.get(each.name, "")),
             ]
             for each in queues
         ]
@@ -289,6 +289,10 @@ def list_queues(run: Invocation, *, at: QueueTarget) -> None:
         run.print(("\n" if queues else "") + table(["QUEUE", "HOST", "STATE"], hosts))
     if at.realm is None and queues:
         _say_where_queues_are(run, at, is_empty=False)
+
+
+def _remarks(queue: "QueueSummary", claim: str) -> str:
+    return ", ".join(filter(None, ("capturing" if queue.capture else "", "paused" if queue.is_paused else "", claim)))
 
 
 def _show_captures(run: Invocation, at: QueueTarget, names: list[str]) -> None:

@@ -46,6 +46,8 @@ def history_lines(history: QueueHistory) -> list[str]:
     lines += [f"other copy  {name_or_id(copy.node)}: {_copy_state(copy)}" for copy in info.copies]
     for durable in history.durables:
         state = f"{durable.lag:,}{'+' if durable.is_lag_partial else ''} messages behind"
+        if durable.topic not in ("", info.options.capture):  # a name has one position for each of its filters
+            state += f" on {durable.topic}"
         lines.append(f"durable     {durable.name or durable.id}: {_missed(durable.is_overtaken)}{state}")
     if history.problem:
         lines.append(f"durable     the names cannot be listed: {history.problem}")
@@ -62,7 +64,7 @@ def deletion_question(history: QueueHistory) -> str:
     info = history.info
     question = f"delete {info.name} with {_stored(info)} and {info.dead:,} dead letters?"
     if names := [each.name for each in history.durables] + [each.name for each in info.readers]:
-        question += f" Its named readers lose what they have not read here: {_listed(names)}."
+        question += f" Its named readers lose what they have not read here: {_listed(sorted(set(names)))}."
     if info.copies:
         members = _listed([name_or_id(each.node) for each in info.copies])
         question += f" The copies on {members} keep only what they have already fetched."

@@ -41,7 +41,7 @@ NUMBER_KINDS: Final[dict[str, Callable[[float], str]]] = {
 
 def cell_text(row: "MonitorRow", column: "MonitorColumn") -> str:
     """Return one cell, with the control characters of peers escaped."""
-    value = getattr(row, column.field, None)
+    value = getattr(row, f"{column.field}_label", None) or getattr(row, column.field, None)
     if value is None or value == "":
         return _UNKNOWN
     if column.kind == "peer":

@@ -203,6 +203,8 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     kept: Annotated[int | None, _column("Kept", "count")] = None
     """Finished messages that are still stored, such as the history of a capture."""
     kept_bytes: Annotated[int | None, _column("Kept size", "bytes")] = None
+    state_label: str = ""
+    """The word to show in place of ``state``, if any: "capturing" for a capture whose channels are idle."""
 
 
 class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):

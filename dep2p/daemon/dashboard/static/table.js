@@ -24,7 +24,7 @@ function cell(row, { field, kind }) {
   if (kind in NUMBERS) return NUMBERS[kind](value);
   if (field === "error" && value) return html`<bdi title=${format.plain(value)}>${format.brief(value)}</bdi>`;
   if (kind === "time") return format.time(value);
-  if (kind === "state") return html`<${State} word=${value} />`;
+  if (kind === "state") return html`<${State} word=${row[`${field}_label`] || value} />`;
   if (kind === "peer") return html`<${Peer} peer=${value} name=${row[`${field}_name`]} />`;
   return value ? html`<${kind === "code" ? "code" : "bdi"}>${format.plain(value)}<//>` : format.UNKNOWN;
 }
