@@ -31,7 +31,7 @@ from dep2p.base.encoding.responses import (
 from dep2p.base.encoding.typed_handlers import AnsweringHandler, Handler, TakingHandler
 from dep2p.base.handler_path import HandlerKind, Opening, handler_path
 from dep2p.base.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
-from dep2p.errors import Dep2pError, NotInRealmError
+from dep2p.errors import Dep2pError, NoHandlerError, NotInRealmError
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
     BUFFER_ITEMS,
@@ -316,7 +316,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or invalid), and as :meth:`stream`.
         """
         from dep2p.api.files.sending import send_over
-        from dep2p.api.files.transfer import check_progress
+        from dep2p.api.files.transfer import check_progress, local_path
         from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
         check_progress(progress)
@@ -324,7 +324,11 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
             raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
         idle_s = stream_idle_timeout_s(timeout_s)
         open_stream = partial(self.stream, peer, name or PROTOCOL_NAME, realm=realm, idle_timeout_s=idle_s)
-        return await send_over(open_stream, Path(path), timeout_s, progress)
+        try:
+            return await send_over(open_stream, local_path(path), timeout_s, progress)
+        except NoHandlerError as error:
+            remedy = "call receive_files() or run `dep2p stream receive` there"
+            raise NoHandlerError(f"{peer} is not receiving files ({error}): {remedy}") from None
 
     def receive_files(
         self,
@@ -344,12 +348,13 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         Raises ``OSError`` for a directory that cannot be written and on Windows, and the errors of :meth:`accept`.
         """
         from dep2p.api.files.receiving import received_files
-        from dep2p.api.files.transfer import check_progress
+        from dep2p.api.files.transfer import check_progress, local_path
         from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
         check_options("receive_files", options, ReceiveFileOptions)
         check_progress(progress)
-        return received_files(self.accept(name or PROTOCOL_NAME, realm=realm), Path(directory), options, progress)
+        streams = self.accept(name or PROTOCOL_NAME, realm=realm)
+        return received_files(streams, local_path(directory), options, progress)
 
     @abstractmethod
     def accept(self, name: str, *, realm: RealmChoice = None) -> AbstractAsyncContextManager[AsyncIterator[StreamT]]:

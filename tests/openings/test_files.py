@@ -20,7 +20,7 @@ def written(folder, name, content=CONTENT):
 @covers(Node="send_file")
 async def test_a_sent_file_reports_its_progress_and_replaces_no_other(program, peer, folder):
     path, steps = written(folder, "out.bin"), []
-    with pytest.raises(NoHandlerError):
+    with pytest.raises(NoHandlerError, match=r"is not receiving files .* call receive_files"):
         await program.send_file(peer.peer_id, path)
     async with peer.receive_files(folder / "theirs") as files:
         sent = await program.send_file(peer.peer_id, str(path), progress=steps.append)
@@ -89,3 +89,13 @@ async def test_wrong_arguments_are_refused_before_any_transfer(program, me, fold
         with pytest.raises((ValueError, TypeError), match=option):
             async with program.receive_files(folder, **{option: value}):
                 pass
+
+
+@covers(Node="receive_files")
+async def test_a_tilde_is_the_home_directory(program, me, peer, folder):
+    written(folder, "note.txt", b"hello")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HOME", str(folder))
+        async with program.receive_files("~/downloads", name="home") as files:
+            await peer.send_file(me, "~/note.txt", name="home")
+            assert (await anext(files)).path == folder / "downloads" / "note.txt"

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
+from os.path import expanduser
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -36,6 +37,11 @@ class FileTransfer:
 
 
 OnProgress = Callable[[FileTransfer], object]
+
+
+def local_path(path: Path | str) -> Path:
+    """Expand a leading ``~`` as a shell does. Unlike `Path.expanduser`, this accepts a name such as ``~draft.txt``."""
+    return Path(expanduser(path))
 
 
 def check_progress(progress: object) -> None:
