@@ -86,3 +86,22 @@ async def test_a_member_does_not_learn_the_filters_of_another_owner(autojump_clo
             async with node.subscribe(topic, durable="x"):
                 await trio.sleep(1)
     assert not warnings_in(caplog)
+
+
+async def test_a_reader_that_is_killed_by_a_message_deep_in_its_backlog_is_soon_reported(autojump_clock):
+    async def run_until_killed(client):
+        handled = []
+        async with client.subscribe("sensors.>", durable="audit") as messages:
+            while (number := int((await anext(messages)).body)) != 100:
+                handled.append(number)
+            messages._reader.close()  # a killed program sends no last confirmation
+        await trio.sleep(1)
+        return handled
+
+    async with members("clients") as (hub, site):
+        for number in range(110):
+            await hub.publish_reliably("sensors.a", str(number))
+        await trio.sleep(1)
+        runs = [await run_until_killed(site) for _ in range(6)]
+        assert sum(map(len, runs)) < 135, "each run repeated the whole backlog"
+        assert await findings([site])
