@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import pytest
 import trio
@@ -205,3 +206,18 @@ async def test_wrong_options_are_refused_at_the_decorator(autojump_clock, realm)
         async with member.subscribe("jobs", group="g") as messages:
             with pytest.raises(RuntimeError, match="in a group"):
                 messages.hold()
+
+
+@pytest.mark.parametrize("realm", [Client.embedded], ids=["client"], indirect=True)
+async def test_a_batch_that_is_confirmed_newest_first_takes_one_call(autojump_clock, realm):
+    hub, program = realm
+    async with program() as client, client.subscribe("shop.>", durable="x") as messages:
+        confirms = []
+        for _ in range(100):
+            await anext(messages)
+            confirms.append(messages.hold())
+        with mock.patch.object(messages._reader, "_ask", wraps=messages._reader._ask) as calls:
+            for confirm in reversed(confirms):
+                await confirm()
+    assert calls.call_count == 1
+    assert await unconfirmed(hub) == list(range(100, COUNT))
