@@ -230,7 +230,7 @@ class Chain:
     def _recently_used(self, names: Iterable[str]) -> dict[str, _Published]:
         """Return the chains of some topics and patterns, and make them the last to be forgotten."""
         by_name = self._last
-        chains = {name: by_name.pop(name, None) or _Published() for name in dict.fromkeys(names)}
+        chains = {name: by_name.pop(name) if name in by_name else _Published() for name in dict.fromkeys(names)}
         by_name.update(chains)
         return chains
 
