@@ -1,24 +1,25 @@
-"""A place in one log, short enough for a reader to bring it back when it reconnects. Pure."""
+"""Lets a reader without a durable name resume after a reconnection, from a short text that it keeps. Pure."""
 
 import re
 from typing import NamedTuple, Self
 
 
 class Bookmark(NamedTuple):
-    """Unlike a `Position` it has no marks of authors, so in another log only its time counts."""
+    """An offset in one copy's log, with that message's time. At another copy, the reader can resume only by the
+    time."""
 
     log: int
     run: int
     seq: int
     live_from: int
-    """While the last values are read: the first number that is live. Otherwise 0."""
+    """While the reader is still getting last values: the offset of the first live message. Otherwise 0."""
     since_ms: int
-    """`Position.since_s`."""
+    """The subscription's start time (`Position.since_s`), in Unix milliseconds."""
     at_ms: int
     """When the message at this place was first stored."""
 
     def text(self) -> str:
-        """Return the form that readers hold."""
+        """Encode the bookmark as the text that a reader sends back when it reconnects."""
         return "-".join([f"{each:x}" for each in self])
 
     @classmethod

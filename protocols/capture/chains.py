@@ -12,38 +12,40 @@ from typing import Final
 from msgspec import Struct, field
 
 _AUTHORS_MAX: Final = 4_096
-"""A position must fit into a message. The losses of the authors that were silent longest are noticed, not counted."""
+"""The most authors that a position tracks, so that it fits into one request. The least recently read are dropped; a
+reader still notices their losses, but cannot count them."""
 _KEY_BYTES: Final = 8
 
 
 class ChainPlace(Struct, frozen=True, gc=False):
-    """Where a message stands among those of its author that one subscription gets."""
+    """A message's index and predecessor among those of its author's messages that match one subscription."""
 
     stream: bytes
     seqno: int
     is_from_client: bool
     index: int
-    """From 1. It is 0 for a filter that the author does not count: any but a topic or a captured pattern."""
+    """Its index in its chain, from 1. It is 0 unless the subscription is to one topic or to a captured pattern, since
+    authors count only those."""
     previous: int
     """The seqno of the latest earlier message that the subscription is known to get; 0: none is known."""
     may_pass_previous: bool
-    """Whether that message is in the other chain."""
+    """Whether ``previous`` is in the author's other chain, and may therefore arrive after this message."""
     is_mixed: bool
-    """Whether it follows any message of the other chain, wanted or not."""
+    """Whether its predecessor, on its topic or under any captured pattern, is in the author's other chain."""
 
 
 class _ChainEnd(Struct, array_like=True, omit_defaults=True, gc=False):
-    """The last message that was read."""
+    """The last message that a reader has read of one chain."""
 
     seqno: int = 0
     index: int = 0
     is_cut: bool = False
-    """Whether retention has removed messages since."""
+    """Whether retention has removed unread messages since that one."""
 
 
 class _AuthorChains(Struct, array_like=True, omit_defaults=True):
     ends: list[_ChainEnd] = field(default_factory=lambda: [_ChainEnd(), _ChainEnd()])
-    """By `ChainPlace.is_from_client`."""
+    """The end of the programs' chain, and that of the MQTT clients' chain."""
     is_mixed: bool = False
 
 
@@ -55,9 +57,11 @@ class ReadChains(Struct, omit_defaults=True):
 
     authors: dict[bytes, _AuthorChains] = {}
     is_whole: bool = False
-    """Whether it began with all history and has forgotten nothing, so that a new chain is due from its start."""
+    """Whether the reader began with all history and still tracks every author. A new chain must then begin at index
+    1."""
     told_removed: int = 0
-    """The removed messages that gaps have counted before their chains went on."""
+    """How many removed messages were already reported as gaps, and must not be counted again when their chains
+    continue."""
 
     def _of(self, stream: bytes) -> _AuthorChains:
         return self.authors.get(stream[-_KEY_BYTES:], _UNREAD)
@@ -66,20 +70,20 @@ class ReadChains(Struct, omit_defaults=True):
         return self._of(place.stream).ends[place.is_from_client]
 
     def is_mixed(self, stream: bytes) -> bool:
-        """Whether an author uses both chains."""
+        """Whether an author has published both from programs and from MQTT clients."""
         return self._of(stream).is_mixed
 
     def is_ahead(self, place: ChainPlace) -> bool:
-        """Whether a message is certainly unread."""
+        """Whether a message is certainly unread, because it is later than the last one that was read of its chain."""
         end = self._end(place)
         return 0 < end.seqno < place.seqno and not end.is_cut
 
     def is_late(self, place: ChainPlace) -> bool:
-        """Whether a later message of its chain was read."""
+        """Whether a message is out of order, because a later one of its chain was already read."""
         return place.seqno < self._end(place).seqno
 
     def is_cut(self, place: ChainPlace) -> bool:
-        """Whether it is the first of its chain since a reported removal."""
+        """Whether a message is the first of its chain since the reader was told that retention had removed some."""
         return self._end(place).is_cut
 
     def may_follow_unread(self, place: ChainPlace) -> bool:
@@ -88,7 +92,7 @@ class ReadChains(Struct, omit_defaults=True):
         return not (place.index and self._end(place).seqno)
 
     def missing_before(self, place: ChainPlace, *, lacks_previous: bool, is_log_whole: bool) -> int:
-        """Return how many messages of its chain are known to be missing just before one."""
+        """Return how many messages of a chain are certainly missing directly before the one at ``place``."""
         end = self._end(place)
         if place.previous == end.seqno:
             return 0
@@ -100,7 +104,7 @@ class ReadChains(Struct, omit_defaults=True):
         return max(skipped, int(lacks_previous))
 
     def read(self, place: ChainPlace) -> None:
-        """Move past a message."""
+        """Record a message as the last one that was read of its chain, unless a later one was."""
         key = place.stream[-_KEY_BYTES:]
         author = self.authors.pop(key, None) or _AuthorChains()
         self.authors[key] = author
@@ -116,7 +120,8 @@ class ReadChains(Struct, omit_defaults=True):
             self.is_whole = False
 
     def cut(self, stream: bytes) -> None:
-        """Note that a gap has counted one removed message of a stream, or of an unknown one."""
+        """Record that one removed message of an author's stream was reported as a gap. An empty ``stream`` means any
+        author."""
         self.is_whole = False
         authors = [self._of(stream)] if stream else self.authors.values()
         ends = [end for each in authors for end in each.ends if end.seqno]

@@ -12,15 +12,15 @@ from typing import Final
 TICK_S: Final = 0.05
 PROMPT_S: Final = 0.02
 _FULL_ITEMS: Final = 64
-"""So many messages are worth a commit of their own."""
+"""A batch of this many pending messages is committed without delay."""
 
 
 class CommitPace:
-    """The pace of one capture."""
+    """Decides whether one capture commits at once, or waits for more messages."""
 
     def __init__(self) -> None:
         self.next_s: float = -math.inf
-        """Until then, messages wait unless one `is_urgent`."""
+        """The time of the next regular commit. Pending messages wait until then, unless `is_urgent` holds for one."""
         self._prompt_until: dict[bytes, float] = {}
 
     def is_urgent(self, author: bytes, waiting_items: int, now_s: float) -> bool:
@@ -28,7 +28,7 @@ class CommitPace:
         return waiting_items >= _FULL_ITEMS or now_s <= self._prompt_until.get(author, -math.inf)
 
     def committed(self, authors: Iterable[bytes], now_s: float) -> None:
-        """Note the end of a commit."""
+        """Record which authors the last commit has served, and schedule the next one."""
         self.next_s = now_s + TICK_S
         self._prompt_until = {author: until for author, until in self._prompt_until.items() if until >= now_s}
         distinct = dict.fromkeys(authors)

@@ -10,9 +10,9 @@ class CaptureCondition(NamedTuple):
     crowding_channel: str = ""
     """The channel whose unfinished messages are about to fill the disk."""
     expiry_wait_s: float = 0.0
-    """While messages stay only because the clock has leapt: for how long at most."""
+    """If expired messages are kept because the clock has leapt: the most seconds until they are removed."""
     unindexed: int = 0
-    """While its index is being built: the messages that are left."""
+    """While the queue's index is being rebuilt: the number of messages that are not indexed yet."""
 
 
 class ChannelTrouble(NamedTuple):

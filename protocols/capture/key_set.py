@@ -26,15 +26,16 @@ from dep2p.errors.pickling import reduce_error
 _LEAF_KEYS: Final = 256
 _CHILDREN: Final = 32
 _DEFLATE_BITS: Final = -13
-"""A raw stream with a window of one leaf, which is quick to set up."""
+"""The zlib setting for raw deflate with a window the size of one leaf, which is quick to set up."""
 _VALUE_BYTES: Final = 7
 _VALUE_END: Final = 1 << 8 * _VALUE_BYTES
 _FINGERPRINT_MASK: Final = 2**64 - 1
 _SPARE_PAGES: Final = 512
-"""So many pages may be loaded or stored between two evictions."""
+"""The number of pages that may be loaded or stored before `evict` frees any."""
 PAGE_BITS: Final = 37
 _CHANGING: Final = 1 << PAGE_BITS - 1
-"""Added to the numbers of pages that will soon be replaced, which then leave no holes among the lasting ones."""
+"""Added to the numbers of pages that will soon be replaced, so that deleting them leaves no holes among the lasting
+pages."""
 _LOW: Final = attrgetter("low")
 
 
@@ -48,7 +49,7 @@ def _inflated(content: bytes, width: int) -> bytes:
 
 
 class NodeLink(NamedTuple):
-    """What a stored page says of a child; see `_Node`."""
+    """The entry for one child in a stored page of the tree. `_Node` describes the fields."""
 
     low: bytes
     is_leaf: bool
@@ -71,16 +72,17 @@ _LINKS: Final = msgpack.Decoder(list[NodeLink])
 
 class _Node(Struct, eq=False, gc=False):
     low: bytes = b""
-    """A bound that is above all keys of earlier siblings, and above none of its own. A first child's is unused."""
+    """A key that is above all keys of the node's earlier siblings, and above none of its own. A first child's is
+    unused."""
     is_leaf: bool = True
     size: int = 0
     total: int = 0
     """The sum of the keys' hashes."""
     least: int = _VALUE_END
     most: int = 0
-    """Bounds of the values. A removal does not narrow them."""
+    """A lower and an upper bound of the values below this node. Removing a key does not narrow them."""
     page: int = 0
-    """0 until its first snapshot."""
+    """The number of the node's page on disk; 0 until a snapshot first includes the node."""
     content: "bytes | list[_Node] | None" = None
     """A leaf's entries, which are deflated if they are shorter than its size says; the children; or None if on disk."""
     changed: int = 0
@@ -107,7 +109,7 @@ class PageNeededError(Exception):
 
     @property
     def is_open(self) -> bool:
-        """Whether it is still needed. Another task may have loaded it, and even changed it."""
+        """Whether the page still has to be loaded. Another task may have loaded it, and even changed it."""
         return self._node.content is None and self._node.changed == self._changed
 
     def supply(self, page: bytes) -> None:
@@ -123,7 +125,7 @@ class KeySnapshot(NamedTuple):
     number: int
     head: StoredKeys
     pages: dict[int, bytes | None]
-    """None removes a page."""
+    """The new content of each changed page, by its number. None means that the page is to be deleted."""
 
 
 class KeySet:
@@ -162,7 +164,7 @@ class KeySet:
         return len(self) > before
 
     def add_all(self, keys: Sequence[bytes], values: Sequence[int]) -> None:
-        """Do `add` for rising keys. Those that are neighbours in a leaf cost one descent together."""
+        """Add keys that are in ascending order. Those that fall into the same leaf share one descent of the tree."""
         done = 0
         while done < len(keys):
             path, entries, at = self._find(keys[done])
@@ -196,7 +198,8 @@ class KeySet:
             self._split(path, at + (len(keys) - 1) * self._width)
 
     def _split(self, path: list[_Node], at: int) -> None:
-        """Keys mostly come in rising order, and a split at the new key then leaves full nodes behind."""
+        """Split a full node. Keys mostly arrive in ascending order, so a split at the new key leaves full nodes
+        behind."""
         full = path.pop()
         entries, cut = self._entries(full), max(at, _LEAF_KEYS // 2 * self._width)
         right = self._new_node(entries[cut : cut + self.key_bytes], entries[cut:])
@@ -230,7 +233,8 @@ class KeySet:
         self.discard_all([key])
 
     def discard_all(self, keys: Sequence[bytes]) -> None:
-        """Remove those of some rising keys that are there. In a stored set, read them all just before."""
+        """Remove keys that are in ascending order, ignoring absent ones. In a stored set, read them first, so that
+        their pages are loaded."""
         done = 0
         while done < len(keys):
             path, entries, start = self._find(keys[done])
@@ -295,7 +299,7 @@ class KeySet:
         return rank
 
     def key_at(self, rank: int) -> bytes:
-        """Return the key that has so many keys below it."""
+        """Return the key at a zero-based index in ascending order."""
         leaf, at, _ = self._place(rank)
         return self._entries(leaf)[at : at + self.key_bytes]
 
@@ -371,7 +375,7 @@ class KeySet:
     # On disk
 
     def snapshot(self) -> KeySnapshot:
-        """Return what to write. Until it is `stored`, later snapshots include its changes."""
+        """Return the changed pages to write to disk. Until `stored` is called, later snapshots include them too."""
         pages: dict[int, bytes | None] = {}
         root = self._encode(self._root, pages)
         pages.update(dict.fromkeys(self._freed))

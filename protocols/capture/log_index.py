@@ -1,7 +1,9 @@
-"""Which messages a copy has, by author and seqno, and what it has removed. Pure.
+"""Finds a copy's messages by author and seqno, so that it can detect repeats and compare itself with other copies.
+Pure.
 
-A *stream* is the reliable messages of one author, or its plain ones. It has the name of its mark in a position.
-If the index is stored, its methods raise `PageNeededError`, and may then be called again.
+A *stream* is the reliable messages of one author, or its plain ones. The index also remembers what was removed, so that
+repair does not bring it back. If the index is on disk, its methods raise `PageNeededError`; call them again after
+loading the page.
 """
 
 from array import array
@@ -23,7 +25,7 @@ _PLACE_BYTES: Final = _SEQ_BYTES + 16 + 8
 _TOPICS_MAX: Final = (1 << 15) - 1
 _LATE: Final = 1 << 15
 _SEQ_SHIFT: Final = 16
-"""A key's value has the message's number in the log, a bit if it was overtaken, and the number of its topic."""
+"""A key's value packs the message's offset, a bit for having arrived after a later message, and its topic's number."""
 _REMOVED_RUNS_MAX: Final = 20_000
 _REMOVED_TOPICS_MAX: Final = 4_096
 _FLOORS_MAX: Final = 16_384
@@ -37,19 +39,20 @@ def key_of(stream: bytes, seqno: int) -> bytes:
 
 
 class Floors(Struct, array_like=True):
-    """For each stream, the key up to which a copy wants no message."""
+    """For each stream, the seqno up to which repair must not fetch messages, because they were removed or have
+    expired."""
 
     seqnos: dict[bytes, bytes] = {}
 
     def raise_to(self, key: bytes) -> None:
-        """Rule out a message and those before it."""
+        """Exclude the message with this key, and all earlier ones of its stream, from repair."""
         prefix = key[:_PREFIX_BYTES]
         self.seqnos[prefix] = max(self.seqnos.pop(prefix, b""), key[_PREFIX_BYTES:])
         if len(self.seqnos) > _FLOORS_MAX:
             del self.seqnos[next(iter(self.seqnos))]
 
     def covers(self, low: bytes, high: bytes) -> bool:
-        """Return whether all keys from one to another are ruled out."""
+        """Return whether all keys from ``low`` to ``high`` are excluded from repair."""
         prefix = low[:_PREFIX_BYTES]
         return prefix in self.seqnos and high.startswith(prefix) and high[_PREFIX_BYTES:] <= self.seqnos[prefix]
 
@@ -59,16 +62,17 @@ class Removals(Struct):
 
     floors: Floors
     trimmed: int = 0
-    """The log's trimmed part that is accounted for here."""
+    """The offset up to which removals from the start of the log are recorded here."""
     topics: dict[str, Place] = {}
     """The last removed message of each topic."""
     unknown_until: int = 0
-    """Up to this number, messages may have been removed whose topics are not known."""
+    """Up to this offset, messages may have been removed whose topics are not known."""
     highest: int = 0
     forgotten_us: int = 0
     """Messages that were first stored before this Unix time may have been removed without raising a floor."""
     runs: dict[bytes, list[tuple[int, int]]] = {}
-    """By reliable stream: its last removed seqnos, as ranges. Unlike a floor, they prove that a message is a repeat."""
+    """For each reliable stream: the latest ranges of removed seqnos. Unlike a floor, they prove that the copy once had
+    a message."""
 
 
 class RepairedRun(Struct, array_like=True):
@@ -84,7 +88,7 @@ class PruneStep(NamedTuple):
     """The outcome of `LogIndex.prune_stream`."""
 
     kept: int
-    """The keys that it has looked at in vain."""
+    """How many of the examined keys stay, because their messages are still stored."""
     goes_on_at: int | None
 
 
@@ -101,11 +105,11 @@ class IndexTables(Struct):
     """The parts of an index that grow with its authors and topics, and not with its messages."""
 
     highest: dict[bytes, int] = {}
-    """By stream: a seqno above which it has no key."""
+    """For each stream: an upper bound of its indexed seqnos."""
     topics: list[str] = field(default_factory=lambda: [""])
-    """By number. 0 stands for all topics beyond the limit; any other empty one is free."""
+    """The topic names by their numbers. 0 stands for all topics beyond the limit; any other empty entry is unused."""
     topic_ends: list[int] = field(default_factory=lambda: [0])
-    """The last message of each."""
+    """The offset of the last message of each topic, by the topic's number."""
 
 
 def _extend_runs(runs: list[tuple[int, int]], seqnos: Iterable[int]) -> None:
@@ -133,7 +137,8 @@ class LogIndex:
         *,
         has_blocks: bool = False,
     ) -> None:
-        """``has_blocks``: the store finds the messages of a topic, and the queue may keep no ids of its own."""
+        """``has_blocks``: the store keeps history in blocks. It can then search by topic itself, but may keep no
+        message ids."""
         self.keys: KeySet = KeySet(KEY_BYTES, keys)
         self.overtaking: KeySet = KeySet(_PLACE_BYTES, overtakers)
         self.removals = removals
@@ -144,14 +149,15 @@ class LogIndex:
         self._topic_numbers = {topic: number for number, topic in enumerate(self._topics) if topic}
         self._free_numbers = [number for number, topic in enumerate(self._topics) if number and not topic]
         self._seqs: dict[int, array[int]] = {}
-        """Without blocks: the numbers of each topic's messages."""
+        """For a store without blocks: the offsets of each topic's messages."""
 
     def seq_of(self, key: bytes) -> int:
-        """Return a message's number in the log; 0 if it is not there."""
+        """Return the offset of the message with this key; 0 if it is not indexed."""
         return (self.keys.get(key) or 0) >> _SEQ_SHIFT
 
     def keys_at(self, seqs: range, low: bytes) -> Iterator[tuple[bytes, int]]:
-        """Yield the keys of a part of the log from a bound on, with their numbers."""
+        """Yield the key and offset of each message in a range of offsets, in key order, beginning at the key
+        ``low``."""
         for key, value in self.keys.with_values(range(seqs.start << _SEQ_SHIFT, seqs.stop << _SEQ_SHIFT), low):
             yield key, value >> _SEQ_SHIFT
 
@@ -171,7 +177,7 @@ class LogIndex:
         return next(self._stream(stream, 0), (seqno,))[0] < seqno
 
     def had_of(self, stream: bytes, seqnos: Sequence[int]) -> list[int]:
-        """Return the seqnos for which `has_had` holds. New messages take one look for all."""
+        """Return those of the seqnos that the log has or has had. If all are new, that takes a single lookup."""
         low, high, runs = min(seqnos), max(seqnos), self.removals.runs.get(stream)
         may_be_indexed = (
             low <= self._highest.get(stream, -1) and next(self._stream(stream, low), (high + 1,))[0] <= high
@@ -181,7 +187,8 @@ class LogIndex:
         return []
 
     def runs_of(self, messages: Iterable[tuple[int, bytes, int, str, bool]]) -> list[StreamRun]:
-        """Group the next messages for `add`. Each is a number, stream, seqno, topic, and whether it was repaired."""
+        """Group new messages by stream for `add`. Each is an offset, stream, seqno, topic, and whether repair brought
+        it."""
         runs: list[StreamRun] = []
         last_of: dict[bytes, StreamRun] = {}
         for seq, stream, seqno, topic, is_repaired in messages:
@@ -194,7 +201,7 @@ class LogIndex:
         return runs
 
     def add(self, run: StreamRun) -> None:
-        """Index the next run."""
+        """Add one of the groups from `runs_of` to the index."""
         stream, seqnos = run.stream, run.seqnos
         late = bisect_left(seqnos, self._highest.get(stream, 0))
         if late and (run.is_repaired or stream.endswith(b"r")):
@@ -205,7 +212,8 @@ class LogIndex:
             self._highest[stream] = seqnos[-1]
 
     def _note_overtakers(self, stream: bytes, seqnos: list[int], is_repaired: bool) -> None:
-        """Note the indexed message that follows each of some late ones."""
+        """For messages that arrive late, mark the next higher message of their stream, so that readers fetch them
+        before it."""
         at = 0
         while at < len(seqnos) and (following := next(self._stream(stream, seqnos[at]), None)):
             later, its_value = following
@@ -218,7 +226,7 @@ class LogIndex:
     # Topics
 
     def _note_topic(self, topic: str, seq: int) -> int:
-        """Note a message of a topic, and return the topic's number."""
+        """Record the offset of a topic's latest message, and return the topic's number."""
         number = self._topic_numbers.get(topic) or self._new_number(topic)
         if self.tables.topic_ends[number] < seq:
             self.tables.topic_ends[number] = seq
@@ -238,8 +246,8 @@ class LogIndex:
         return number
 
     def candidates(self, wanted: str | Callable[[str], object], after: int, most: int, count: int) -> list[int] | None:
-        """Return the next ``count`` numbers that may be of a topic, or of those that pass a test. Return None if more
-        than ``most`` follow, so that a scan of the log is cheaper."""
+        """Return the next ``count`` offsets whose messages may have the wanted topics. Return None if more than
+        ``most`` such messages follow, since a scan of the log is then cheaper."""
         assert not self._has_blocks
         if isinstance(wanted, str):
             numbers: Iterable[int] = [self._topic_numbers.get(wanted, 0)]
@@ -256,13 +264,13 @@ class LogIndex:
     # Order
 
     def _stream(self, stream: bytes, seqno: int) -> Iterator[tuple[int, int]]:
-        """Yield a stream's seqnos from one on, with their values."""
+        """Yield the indexed seqnos of a stream from ``seqno`` upwards, each with its packed value."""
         prefix = stream[-_PREFIX_BYTES:]
         for key, value in takewhile(lambda item: item[0].startswith(prefix), self.keys.items(key_of(stream, seqno))):
             yield int.from_bytes(key[_PREFIX_BYTES:]), value
 
     def overtakers(self, after: int, end: int) -> list[Place]:
-        """Return the messages of a part of the log that are followed by earlier ones of their streams."""
+        """Return the messages in a range of offsets that were stored before an earlier message of their own stream."""
         return list(self._overtakers(after, end)) if self.overtaking and after < end else []
 
     def _overtakers(self, after: int, end: int) -> Iterator[Place]:
@@ -272,7 +280,10 @@ class LogIndex:
             yield seq, key[_SEQ_BYTES:-8], int.from_bytes(key[-8:])
 
     def overtaken(self, by: Place, start: int) -> tuple[list[int], int]:
-        """Return the numbers of messages that one has overtaken, from a seqno on; and the seqno at which to go on."""
+        """Return the offsets of the messages that have a lower seqno than ``by``, but were stored after it.
+
+        The search begins at the seqno ``start``. The second result is the seqno at which the next call continues.
+        """
         seq, stream, end = by
         if start >= end:
             return [], end
@@ -285,9 +296,10 @@ class LogIndex:
     # Removed messages
 
     def prune_stream(self, stream: bytes, start: int, is_gone: Callable[[int], bool], are_replaced: bool) -> PruneStep:
-        """Forget some removed messages of a stream, from a seqno on.
+        """Drop a batch of a stream's removed messages from the index, beginning at the seqno ``start``.
 
-        ``are_replaced``: they are last values, which leave from anywhere in the log. Else a log loses its start.
+        ``are_replaced``: they are last values, which are removed anywhere in the log. Otherwise only its start is
+        removed.
         """
         gone: dict[int, int] = {}
         kept, goes_on_at = 0, None
@@ -312,13 +324,14 @@ class LogIndex:
             del self._highest[stream]
 
     def prune_overtakers(self, low: int, high: int) -> bool:
-        """Forget some overtakers among numbers that are gone; return whether there were any."""
+        """Drop a batch of the `overtakers` in a removed range of offsets; return whether there were any."""
         gone = [_place_key(*each) for each in islice(self._overtakers(low - 1, high), _STEP_KEYS)]
         self.overtaking.discard_all(gone)
         return bool(gone)
 
     def prune_topics(self, is_gone: Callable[[int], bool], trimmed: int) -> Iterator[int]:
-        """End a pruning of all streams, in steps that each yield their number of messages."""
+        """After all streams are pruned, drop removed messages from the tables by topic. Each step yields how many
+        offsets it has kept."""
         self.removals.trimmed = trimmed
         if self._has_blocks:  # no start builds this index again, so it must reuse the numbers of past topics
             for topic, number in list(self._topic_numbers.items()):
@@ -335,7 +348,7 @@ class LogIndex:
                 yield len(seqs)
 
     def _note_removed(self, stream: bytes, gone: dict[int, int]) -> None:
-        """``gone``: the values of keys, by their rising seqnos."""
+        """Record removed messages in `removals`. ``gone`` has their packed values, by ascending seqno."""
         removals = self.removals
         removals.floors.raise_to(key_of(stream, max(gone)))
         last_of_topic = {gone[seqno] & _TOPICS_MAX: seqno for seqno in sorted(gone, key=gone.__getitem__)}

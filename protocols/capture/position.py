@@ -19,24 +19,27 @@ from msgspec.structs import replace
 from dep2p.protocols.capture.chains import ChainPlace, ReadChains
 
 MARKS_MAX: Final = 16_384
-"""Marks of a position, so that it fits into a message. An author has one for reliable messages and one for others."""
+"""The most marks of a position, so that it fits into one request. An author has one for reliable messages and one for
+plain ones."""
 _CURSORS_MAX: Final = 64
 _READ_ELSEWHERE_MAX: Final = 16
 RUN_SEQNOS: Final = 1_000_000
-"""A seqno that is lower by less than this is from the same run of its author. Runs start at the clock's nanoseconds."""
+"""Seqnos that differ by less than this count as from one run of their author. Each run starts at its clock's
+nanoseconds."""
 _GAPS_MAX: Final = 4
-"""Looking into a gap costs a request."""
+"""How many of an author's older holes are searched again for late messages. Each costs a request."""
 _HOLES_MAX: Final = 32
 _AUTHORS_WITH_HOLES_MAX: Final = 256
 _HASH_BYTES: Final = 4
 _RECENT_BYTES: Final = 32_768 * _HASH_BYTES
 _SAVED_RECENT_BYTES: Final = 1_024 * _HASH_BYTES
 OUT_OF_TURN: Final = -1
-"""In place of a number in the log, for a message that is read ahead of the cursor."""
+"""Stands in for the offset of a message that is read ahead of the cursor, and of a step that does not move the
+cursor."""
 
 Mark = tuple[int, int, bool, int]
-"""A seqno, the log in which it was seen, whether the author's earlier messages were read, too, and the highest seqno
-that was not read at that log's cursor."""
+"""An author's highest seqno so far; the log in which it was read; whether the earlier messages were read too; and the
+highest seqno that was read in another log or ahead of the cursor."""
 
 
 class Hole(NamedTuple):
@@ -51,47 +54,50 @@ class Holes(Struct, array_like=True):
     """The holes of one author, in rising order."""
 
     has_all_runs: bool
-    """Whether every hole between two of its runs is listed."""
+    """Whether all holes that span a restart of the author are still listed."""
     listed: list[Hole]
     forgotten_until: int = 0
     """Holes up to this seqno may be missing from the list."""
 
 
 class Step(Struct, frozen=True, gc=False):
-    """The reading of a log up to a number."""
+    """One update of a position: usually a message at an offset of a log, or else an event such as the opening of a
+    log."""
 
     log: int
     seq: int
     author: bytes = b""
-    """The key of the mark of the message there; empty for none."""
+    """The stream of the message at this offset, which is the key of its mark; empty for a step without a message."""
     seqno: int = 0
     previous: int = 0
-    """Above 0: the subscription gets no message of the author between this seqno and the message."""
+    """If above 0: the author's previous seqno that matches the subscription, so that the seqnos in between are no
+    hole."""
     is_repaired: bool = False
     """Whether the log got the message from another copy."""
     follows_gap: bool = False
     """Whether the program was told of a gap before the message."""
     live_since_s: float = 0.0
-    """Above 0: the last values are complete, as of this Unix time."""
+    """If above 0: all last values were read, and live messages are wanted from this Unix time on."""
     run: int = 0
-    """Above 0: the log was opened, in this run of its member."""
+    """If above 0: the reader has opened the log, and this is the id of the log's current run."""
     is_restored: bool = False
-    """Whether the log has lost messages that were read, and may store them again."""
+    """Whether the log was restored from a backup that lacks messages which were read, so that it may store them
+    again."""
     is_repeat: bool = False
     is_doubtful: bool = False
-    """Whether the repeat may be in a forgotten hole."""
+    """Whether this apparent repeat may in fact be unread, because the hole that included it is no longer listed."""
     ends_doubt: bool = False
     """Whether the program was told that a message may have been skipped."""
     covered: dict[int, int] | None = None
-    """At the end of a log: how far it includes other logs; see `Position.covered`."""
+    """At the end of a log: the offsets up to which it has fetched the other logs. See `Position.covered`."""
     left_out: dict[int, int] | None = None
     """With ``covered``: see `Page.left_out`."""
     is_upgrading: bool | None = None
     """The new value of `Position.is_upgrading`."""
     place: ChainPlace | None = None
-    """None for a plain message, and for one of release 0.5.0 or earlier."""
+    """The message's place in its chain; None for a plain message, and for one of release 0.5.0 or earlier."""
     is_removed: bool = False
-    """Whether a gap has counted a message that retention has removed."""
+    """Whether the step stands for a message that retention has removed, and that was reported as a gap."""
     passed: Sequence[bytes] = ()
     """For the end of a `StepRun`: the hashes of the new messages between ``previous`` and this one."""
 
@@ -121,37 +127,42 @@ class StepRun:
 
 
 class Position(Struct):
-    """The position of one subscription."""
+    """Which messages one subscription has read, at any copy of a capture."""
 
     since_s: float = 0.0
-    """The Unix time at which it begins in a log without a cursor; 0: at the log's start."""
+    """The Unix time at which reading begins in a log that has no cursor yet; 0: at the log's start."""
     wants_last: bool = False
-    """Whether it is still reading the last values."""
+    """Whether the subscription is still reading the last value of each topic, before the live messages."""
     log: int = 0
-    """The log that it read last."""
+    """The id of the log that was read last."""
     cursors: dict[int, int] = {}
     marks: dict[bytes, Mark] = {}
     runs: dict[int, int] = {}
-    """For each cursor, the run of the member in which it was last valid."""
+    """For each log: the id of its run when it was last opened. That tells whether a restore has invalidated the
+    cursor."""
     holes: dict[bytes, Holes] = {}
     fingerprint: int = 0
-    """The sum of the hashes of the different messages that it has passed."""
+    """The sum of the hashes of all distinct messages that were read."""
     fingerprints: dict[int, int] = {}
-    """The same of all messages at each cursor. If the two are equal, that log has shown nothing unread."""
+    """For each log: the sum of the hashes of its messages up to the cursor. If that equals `fingerprint`, all apparent
+    repeats in that log were true ones."""
     covered: dict[int, int] = {}
-    """By the run of another log: the number up to which repair has brought its messages to a log that was read."""
+    """By the run of another log: the offset up to which repair had copied it into a log that was then read to its
+    end."""
     doubted: set[int] = set()
-    """The logs with repeats that are neither confirmed nor reported."""
+    """The logs in which a message was skipped as a repeat without proof, and no gap has been reported for that yet."""
     recent: bytearray = bytearray()
-    """Short hashes of the latest messages that it has passed. They bridge the time since the last round of repair."""
+    """Short hashes of the latest messages that were read. They prove repeats that are newer than the last round of
+    repair."""
     is_upgrading: bool = False
-    """Whether dep2p 0.3 saved it or served a log, and repair has not covered all logs since. That release leaves
-    nothing to confirm a repeat with, so the marks are trusted."""
+    """Whether dep2p 0.3 saved the position or served a log, and repair has not covered all logs since. That release
+    stored nothing to prove a repeat with, so the marks are trusted."""
     holder: str = ""
     """The member that last read under the durable name; empty if that is not known."""
     chains: ReadChains = field(default_factory=ReadChains)
     read_elsewhere: dict[int, tuple[int, int]] = {}
-    """By the run of another log: two numbers between which it has only messages that were passed in a copy of it."""
+    """By the run of another log: a range of its offsets whose messages were all read at other copies, and can be
+    skipped."""
     fruitless_runs: int = 0
     """How many subscriptions in a row, with a running one, have finished no message although one was waiting. A
     subscription counts itself when it starts, since it may crash before it can save again."""
@@ -161,14 +172,16 @@ class Position(Struct):
             self.is_upgrading = True
 
     def for_saving(self) -> "Position":
-        """Return a shallow copy with fewer recent messages, or with none if the holes tell as much."""
+        """Return a shallow copy that is small enough to save often: `recent` is shortened, or left out if the holes
+        suffice."""
         is_needed = len(self.holes) < len(self.marks) or any(
             each.forgotten_until or len(each.listed) > 1 for each in self.holes.values()
         )
         return replace(self, recent=self.recent[-_SAVED_RECENT_BYTES:] if is_needed else bytearray())
 
     def covered_in(self, run_ends: dict[int, int]) -> int:
-        """Return how far a log is covered, given the last number that it has kept of each run."""
+        """Return the offset up to which repair has covered a log. ``run_ends`` has the last offset that the log has
+        kept of each run."""
         return max((min(end, self.covered.get(run, 0)) for run, end in run_ends.items()), default=0)
 
     def skip_from(self, cursor: int, run_ends: dict[int, int]) -> int:
@@ -183,7 +196,8 @@ class Position(Struct):
         return max([cursor, *(high for _, high in known)])
 
     def may_have_forgotten(self, step: Step) -> bool:
-        """Return whether a message that looks like a repeat may be unread."""
+        """Return whether an apparent repeat may be unread, because its hole may have been dropped and nothing else
+        proves it."""
         covered = self.covered.get(self.runs.get(step.log, 0), 0)
         if step.seq <= covered or (self.is_upgrading and not covered):
             return False
@@ -199,10 +213,11 @@ class Position(Struct):
         return None if holes is None else next((each for each in holes.listed if each.low < seqno <= each.high), None)
 
     def unread_before(self, log: int, author: bytes, seqno: int, searched_until: int) -> list[tuple[int, int]]:
-        """Return the starts and ends of where an author's earlier messages may be: in its gaps, and ahead.
+        """Return the ranges of seqnos below ``seqno`` in which to search a log for an author's unread messages.
 
-        Reading out of turn makes a repeat of all below it that is in no listed hole. So the last range spans every gap
-        that was never searched, even a forgotten one. Of the other gaps, only the last are searched again.
+        Once a message is read ahead of the cursor, every lower seqno outside the listed holes counts as a repeat. So
+        the last range spans all holes that were never searched, even dropped ones. Of the other holes, only the latest
+        are searched again.
         """
         holes, mark = self.holes.get(author), self.marks.get(author)
         if holes is None or mark is None:
@@ -220,31 +235,34 @@ class Position(Struct):
         return [*earlier[-_GAPS_MAX:], (after + 1, seqno)]
 
     def is_repeat(self, log: int, author: bytes, seqno: int, is_repaired: bool = False) -> bool:
-        """Return whether a message was passed in another log, or out of turn."""
+        """Return whether a message was already read, in another log or ahead of the cursor."""
         mark = self.marks.get(author)
         if mark is None or seqno > (mark[3] if mark[1] == log else mark[0]) or self.hole_at(author, seqno):
             return False
         return mark[1] != log or is_repaired or not self._may_be_new_run(author, mark[3] - seqno)
 
     def can_skip_after(self, step: Step) -> bool:
-        """Return whether the author's next messages, if their seqnos rise, are new and need only the last one's step.
+        """Return whether one step can pass all of the author's next messages with rising seqnos, after ``step`` was
+        taken.
 
-        ``step`` was just taken. This holds among last values, which leave neither holes nor fingerprints.
+        This holds only among last values, for which the position records neither holes nor fingerprints.
         """
         seqno, log, _, inherited = self.marks[step.author]
         return self.wants_last and log == step.log and step.seqno == seqno >= inherited
 
     def _may_be_new_run(self, author: bytes, distance: int) -> bool:
-        """An author without its stored state may restart with its clock set back, and must still be heard."""
+        """Return whether a much lower seqno may be a new message: an author without stored state may restart with its
+        clock set back."""
         holes = self.holes.get(author)
         return distance >= RUN_SEQNOS and (holes is None or not holes.has_all_runs)
 
     def never_read(self, author: bytes) -> bool:
-        """Return whether it began with all history, and has certainly passed no message of an author."""
+        """Return whether the reader began with all history, and has certainly read no message of this author."""
         return author not in self.marks and not self.since_s and len(self.marks) < MARKS_MAX // 2
 
     def lacks(self, author: bytes, seqno: int) -> bool:
-        """Return whether this message of an author whose messages were all read so far is missing, unreported."""
+        """Return whether the reader should have had this message of an author, has not, and has reported no gap for
+        it."""
         mark = self.marks.get(author)
         if mark is None or not mark[2] or seqno == mark[0]:
             return False
@@ -260,12 +278,12 @@ class Position(Struct):
         return self.chains.missing_before(step.place, lacks_previous=lacks_previous, is_log_whole=is_log_whole)
 
     def is_late_unreported(self, step: Step) -> bool:
-        """Return whether a message is out of its sender's order, and no gap has stood for it."""
+        """Return whether a message comes after later ones of its sender, although no gap was reported for it."""
         hole = self.hole_at(step.author, step.seqno)
         return hole is not None and not hole.is_reported and (step.place is None or self.chains.is_late(step.place))
 
     def take(self, step: Step) -> None:
-        """Move on."""
+        """Update the cursor, marks, chains and fingerprints by one step."""
         log = step.log
         if step.live_since_s:
             self.since_s, self.wants_last, self.cursors = step.live_since_s, False, {}
@@ -308,7 +326,8 @@ class Position(Struct):
         self.read_elsewhere = dict(list(known.items())[-_READ_ELSEWHERE_MAX:])
 
     def may_extend(self, step: Step) -> bool:
-        """Return whether the seqnos right above a step that was just taken are new, and `extend` may pass them."""
+        """Return whether the seqnos directly above that of the last step are unread, so that `extend` may record
+        them."""
         seqno, log, is_read, inherited = self.marks[step.author]
         return is_read and log == step.log and step.seqno == seqno >= inherited
 
@@ -320,7 +339,7 @@ class Position(Struct):
         return self.may_extend(step) and not (self.chains.is_late(place) or self.chains.is_cut(place))
 
     def extend(self, step: Step, count: int) -> None:
-        """Pass the next ``count`` seqnos of a step's author at once. The cursor and the chains stay."""
+        """Record the next ``count`` seqnos of a step's author as read, without moving the cursor or the chains."""
         seqno, log, is_read, inherited = self.marks[step.author]
         self.marks[step.author] = (seqno + count, log, is_read, inherited)
         digests = [_hash_of(step.author, each) for each in range(seqno + 1, seqno + count + 1)]
@@ -373,7 +392,8 @@ class Position(Struct):
             self.marks = dict(list(marks.items())[MARKS_MAX // 16 :])
 
     def _keep(self, author: bytes, holes: Holes, listed: list[Hole]) -> None:
-        """Set an author's holes. Most narrow ones are only its messages on other topics, so those go first."""
+        """Store an author's holes within their limit. Narrow ones are dropped first: most are only its messages on
+        other topics."""
         listed.sort()
         most = _HOLES_MAX if len(self.holes) <= _HOLES_MAX else _HOLES_MAX // 4
         if len(listed) > most:

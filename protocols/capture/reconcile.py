@@ -22,25 +22,26 @@ RANGES_MAX: Final = 32
 _PARTS: Final = 8
 _FEW_KEYS: Final = 48
 _LISTED_BYTES: Final = 16_384
-"""The bytes of one answer for ranges of which the asker lacks most."""
+"""The most bytes of keys that one answer lists for ranges in which the asker lacks most keys."""
 _PENDING_MAX: Final = 16_384
 
 Bound = Annotated[bytes, Meta(max_length=256)]
 
 
 class RangeSummary(Struct, frozen=True, array_like=True):
-    """One member's keys from ``low`` to before ``high``. An empty ``high`` is above all keys."""
+    """The count and fingerprint of one member's keys from ``low`` up to, but without, ``high``. An empty ``high`` means
+    no upper limit."""
 
     low: Bound
     high: Bound
     count: Annotated[int, Meta(ge=0)]
     fingerprint: int
     keys: bytes = b""
-    """In an answer: all those keys, joined; or nothing."""
+    """In an answer: all keys of the range, concatenated; empty if the range is only summarised."""
 
 
 Ranges = Annotated[list[RangeSummary], Meta(max_length=RANGES_MAX)]
-"""The type of a question in a request."""
+"""The ranges that one request asks about."""
 
 
 def _ranks(keys: "KeySet", low: bytes, high: bytes) -> tuple[int, int]:
@@ -55,7 +56,8 @@ def summary(keys: "KeySet", low: bytes = b"", high: bytes = b"") -> RangeSummary
 
 
 def bounds_of(parts: Sequence[RangeSummary], key_bytes: int) -> list[bytes]:
-    """Return most of the places at which `Reconciliation.take` will look, so that a stored set can load them first."""
+    """Return most of the keys that `Reconciliation.take` will look up, so that a set on disk can load their pages
+    first."""
     return [bound for each in parts for bound in (each.low, each.keys[-key_bytes:] or each.high)]
 
 

@@ -17,7 +17,8 @@ _Topic = Annotated[str, Meta(min_length=1, max_length=1_024)]
 
 
 class PrepareValue(Struct, frozen=True, tag_field="op", tag="prepare"):
-    """Return what an author needs before it signs a value. ``size_bytes`` is 0 for a deletion."""
+    """Ask a keeper for a topic's current stamp, and whether a value of this size fits. ``size_bytes`` is 0 for a
+    deletion."""
 
     topic: _Topic
     size_bytes: Number
@@ -27,7 +28,7 @@ class ValuePrepared(Struct, frozen=True):
     """The reply to `PrepareValue`."""
 
     stamp: Number
-    """That of the topic's current value or deletion; 0 if there is none."""
+    """The stamp of the topic's current value or deletion; 0 if there is none."""
     now_us: Number
     refusal: str = ""
     """The limit that the value would exceed."""
@@ -52,7 +53,8 @@ class DescribeValues(Struct, frozen=True, tag_field="op", tag="describe", omit_d
     """Describe the keeper's copy."""
 
     wants_news: bool = False
-    """Set by a leaf that follows values, and seldom polls. The keeper then owes it one `ValuesChanged`."""
+    """Set by a leaf that subscribes to values and seldom polls. It asks the keeper to send one `ValuesChanged` when
+    there is news."""
 
 
 class ValuesChanged(Struct, frozen=True, tag_field="op", tag="changed"):
@@ -63,7 +65,7 @@ class ValuesDescribed(Struct, frozen=True):
     """The reply to `DescribeValues`. All fields are 0 in a realm without values."""
 
     run: Number = 0
-    """Random. The numbers of changes start again in each run."""
+    """A random id of the keeper's current run. Changes are numbered anew in each run."""
     end: Number = 0
     digest: int = 0
 
@@ -105,7 +107,7 @@ class ValuesCompared(Struct, frozen=True, omit_defaults=True):
 
     ranges: list[RangeSummary] = []
     now_us: Number | None = None
-    """The keeper's time, if it has taken a scope."""
+    """The keeper's Unix time in microseconds, if it has accepted a leaf's ``scope``."""
 
 
 class WantValues(Struct, frozen=True, tag_field="op", tag="want"):
@@ -119,7 +121,7 @@ class FetchValues(Struct, frozen=True, tag_field="op", tag="fetch"):
 
     keys: Annotated[list[bytes], Meta(max_length=4_096)]
     skips_logged: bool = False
-    """Whether to leave out those that their authors' logs should bring to the caller."""
+    """Whether to leave out the values that the caller should get from their authors' outboxes anyway."""
 
 
 KeeperRequest = (

@@ -16,11 +16,11 @@ LISTED_MAX: Final = 1_024
 
 Number = Annotated[int, Meta(ge=0, le=2**62)]
 Row = tuple[Number, Number, bytes, bytes]
-"""A message's number in the log, when a copy first stored it in Unix microseconds, its envelope, and its data."""
+"""A message's offset, the Unix microseconds at which a copy first stored it, its envelope, and its data."""
 
 Seqno = Annotated[int, Meta(ge=0)]
 Place = tuple[Number, Annotated[bytes, Meta(min_length=16, max_length=16)], Seqno]
-"""A message's number in the log, its stream, and its seqno."""
+"""A message's offset, its stream, and its seqno."""
 Keys = Annotated[list[Annotated[bytes, Meta(max_length=32)]], Meta(max_length=LISTED_MAX)]
 
 Name = Annotated[str, Meta(max_length=64)]
@@ -38,7 +38,7 @@ class Capture(Struct, frozen=True, order=True, array_like=True):
 
     @property
     def kind(self) -> str:
-        """The kind of its announcement in a member record."""
+        """The kind under which a member record announces this capture."""
         return CAPTURE_KINDS[self.is_last_only]
 
 
@@ -52,7 +52,7 @@ class SavedPosition(Struct, frozen=True, array_like=True):
     """Rises with each subscription that takes the name."""
     count: Number
     position: bytes
-    """Only subscribers read it."""
+    """The encoded `Position`. A copy stores and compares it by `version` alone."""
 
     @property
     def version(self) -> tuple[int, int]:
@@ -60,7 +60,7 @@ class SavedPosition(Struct, frozen=True, array_like=True):
 
     @property
     def is_deleted(self) -> bool:
-        """Whether it stands for the deletion of its name. A subscription counts from 1."""
+        """Whether this entry marks its name as deleted. That is a count of 0, since a subscription counts from 1."""
         return not self.count
 
 
@@ -72,7 +72,7 @@ class HistoryRequest(Struct, frozen=True, kw_only=True, tag_field="op"):
 
 
 class Open(HistoryRequest, frozen=True, kw_only=True, tag="open"):
-    """Describe the log."""
+    """Ask for the log's id and range of offsets, and for the saved position of a durable name."""
 
     age_s: Annotated[float, Meta(ge=0, le=1e11)] | None = None
     """The age of the oldest wanted message; None: all."""
@@ -80,49 +80,49 @@ class Open(HistoryRequest, frozen=True, kw_only=True, tag="open"):
     token: Name = ""
     """The name of the daemon's token that owns the durable name; empty if the member itself does."""
     runs: dict[int, int] = {}
-    """See `Position.runs`."""
+    """By log: the run in which the reader last opened it, so that the member can tell it of a restore."""
 
 
 class Opened(Struct, frozen=True):
     """The reply to `Open`."""
 
     log: Number
-    """Random. A queue that is deleted and made again, or whose store is lost, has another."""
+    """The log's random id. It changes when the queue is deleted and created again, or its store is lost."""
     start: Number
-    """The last number before the wanted messages."""
+    """The last offset before the wanted messages."""
     end: Number
     oldest_age_s: float
     is_whole: bool
     """Whether retention has removed nothing yet."""
     saved: SavedPosition | None
     run: Number = 0
-    """Random for each start of the log; 0 from dep2p 0.3, which does not repair its log."""
+    """A random id of this start of the log; 0 from dep2p 0.3, which does not repair its log."""
     kept_until: Number | None = None
-    """The last number that the log has kept of the request's run. A higher cursor is from before a restore."""
+    """The last offset that the log has kept of the run in the request. A higher cursor is from before a restore."""
     since_us: Number = 0
     """The time of the oldest wanted message, on the member's clock."""
     now_us: Number = 0
     run_ends: dict[Number, Number] = {}
-    """The last number that the log has kept of each of its latest runs."""
+    """The last offset that the log has kept of each of its latest runs."""
     other_topics: list[str] = []
     """For a durable name without a position: some other topics or patterns for which its owner has that name."""
 
 
 class ReadLog(HistoryRequest, frozen=True, kw_only=True, tag="read"):
-    """Return the messages behind a number."""
+    """Ask for a page of the messages after an offset."""
 
     log: Number
     after: Number
     last_until: Number = 0
-    """Above 0: only messages up to this number that are the last of their topic."""
+    """If above 0: ask only for messages up to this offset that are the last of their topic."""
     wait_s: Annotated[float, Meta(ge=0, le=WAIT_MAX_S)] = 0.0
     offset: Number = 0
-    """Bytes of the first message's data that earlier pages have brought."""
+    """For a message that is larger than a page: how many bytes of its data the reader already has."""
     run: Number = 0
     since_us: Number = 0
-    """Both are from `Opened`."""
+    """``run`` and ``since_us`` repeat the values from `Opened`."""
     only: Annotated[list[Number], Meta(max_length=LISTED_MAX)] = []
-    """If given: only the messages with these rising numbers."""
+    """If given: ask only for the messages at these ascending offsets."""
 
 
 class Page(Struct, frozen=True):
@@ -130,10 +130,10 @@ class Page(Struct, frozen=True):
 
     rows: list[Row]
     after: Number
-    """Where the next request goes on."""
+    """The offset after which the next request continues."""
     is_end: bool = False
     is_cut: bool = False
-    """Whether retention has removed wanted messages behind the request's number."""
+    """Whether retention has removed wanted messages after the requested offset."""
     is_partial: bool = False
     """Whether its only row has a part of the data, and more follows."""
     lacks_replaced: bool = False
@@ -141,16 +141,18 @@ class Page(Struct, frozen=True):
     removed: list[Place] = []
     """With ``is_cut``: the last removed message of each wanted topic, if all are known."""
     repaired: list[Number] = []
-    """The rows that came from another copy."""
+    """The offsets of the rows that repair has fetched from another copy."""
     overtakers: list[Place] = []
-    """The messages of this part, wanted or not, after which the log has earlier messages of their streams."""
+    """The messages in this page's range, on any topic, that were stored before an earlier message of their own
+    stream."""
     covered: dict[Number, Number] = {}
-    """With ``is_end``, by the run of each other copy: the number up to which this log has fetched its messages."""
+    """With ``is_end``, by the run of each other copy: the offset up to which this log has fetched that copy's
+    messages."""
     is_damaged: bool = False
     """With ``is_cut``: the cause is damage, and not retention."""
     left_out: dict[Number, Number] = {}
-    """For each run in ``covered``: the last number whose message this log may never have stored, because it was too
-    old, too large or refused; 0 for none. dep2p 0.7 does not say."""
+    """For each run in ``covered``: the last offset whose message this log may never have stored, because it was too
+    old, too large or refused; 0 for none. dep2p 0.7 omits it."""
 
 
 class Save(HistoryRequest, frozen=True, kw_only=True, tag="save"):
@@ -191,14 +193,15 @@ class HandedOver(Struct, frozen=True):
 
 
 class FindOvertaken(HistoryRequest, frozen=True, kw_only=True, tag="overtaken"):
-    """List the messages that one has overtaken, in their author's order, from a seqno on."""
+    """Ask for the messages with a lower seqno than ``by`` that were stored after it, from the seqno ``start``
+    upwards."""
 
     by: Place
     start: Seqno
 
 
 class Locate(HistoryRequest, frozen=True, kw_only=True, tag="locate"):
-    """Return the number of each of these messages in the log, or 0."""
+    """Ask for the offset of the message with each key; the reply has 0 for an unknown one."""
 
     keys: Keys
 
@@ -208,7 +211,7 @@ class FoundSeqs(Struct, frozen=True):
 
     seqs: list[Number]
     start: Seqno = 0
-    """Where the next `FindOvertaken` goes on."""
+    """The seqno at which the next `FindOvertaken` continues."""
 
 
 class Compare(HistoryRequest, frozen=True, kw_only=True, tag="compare"):
@@ -217,9 +220,9 @@ class Compare(HistoryRequest, frozen=True, kw_only=True, tag="compare"):
     ranges: Ranges
     of_positions: bool = False
     listed_after: Number | None = None
-    """Also list the messages behind this number, if they are few. dep2p 0.5 ignores it."""
+    """Also list the keys of the messages after this offset, if they are few."""
     listed_until: Number | None = None
-    """List only up to this number, and only as many as fit. `Compared.end` then says where the list ends."""
+    """List only up to this offset, and only as many as fit. `Compared.end` then says where the list ends."""
     channels_turn: Number | None = None
     """Also report the channels. It counts the caller's rounds, and selects a part of long reports."""
 
@@ -277,11 +280,11 @@ class Compared(Struct, frozen=True, omit_defaults=True):
     end: Number
     now_us: Number
     listed: dict[bytes, Number] | None = None
-    """The keys and numbers of all messages from ``listed_after`` to ``end``."""
+    """The keys and offsets of all messages from ``listed_after`` to ``end``."""
     jobs: Annotated[list[JobRow], Meta(max_length=LISTED_MAX)] = []
     """The named Spark jobs that read any copy."""
     is_catching_up: bool = False
-    """Whether it is fetching a long backlog, which makes a comparison with it dear."""
+    """Whether the copy is fetching a long backlog, which makes a comparison with it expensive."""
     channels: ChannelReports | None = None
     """The answer to ``channels_turn``, which dep2p 0.7 ignores."""
 

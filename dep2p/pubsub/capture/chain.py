@@ -27,12 +27,13 @@ _PATTERNS_MAX: Final = 16
 _TOPICS_MAX: Final = 16_384
 _NOTE: Final = "chain "
 _STORED_MAX: Final = 256
-"""Further topics are remembered only for this run, because each stored one costs a row in its commits."""
+"""The most topics whose chains are stored. Further ones are kept only in memory, because each costs a row in every
+commit that uses it."""
 _INDEX: Final = struct.Struct(">I")
 _SWITCHED: Final = 1 << 31
-"""In an index: the previous message of its name is in the other chain."""
+"""The bit of an index which says that the previous message on that topic or pattern is in the author's other chain."""
 _WITHOUT_TOPIC_INDEX: Final = _SWITCHED << 32 | 0xFFFF_FFFF
-"""Of the indexes for a topic and one pattern: the pattern's index, and `_SWITCHED` of both."""
+"""A mask for the two indexes of a topic and one pattern. It keeps the pattern's index, and `_SWITCHED` of both."""
 _STORED: Final = struct.Struct(">Q?II")
 _MQTT_QOS: Final = int(OwnHeader.MQTT_QOS)
 
@@ -47,7 +48,7 @@ class ChainStore(Protocol):
 
 
 def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:
-    """Return whether the author brings the message to this member itself."""
+    """Return whether the author sends the message from its outbox to the capturing member with this ``mark``."""
     marks = headers.own.get(OwnHeader.CAPTURED_BY)
     return isinstance(marks, bytes) and mark in marks
 
@@ -64,17 +65,20 @@ def _previous(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
 
 
 def previous_seqno(headers: MessageHeaders, subscribed: str) -> int:
-    """Return the latest earlier message of the author that a subscription is known to get; 0: none is known."""
+    """Return the seqno of the author's latest earlier message that certainly matches a subscription; 0 if none is
+    known."""
     return max(_previous(headers, subscribed))
 
 
 def exact_previous(headers: MessageHeaders, name: str) -> int:
-    """Return the author's previous message on a topic, or under a captured pattern; 0: it is not known."""
+    """Return the seqno of the author's previous message on a topic, or under a captured pattern; 0 if it is not
+    known."""
     return _previous(headers, name)[has_wildcard(name)]
 
 
 def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: str) -> ChainPlace | None:
-    """Return the place of a message for a subscription, or None if its author states none."""
+    """Return a message's index and predecessor as one subscription sees them, or None if its headers have no
+    indexes."""
     packed, listed = headers.own.get(OwnHeader.CHAIN_INDEXES), headers.own.get(OwnHeader.PREVIOUS)
     if not (isinstance(packed, bytes) and is_list(listed)):
         return None
@@ -117,7 +121,7 @@ def continuing(place: ChainPlace, pattern: str, messages: Iterable[RpcMessage]) 
 
 
 class _Refused(Struct, frozen=True, gc=False):
-    """The last of some refused publishes in a row, and the publish before them."""
+    """The last of consecutive publishes whose commits failed, and the last accepted publish before them."""
 
     seqno: int
     previous: int
@@ -139,7 +143,7 @@ class _Published(Struct, gc=False):
         return _INDEX.pack(index + _SWITCHED if is_counted and is_from_client != self.is_from_client else index)
 
     def advance(self, seqno: int, is_from_client: bool) -> None:
-        """Count a publish."""
+        """Make a publish the last one, and add it to the length of its chain."""
         self.seqno, self.is_from_client = seqno, is_from_client
         if is_from_client:
             self.by_clients = (self.by_clients + 1) % _SWITCHED
@@ -176,7 +180,8 @@ class Chain:
 
     @cached_property
     def _last(self) -> dict[str, _Published]:
-        """It is read at the first publish, when the outbox is loaded. Release 0.5.0 has stored only seqnos."""
+        """The chains by topic or pattern, loaded from the outbox at the first publish. Release 0.5.0 has stored only
+        seqnos."""
         found = {
             key.removeprefix(_NOTE): _Published(*_STORED.unpack(raw.ljust(_STORED.size, b"\0")))
             for key, raw in self._store.notes.items()
@@ -198,7 +203,7 @@ class Chain:
         return chained_headers(given, b"".join(map(mark_of, members)), previous, indexes, self._now_us())
 
     def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
-        """Note a publish."""
+        """Append a published message to the chains of its topic and of the captured patterns."""
         seqno, is_from_client = int.from_bytes(message.seqno), _MQTT_QOS in message.headers.own
         names = patterns if message.topic in patterns else (message.topic, *patterns)
         chains = self._recently_used(names)

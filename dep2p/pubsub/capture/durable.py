@@ -24,7 +24,7 @@ _logger = logging.getLogger("dep2p.pubsub")
 
 _SAVE_INTERVAL_S: Final = 0.2
 _SAVE_BYTES_PER_S: Final = 262_144
-"""A large position is saved less often."""
+"""Limits the traffic for saving a position, so that a large one is saved less often."""
 _RETRY_S: Final = 2.0
 
 
@@ -56,7 +56,7 @@ _WARNINGS: Final = {
 
 
 class Durable:
-    """One subscription's hold of a durable name."""
+    """Tracks which messages one durable subscription has confirmed, and saves that position under its name."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Durable:
         self._unrecorded: Counter[ReaderLoss] = Counter()
         latest = max(found, key=lambda each: each.version, default=SavedPosition(0, 0, encode(first)))
         self.is_new: bool = latest.is_deleted
-        """Whether no position was found."""
+        """Whether the name had no saved position, and so starts anew."""
         self._position = decode(encode(first) if self.is_new else latest.position, Position)
         # The clock makes this subscription newer than one that only an unreachable member knows of.
         self._epoch = max(latest.epoch + 1, int(time.time() * 1_000))
@@ -87,7 +87,7 @@ class Durable:
         self._steps: deque[tuple[Step | StepRun, Sequence[bytes]]] = deque()
         """Pending advances of the position, each with the ids of the messages that the program must handle first."""
         self._taken = 0
-        """How many messages of the first of these the position has passed."""
+        """How many messages of the first pending step are already confirmed."""
         self.unhandled: int = 0
         """The number of pending messages, and of pending steps without one."""
         self._handled: set[bytes] = set()
@@ -95,10 +95,11 @@ class Durable:
         self._changed = trio.Event()
         self._has_failed = False
         self._removal_records = TokenBucket(1 / 60, burst=4)
-        """Retention may overtake a slow reader all the time."""
+        """Limits how often a loss to retention is recorded, since a slow reader may lose messages continuously."""
 
     def claim(self, own: PeerId) -> None:
-        """Note this member as the name's holder. The one before may be offline, and then gets no error."""
+        """Record this member as the name's holder, and warn if another had it: that one gets no error if it is
+        offline."""
         self._position.fruitless_runs += 1
         before, self._position.holder = self._position.holder, own
         if before and before != own:
@@ -112,7 +113,7 @@ class Durable:
 
     @property
     def fruitless_runs(self) -> int:
-        """See `Position.fruitless_runs`."""
+        """How many subscriptions in a row, with this one, have finished no message although one was waiting."""
         return self._position.fruitless_runs
 
     def note_idle(self) -> None:
@@ -123,7 +124,7 @@ class Durable:
             self._changed.set()
 
     def saved(self) -> SavedPosition:
-        """Return the position as it is now."""
+        """Return the confirmed position, encoded and with its version, ready to be saved."""
         return SavedPosition(self._epoch, self._count, encode(self._position.for_saving()))
 
     def taken(self) -> SubscriptionTakenError:
@@ -134,7 +135,8 @@ class Durable:
         )
 
     def read(self, step: Step | StepRun, message_ids: Sequence[bytes]) -> None:
-        """Note a step of the reading, with the messages that it gave to the program."""
+        """Queue a step of the reader. The position takes it once the program has confirmed these messages and all
+        earlier ones."""
         self._steps.append((step, message_ids))
         self.unhandled += len(message_ids) or 1
         if len(self._steps) == 1:
@@ -142,11 +144,12 @@ class Durable:
             self._move_on()
 
     def waiting(self) -> tuple[str, float]:
-        """Return the name, and for how many seconds its position has been waiting for the program."""
+        """Return the name, and for how many seconds its oldest unconfirmed message has kept the position from
+        moving."""
         return self._name, trio.current_time() - self._waits_since_s if self._steps else 0.0
 
     def handled(self, *message_ids: bytes) -> None:
-        """Note that the program has handled messages."""
+        """Mark messages as confirmed, and move the position up to the first unconfirmed one."""
         self._handled.update(message_ids)
         self._move_on()
 
@@ -162,13 +165,13 @@ class Durable:
         self._changed.set()
 
     async def record_due_losses(self) -> None:
-        """Do `record_losses`, unless that would only add to removals that were recorded just now."""
+        """Call `record_losses`, unless the only losses are to retention and such a loss was recorded very recently."""
         has_only_removals = self._unrecorded.keys() == {ReaderLoss.REMOVED}
         if not (has_only_removals and self._removal_records.take(trio.current_time())):
             await self.record_losses()
 
     async def record_losses(self) -> None:
-        """Add the counted losses to the node's."""
+        """Log the losses that `lose` has counted, and store them where `dep2p check` shows them."""
         with trio.CancelScope(shield=True):
             while self._unrecorded:
                 cause, count = self._unrecorded.popitem()

@@ -25,17 +25,18 @@ _PAUSE_S: Final = 5.0
 _PAUSE_MAX_S: Final = 120.0
 _MESSAGES_PER_S: Final = 200
 _NAMES_PER_S: Final = 20
-"""The pause grows by a second for so many messages read, and for so many names."""
+"""The pause between two counts grows by a second for each so many messages that were read, and for each so many
+names."""
 _SEARCH_PAGES: Final = 16
 _NEARLY: Final = 0.8
 """A message is at risk when it has used this share of any bound of the retention."""
 
 Search = Callable[[str, int], Awaitable[tuple[list[QueuedMessage], int]]]
-"""Returns a page with the next messages of a topic behind a number, and the number up to which it has searched."""
+"""Returns a page with a topic's next messages after an offset, and the offset up to which it has searched."""
 
 
 class DurableLag(NamedTuple):
-    """The lag of one name."""
+    """How far one durable name is behind."""
 
     queue: str
     info: DurableInfo
@@ -49,11 +50,11 @@ class _Unread(NamedTuple):
     seq: int
     stored_us: int
     log_end: int
-    """The last number at the count. The name may have read what came later."""
+    """The log's last offset when the lag was counted. The name may have read later messages since."""
 
 
 class DurableLags:
-    """The lags of one loaded queue."""
+    """Counts the lags of all durable names of one loaded queue."""
 
     def __init__(self, queue: Queue, names: DurableNames, search: Search, wall_us: Callable[[], int]) -> None:
         self._queue = queue
@@ -65,7 +66,7 @@ class DurableLags:
         self._counted_us = 0
 
     async def run(self) -> None:
-        """Count after changes, until cancelled."""
+        """Count the lags again whenever the log or a position has changed, until cancelled."""
         counted_state: object = None
         while True:
             await trio.sleep(_PAUSE_S)

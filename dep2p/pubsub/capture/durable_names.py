@@ -35,7 +35,7 @@ class NameBacklog(NamedTuple):
 
     info: DurableInfo
     search_after: list[int]
-    """Rising numbers, behind each of which the next message of its topics is unread."""
+    """Ascending offsets. After each of them, the next message that matches the name's filter is unread."""
     fruitless_runs: int
 
 
@@ -55,7 +55,7 @@ class DurableNames:
         """The messages that were read in order to count lags."""
 
     def state(self) -> object:
-        """Return a value that changes whenever a lag may have."""
+        """Return a value that changes whenever the lag of any name may have changed."""
         return self._log.trimmed, self._log.visible, summary(self._positions.keys)
 
     async def page(self, after: str) -> DurablePage:
@@ -65,7 +65,7 @@ class DurableNames:
         return DurablePage(durables=found, after=ids[_PAGE_NAMES - 1] if len(ids) > _PAGE_NAMES else "")
 
     async def backlogs(self) -> list[NameBacklog]:
-        """Describe all names."""
+        """Return each durable name with its lag, and where its unread messages begin."""
         return await self._backlogs(self._positions.ids())
 
     async def _backlogs(self, ids: list[str]) -> list[NameBacklog]:
@@ -118,7 +118,7 @@ class DurableNames:
         return self._log.stored(seq + 1, self._log.visible) if seq < self._log.visible else []
 
     def _tail_start(self) -> int:
-        """Return the number after which the log has `_COUNTED_MAX` messages. Its numbers have gaps."""
+        """Return the offset after which the log has `_COUNTED_MAX` messages. Not every offset has a message."""
         room = _COUNTED_MAX
         for low, high in reversed(self._stored_after(self._log.trimmed)):
             if high - low >= room:

@@ -40,7 +40,7 @@ _ENVELOPE_KEY: Final = encode_text(CAPTURED_HEADER)
 _CAPTURED_BY: Final = int(OwnHeader.CAPTURED_BY)
 _CHECKED_TOGETHER: Final = 128
 AUTHOR_KEY_BYTES: Final = 15
-"""The end of an author's id, with which the names of its streams begin."""
+"""The name of an author's stream begins with this many of the last bytes of its id."""
 
 _TEXT_HEADS: Final = [head(TEXT, size) for size in range(256)]
 _BYTES_HEADS: Final = [head(BYTES, size) for size in range(1_024)]
@@ -63,7 +63,7 @@ def describe(envelope: bytes) -> tuple[str, bytes, int]:
 
 
 def message_of(envelope: bytes, data: bytes) -> RpcMessage:
-    """Return the message, ready for the check of its signature. Raises ProtocolError."""
+    """Rebuild a message from its envelope and data. Its signature is not checked yet. Raises ProtocolError."""
     try:
         author, seqno, signature, proof_size, topic_size = ENVELOPE_FRONT.unpack_from(envelope)
         start = ENVELOPE_FRONT.size + proof_size
@@ -153,7 +153,8 @@ def _stream(author: bytes, is_reliable: bool) -> bytes:
 
 
 def stream_of(message: RpcMessage) -> bytes:
-    """Return the name of the author's reliable messages, or of its plain ones: each kind has an order of its own."""
+    """Return the name of a message's stream. An author's reliable and plain messages are two streams, each with its own
+    order."""
     return _stream(message.author, _CAPTURED_BY in message.headers.own_keys)
 
 

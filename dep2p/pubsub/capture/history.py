@@ -64,9 +64,9 @@ _PAGE_ITEMS: Final = 1_024
 _PAGE_BYTES: Final = 786_432
 _ROW_BYTES: Final = 48
 _PAGES_MAX: Final = 16
-"""Pages of the log that one request reads: a search of a long log is many short requests."""
+"""The most pages of the log that one request scans, so that searching a long log takes many short requests."""
 _RARE: Final = 8
-"""The index serves a subscription that wants at most one message in so many."""
+"""A subscription that matches at most one message in this many is served from the topic index instead of by a scan."""
 _TICK_S: Final = 1.0
 _REPLACED_S: Final = 5.0
 """A replaced value is kept this long, so that live subscribers get every message."""
@@ -87,7 +87,8 @@ class _Waiter:
 
 
 class History:
-    """The readers' side of one loaded capturing queue. Its calls raise StoreError."""
+    """Answers the requests of subscribers and other copies for one loaded capturing queue. Its calls raise
+    StoreError."""
 
     def __init__(
         self,
@@ -125,7 +126,7 @@ class History:
         self._loaded_until = self._log.visible
         self._waiters: dict[_Waiter, None] = {}
         self._watched = self._log.visible
-        """The number up to which waiters have been woken."""
+        """The offset up to which new messages have been announced to waiting requests."""
         self._stored = trio.Event()
         self._is_draining = False
         self.shortfall: ShortHistory | None = None
@@ -137,7 +138,7 @@ class History:
         return self._page_bytes
 
     def _shown(self, after: int) -> None:
-        """Take the messages that a commit has added behind a number."""
+        """After a commit, cache the new messages that follow the offset ``after``, and wake the waiting requests."""
         log = self._log
         cached = [log.rows.get(seq) for low, high in log.stored(after + 1, log.visible) for seq in range(low, high + 1)]
         messages = [each for each in cached if each is not None]
@@ -157,7 +158,7 @@ class History:
             waiter.woken.set()
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Run the background work until cancelled: waking readers, indexing, counting lags and compacting."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow)
             nursery.start_soon(self.lags.run)
@@ -197,7 +198,7 @@ class History:
         return ShortHistory(queue.name, cut_by, log.kept.items, age_s, period_s)
 
     def condition(self) -> CaptureCondition:
-        """Return what its operator may need to know."""
+        """Return the facts about this queue that `dep2p check` may warn of."""
         return CaptureCondition(
             self._queue.name,
             crowding_channel="" if self.upkeep is None else self.upkeep.crowding_channel(),
@@ -208,7 +209,7 @@ class History:
     # Other copies
 
     async def serve_copy(self, request: CopyRequest) -> Compared | FoundSeqs | PositionNotes:
-        """Answer another capturing member."""
+        """Answer a request by which another copy repairs itself from this one."""
         copy, positions = self.copy, self.positions
         await copy.update()
         if isinstance(request, Locate):
@@ -235,7 +236,7 @@ class History:
         return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, list(jobs), copy.is_catching_up)
 
     def _end_of_first(self, count: int, after: int, end: int) -> int:
-        """Return the number at which the first ``count`` messages of a range end."""
+        """Return the offset at which the first ``count`` messages of a range end."""
         for low, high in self._log.stored(after + 1, end):
             if high - low >= count:
                 return low + count - 1
@@ -243,12 +244,13 @@ class History:
         return end
 
     async def merge_jobs(self, rows: list[JobRow]) -> None:
-        """Watch the jobs of another copy too, so that one which stops is noticed after that copy has gone."""
+        """Store another copy's reports about Spark jobs, so that a stopped job is still noticed after that copy is
+        gone."""
         if rows and ReadMarks(self._queue, self._log).merge(map(JobReport._make, rows), self._engine.wall_us()):
             await self._engine.flush()
 
     async def merge_positions(self, notes: Iterable[tuple[bytes, bytes]]) -> None:
-        """Commit the later ones of another copy's positions. Raises ProtocolError."""
+        """Commit those of another copy's durable positions that are newer than the ones here. Raises ProtocolError."""
         for key, raw in notes:
             if raw and not self.positions.merge(key, raw):
                 self._counts["repairs_refused"] += 1
@@ -257,7 +259,7 @@ class History:
     # Requests
 
     async def open(self, request: Open, owner: PositionOwner) -> Opened:
-        """Describe the log."""
+        """Return the log's id and offsets, where the reader starts, and the saved position of its durable name."""
         engine, log = self._engine, self._log
         start, since_s = log.trimmed, 0.0
         if request.age_s is not None:
@@ -386,7 +388,8 @@ class History:
         return self._page(request, *await self._get(seqs, end))
 
     async def _search(self, topic: str, after: int) -> tuple[list[QueuedMessage], int]:
-        """Do `_scan`, but skip the messages of other topics if they are most of a long backlog."""
+        """Return the next messages that may match a topic, and the offset up to which the log was searched. Rare topics
+        use an index."""
         index, end, is_wanted = self.copy.index, self.copy.indexed, self._filter(topic)
         if is_wanted is not None and self._file is not None:
             return await self._search_blocks(self._file, topic, is_wanted, max(after, self._log.trimmed))
@@ -413,7 +416,8 @@ class History:
         return await self._scan(after)
 
     async def _get(self, seqs: list[int], end: int) -> tuple[list[QueuedMessage], int]:
-        """Return the listed messages that fit into a page, and ``end`` or the number of the last that fits."""
+        """Load as many of the listed messages as fit into a page. Return them with ``end``, or with the last one's
+        offset if not all fit."""
         count = self._fitting(seqs)
         if count < len(seqs):
             seqs, end = seqs[:count], seqs[count - 1]
@@ -429,12 +433,13 @@ class History:
         return max(1, bisect_right(list(sizes), self._page_bytes))
 
     def _filter(self, topic: str) -> Callable[[str], object] | None:
-        """Return the test of a message's topic; None if the subscription gets all that is captured."""
+        """Return a function that tests whether a message's topic matches; None if the subscription gets all that is
+        captured."""
         return None if topic == self._queue.options.capture else matcher(topic)
 
     def _page(self, request: ReadLog, messages: Sequence[QueuedMessage], end: int) -> Page:
-        """Return a page with as many of the messages as fit. They are the request's only matches up to the number
-        ``end``."""
+        """Return a page with as many of the messages as fit. The log has no other matches for the request up to the
+        offset ``end``."""
         rows: list[Row] = []
         repaired: list[int] = []
         room, is_wanted = self._page_bytes, None if request.last_until else self._filter(request.topic)
@@ -459,7 +464,7 @@ class History:
         return Page(rows, end, end >= (request.last_until or self._log.visible), repaired=repaired)
 
     async def _scan(self, after: int) -> tuple[list[QueuedMessage], int]:
-        """Return the next page of the log, and the number up to which it has everything."""
+        """Return the next messages of the log on all topics, and the offset up to which that list is complete."""
         log, end = self._log, max(after, self._log.visible)
         if after >= end:
             await trio.lowlevel.checkpoint()
@@ -473,7 +478,7 @@ class History:
     # Waiting: one task reads new messages for all requests, and wakes only those that get one
 
     async def _wait(self, waiter: _Waiter, deadline_s: float) -> int:
-        """Wait for a message; return a number before which the waiter has none."""
+        """Wait for a matching message or the deadline; return the offset up to which nothing matches."""
         self._waiters[waiter] = None
         if waiter.after < self._log.visible:
             self._stored.set()
@@ -507,7 +512,8 @@ class History:
     # Last values
 
     async def _keep_last_values(self) -> None:
-        """Follow and store the last values of a long history, which a reader could not wait to have searched."""
+        """Keep the index of last values up to date and on disk, since searching a long history would take too long for
+        a reader."""
         last, file, log = self._last, self._file, self._log
         assert isinstance(last, LastOfHistory)
         assert file is not None
@@ -529,7 +535,7 @@ class History:
                 self._last_saved = stored.after
 
     async def _index(self, topics_max: float = math.inf) -> None:
-        """Bring the index up to date. A cancelled call keeps its progress."""
+        """Bring the index of last values up to date. A cancelled call keeps its progress."""
         last, until = self._last, self._log.visible
         async with self._indexing:
             if not last.after:
@@ -572,9 +578,9 @@ class History:
 
 
 def _versions(page: Sequence[QueuedMessage], *, with_replaced: bool) -> list[tuple[int, str, CapturedVersion]]:
-    """Return the number, topic and version of each captured message.
+    """Return the offset, topic and version of each captured message in a page.
 
-    ``with_replaced``: also of those that their own author replaces within the page.
+    ``with_replaced``: include those that their own author replaces within the page.
     """
     found: list[tuple[int, str, CapturedVersion]] = []
     later: dict[tuple[str, bytes], CapturedVersion] = {}

@@ -1,4 +1,5 @@
-"""A capturing queue as one copy among several: its index, the runs of its log, and the expiry of repaired messages."""
+"""Keeps what a copy needs in order to repair itself from others: its index, the ids of its runs, and the ages of
+fetched messages."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -37,7 +38,7 @@ _COPIED_NOTE: Final = "copied-"
 _RUNS_MAX: Final = 256
 _PRUNED_KEYS_PER_S: Final = 20_000
 _NOTE_BYTES_PER_S: Final = 16_384
-"""A large index is pruned less often."""
+"""These two rates limit the cost of pruning, so that a large index is pruned less often."""
 _PERIODS: Final = 64
 _EXPIRED_PER_TICK: Final = 8_192
 _UNSAVED_BLOCKS: Final = 2
@@ -45,13 +46,16 @@ _UNSAVED_PER_STREAM: Final = 16
 """The index is saved after so many blocks, or messages for each stream: a save writes some pages for each."""
 _LONG_BACKLOG: Final = 32_768
 _SHORT_BACKLOG: Final = 1_024
-"""Writers wait until a backlog up to the first is indexed. Of a longer one, they wait only for the second."""
+"""Writers wait until a backlog of up to `_LONG_BACKLOG` messages is indexed. While a longer one is indexed, they wait
+only for its last `_SHORT_BACKLOG`."""
 _REPAIRED_RUNS_MAX: Final = 4_096
-"""Each run leaves a gap in the log. Further repaired messages expire by their arrival here, which is later."""
+"""The most ranges of repaired messages that expire by their original time; each leaves a hole in the offsets. Further
+ones expire by their arrival here, which is later."""
 
 
 class _Runs(Struct):
-    """The random id of each start of the log, and its last number then. A backup lacks the later ones."""
+    """The random id of each start of the log, with its last offset at that time. A restored backup lacks the later
+    starts."""
 
     starts: list[tuple[int, int]] = []
 
@@ -73,7 +77,7 @@ class LogCopy:
         removals = self._note(_REMOVALS_NOTE, Removals(Floors()))
         self._file = file
         self.index: LogIndex = LogIndex(removals, has_blocks=file is not None)
-        """Call its methods through `paged`."""
+        """The index of the log. It may be partly on disk, so call its methods through `paged`."""
         self.is_saved: bool = False
         """Whether the store has some version of this index."""
         self._unsaved = 0
@@ -96,14 +100,15 @@ class LogCopy:
         queue.set_note(_RUNS_NOTE, encode(_Runs(self._starts)))
         engine.changed()
         self.indexed: int = max(log.trimmed, progress.indexed)
-        """The number up to which the log is indexed."""
+        """The offset up to which the log is indexed."""
         self.sealed: int = progress.sealed
-        """The number up to which the log needs no more sealing."""
+        """The offset up to which no message is left to be packed into blocks."""
         self.covered: dict[int, int] = {}
         self.left_out: dict[int, int] = {}
-        """See `Page`. Repair replaces these two, and never changes them."""
+        """The current `Page.covered` and `Page.left_out`. Repair assigns new dictionaries, so a request can keep the
+        old ones."""
         self.is_catching_up: bool = False
-        """See `Compared.is_catching_up`."""
+        """Whether this copy is fetching a long backlog from another."""
         self.on_direct: Callable[[int], None] = lambda _count: None
         """Called with a number of new messages that were put into the queue directly, and so reach no other copy."""
         self._lock = trio.Lock()
@@ -114,7 +119,8 @@ class LogCopy:
         self._prune_at_s = 0.0
         self._repaired = progress.repaired
         self._latest: list[LatestSeqnos] = []
-        """While the index is being built: what knows the rest of the log, the quickest first."""
+        """While the index is being built: the trackers that detect repeats in the unindexed part of the log, the
+        quickest first."""
         if file is not None and self.is_building:
             self._latest = [self._latest_after(self.indexed)]
 
@@ -139,7 +145,7 @@ class LogCopy:
             self._engine.changed()
 
     def copied_until(self, peer: str, log: int) -> int:
-        """Return a number of another copy's log up to which little or nothing is left to fetch."""
+        """Return the offset of another copy's log up to which little or nothing is left to fetch."""
         copied = self._note(_COPIED_NOTE + peer, _Copied(0, 0))
         return copied.until if copied.log == log else 0
 
@@ -149,7 +155,7 @@ class LogCopy:
             self._queue.set_note(_COPIED_NOTE + peer, encode(_Copied(log, until)))
 
     def may_have_removed(self, message: RpcMessage, stored_us: int) -> bool:
-        """Return whether a message that no floor covers may have been here before."""
+        """Return whether this copy may once have had a message and removed it, although it has no record of that."""
         is_old = stored_us < self.index.removals.forgotten_us and not self._queue.options.capture_last
         return is_old and not self.index.has_earlier(stream_of(message), int.from_bytes(message.seqno))
 
@@ -160,31 +166,32 @@ class LogCopy:
 
     @property
     def end(self) -> int:
-        """The last committed number of the log."""
+        """The last committed offset of the log."""
         return self._log.visible
 
     @property
     def backlog(self) -> int:
-        """The messages that are not indexed yet."""
+        """The number of messages that are not indexed yet."""
         return self._log.count(self.indexed + 1, self._log.visible)
 
     @property
     def is_building(self) -> bool:
-        """Whether `update` would take long."""
+        """Whether so much of the log is unindexed that `update` would take long."""
         return self.backlog > (_SHORT_BACKLOG if self._latest else _LONG_BACKLOG)
 
     def run_ends(self) -> dict[int, int]:
-        """Return the last number that the log has kept of each run that it knows."""
+        """Return the last offset that the log has kept of each run that it knows."""
         ends = [*(end for _, end in self._starts[1:]), self._log.visible]
         return {run: end for (run, _), end in zip(self._starts, ends, strict=True)}
 
     def seq_of(self, key: bytes) -> int:
-        """Return the number of a stored message, or 0."""
+        """Return the offset of the stored message with this key, or 0."""
         seq = self.index.seq_of(key)
         return 0 if self._log.is_gone(seq) else seq
 
     def stored(self, first_seq: int, messages: Sequence[tuple[RpcMessage, int]]) -> None:
-        """Index messages that were just committed, which saves reading them back. A repaired one has its time."""
+        """Index messages that were just committed, which saves reading them back. Each comes with its original time if
+        repair fetched it, or else 0."""
         if first_seq != self.indexed + 1 or self._lock.locked():
             return
         with suppress(PageNeededError):  # then `update` does the rest
@@ -228,7 +235,7 @@ class LogCopy:
         return LatestSeqnos(self._engine.inspector, self._log, self._scan, seq)
 
     async def keys_at(self, seqs: range) -> dict[bytes, int]:
-        """Return the keys of the messages in a short part of the log, with their numbers."""
+        """Return the keys of the messages in a short range of offsets, each with its offset."""
         found: dict[bytes, int] = {}
         await self.paged(lambda: found.update(self.index.keys_at(seqs, next(reversed(found), b""))))
         return {key: seq for key, seq in found.items() if not self._log.is_gone(seq)}
@@ -256,7 +263,7 @@ class LogCopy:
     # The stored index
 
     async def paged(self, use: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Call a function that uses the index, as often as it lacks a page. It waits only if one is missing."""
+        """Call a function that uses the index. Whenever it needs a page from disk, load that page and call it again."""
         while True:
             try:
                 return use(*arguments)
@@ -281,7 +288,7 @@ class LogCopy:
         self.indexed, self.is_saved, self._repaired = self._log.trimmed, False, []
 
     async def save_if_due(self) -> None:
-        """Save the index, if a start would have much to read without that."""
+        """Save the index if so many messages are new that a restart would take long to index them again."""
         assert self._file is not None
         streams, block_items = len(self.index.tables.highest), self._file.blocks.block_items
         is_first = self.sealed > self._log.trimmed and not self.is_saved
@@ -302,7 +309,7 @@ class LogCopy:
             self.is_saved = index is self.index
 
     async def finish(self) -> None:
-        """Store what the next start should know."""
+        """Before the queue closes, save the index, or at least the record of removed messages."""
         with suppress(Dep2pError):
             if self._file is not None and self.is_saved:
                 await self._save(self._file)
@@ -337,7 +344,8 @@ class LogCopy:
             self.on_direct(sum(not captured_envelope(each) for each in new))
 
     def _note_indexed(self, messages: Sequence[tuple[int, int]]) -> None:
-        """Take the number of each new message, and its time if it was repaired."""
+        """Count newly indexed messages, and remember which ones must expire early. Each is an offset, with its original
+        time if repair fetched it."""
         self._unsaved += len(messages)
         period_us = self.age_max_s * 1e6 / _PERIODS
         recent_us = self._engine.wall_us() - period_us if period_us else 0
@@ -351,7 +359,7 @@ class LogCopy:
                 self._repaired.append(RepairedRun(seq, seq, period, stored_us))
 
     async def tick(self) -> None:
-        """Follow the log."""
+        """Index new messages, expire repaired ones, and prune the index if that is due."""
         await self.update()
         self._expire()
         if trio.current_time() >= self._prune_at_s:
@@ -411,7 +419,8 @@ class LogCopy:
         return len(raw)
 
     async def removed(self, after: int, end: int, is_wanted: Callable[[str], object]) -> tuple[bool, list[Place]]:
-        """Return whether wanted messages may have left a part of the log, and the last of each topic if known."""
+        """Return whether wanted messages may have been removed from a range of offsets, and the last removed one of
+        each topic if known."""
         removals = self.index.removals
         if max(after, removals.trimmed) < self._log.trimmed:
             await self.prune()

@@ -84,14 +84,17 @@ _HAND_OVER_S: Final = 5.0
 _OVERLAP_S: Final = 5.0
 """Members store a message at slightly different times, so reading another log starts this much earlier."""
 _LIVE_PAGES_PER_S: Final = 50.0
-"""A page and its confirmation cost as much as twenty messages. So a busy log is followed at this pace."""
+"""The most pages a second with which a reader follows a busy log. A page and its confirmation cost as much as twenty
+messages."""
 _ROWS_PER_STEP: Final = 128
 _STEPS_MAX: Final = 100_000
-"""Reading waits while a durable name is so far behind it. That is less than `Unconfirmed` can remember."""
+"""Reading pauses while a durable name has this many unconfirmed messages. That is less than `Unconfirmed` can
+remember."""
 _CROSSED_S: Final = 15.0
 """How long a reader waits for logs to repair each other when each lacks another message."""
 _OTHER_LANE_S: Final = 1.0
-"""How long it waits for a missing message that an author has stored under 0.5.0: its other lane may be bringing it."""
+"""How long a reader waits for a missing message that an author of 0.5.0 has sent, since its other lane may still bring
+it."""
 
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
 _DAMAGED: Final = "stored messages are damaged, and no other copy has replaced them"
@@ -132,7 +135,7 @@ class ReaderContext:
 
 
 class Reader:
-    """The reading of one subscription."""
+    """Reads pages from the copies of a capture, checks their messages, and puts them into one subscription."""
 
     def __init__(
         self, context: ReaderContext, topic: str, catch_up: CatchUp, buffer_items: int, buffer_bytes: int
@@ -164,20 +167,20 @@ class Reader:
         self._first_ends: dict[int, int] = {}
         """The end of each log when the subscription began. Later messages are live, and none replaces another."""
         self._timed_starts: dict[int, Opened] = {}
-        """If it has begun at a time: each log as it was then."""
+        """For a subscription that starts at a time: the state of each log at its start."""
         self._clock = CopyClock()
         self._cut_cause = ReaderLoss.REMOVED
-        """Why the log has last lacked messages that it once had."""
+        """Whether retention or damage caused the latest loss of stored messages."""
         self._last_until = 0
         self._owes_caught_up = catch_up.reports_caught_up
         self._unanswered: set[CaptureSource] = set()
-        """The sources that have failed since any was last opened."""
+        """The copies that have failed since the reader last opened any copy."""
         self._marks_each = catch_up.resume is not None and not catch_up.starts_over
         self._repairing: set[CaptureSource] = set()
         self._filled_at_s = -math.inf
-        """When it last got a message that another had overtaken."""
+        """When the reader last fetched a late message ahead of its cursor."""
         self._searched_until: dict[tuple[int, bytes], int] = {}
-        """By log and author: the seqno up to which it has looked for such messages."""
+        """By log and author: the seqno up to which the reader has searched for late messages."""
         self._handed_over_at_s = math.inf
         self._scope = trio.CancelScope()
 
@@ -188,7 +191,8 @@ class Reader:
     # Life
 
     async def start(self) -> None:
-        """Raises NotCapturedError, PeerNotFoundError, QueueAccessError."""
+        """Open the copies, find the position, and begin to read. Raises NotCapturedError, PeerNotFoundError,
+        QueueAccessError."""
         context = self._context
         await context.sources.look_up()
         with trio.move_on_after(_ANNOUNCEMENT_WAIT_S):
@@ -287,7 +291,7 @@ class Reader:
         self._scope.cancel()
 
     def _take_name(self, found: list[SavedPosition], is_placed: bool) -> None:
-        """Take over the durable name. Its position counts, unless a bookmark says that the reader has had less."""
+        """Take over the durable name and its saved position, unless the reader's bookmark names another place."""
         context, own = self._context, self._position
         if is_placed and found and not (latest := max(found, key=lambda each: each.version)).is_deleted:
             saved = decode(latest.position, Position)
@@ -323,7 +327,7 @@ class Reader:
             self._gap(_UNKNOWN_NAME)
 
     async def _resume(self, text: str, opened: dict[CaptureSource, Opened]) -> bool:
-        """Move to a bookmark. Without its log, report a gap, go by its time, and return False."""
+        """Move to a bookmark. If no copy has its log, report a gap, resume by its time, and return False."""
         position, starts_over = self._position, self._catch_up.starts_over
         if (mark := Bookmark.parse(text)) is None:
             self._gap(_LOST_PLACE)
@@ -391,7 +395,7 @@ class Reader:
         self._context.readers.pop(self, None)
 
     async def save(self) -> None:
-        """Save the position now, if members take it soon."""
+        """Save the position now. This gives up silently after `_STOP_S`, or if the name was taken."""
         if self._durable is not None:
             with trio.move_on_after(_STOP_S), suppress(SubscriptionTakenError):
                 await self._durable.save(self._sources)
@@ -414,13 +418,15 @@ class Reader:
             self._context.crash_loops.note(self._durable_key, 0)
 
     def waiting(self) -> tuple[str, float] | None:
-        """Return `Durable.waiting`, if the subscription is durable."""
+        """For a durable subscription, return its name and for how many seconds its position has waited for the
+        program."""
         return None if self._durable is None else self._durable.waiting()
 
     # Choosing a log
 
     def _review_sources(self) -> bool:
-        """Follow the announcements. Except for `last`, a log of last values is read only if there is no whole one."""
+        """Update the list of copies from the announcements; return whether there are any. Except for `last`, a queue of
+        last values is used only if no queue keeps all messages."""
         found = self._context.sources.covering(self._topic)
         if not self._prefers_last_only:
             found = [each for each in found if not each.capture.is_last_only] or found
@@ -489,7 +495,7 @@ class Reader:
         return opened
 
     async def _read_from(self, source: CaptureSource) -> None:
-        """Read a log until another one is better. Raises Dep2pError."""
+        """Read one copy until the reader should try another, as for a missing message. Raises Dep2pError."""
         position, opened_s = self._position, time.time()
         opened = await self._open(source)
         log, self._clock = opened.log, CopyClock.read(int(opened_s * 1e6), opened.now_us, int(time.time() * 1e6))
@@ -565,8 +571,8 @@ class Reader:
             self.subscription.put_caught_up()
 
     def _report_downtime(self, opened: Opened) -> None:
-        """Report a restart of a log while no other was up. Authors bring their reliable messages later, so a reader
-        that has had only those, or a durable one that has had none, is not alarmed."""
+        """Report a gap if this copy has restarted while no other was up, since plain publishes were lost then. A reader
+        that has had only reliable messages, or a durable one that has had none, gets no gap."""
         position = self._position
         if position.runs.get(opened.log, opened.run) != opened.run and self._unanswered.issuperset(self._sources):
             if any(each.endswith(b"p") for each in position.marks) or not (position.marks or self._name):
@@ -574,12 +580,13 @@ class Reader:
         self._unanswered.clear()
 
     def _hole_pause_s(self) -> float:
-        """Return the pause before the next log. It grows, because each turn reads and checks a page again."""
+        """Return the pause before asking the next copy for a missing message. It grows, because each attempt reads and
+        checks a page again."""
         waited_s = min((trio.current_time() - since_s for *_, since_s in self._holes.values()), default=0.0)
         return min(_RETRY_S / 5 + waited_s / 4, _RETRY_S * 4)
 
     def _note_coverage(self, opened: Opened) -> None:
-        """Carry what repair has covered of a log over its restarts. A log of dep2p 0.3 is never covered."""
+        """Copy `Position.covered` from a log's earlier runs to its current one. A log of dep2p 0.3 is never covered."""
         position = self._position
         if not (opened.run or position.is_upgrading):
             self._take(Step(opened.log, OUT_OF_TURN, is_upgrading=True))
@@ -587,7 +594,8 @@ class Reader:
             self._take(Step(opened.log, OUT_OF_TURN, covered={opened.run: end}))
 
     def _settle_doubts(self, log: int, page: Page) -> None:
-        """Report the repeats that the log has not confirmed, and note how far it covers the other logs."""
+        """At the end of a log, report a gap for skipped messages that were not proven to be repeats, and record how far
+        it covers the other logs."""
         if self._position.doubted:
             self._gap(_SKIPPED)
             self._take(Step(log, OUT_OF_TURN, ends_doubt=True))
@@ -608,7 +616,8 @@ class Reader:
         self._gap(_DAMAGED if self._cut_cause is ReaderLoss.DAMAGED else _REMOVED, count)
 
     async def _pass_removed(self, log: int, removed: Sequence[Place]) -> None:
-        """Report the last removed message of each topic. The others are counted when their chains go on."""
+        """Report a gap for the last removed message of each topic. Earlier ones are counted when their authors' next
+        messages arrive."""
         unread = [each for each in removed if not self._position.is_repeat(log, *each[1:], True)]
         if unread:
             await self._report_removed(len(unread))
@@ -637,7 +646,8 @@ class Reader:
     async def _deliver_and_fetch(
         self, source: CaptureSource, opened: Opened, page: Page, request: ReadLog
     ) -> tuple[bool, Page | None]:
-        """Do `_deliver` while the member reads the next page, if there is one; also return that."""
+        """Deliver a page while fetching the next. Return whether all of it was delivered, and the next page if there is
+        one."""
         if page.overtakers:
             return await self._deliver_in_order(source, opened, page, request), None
         if page.is_end or len(page.rows) < _ROWS_PER_STEP or page.after == request.last_until:
@@ -657,7 +667,8 @@ class Reader:
         return is_complete, next(iter(fetched), None)
 
     async def _deliver_in_order(self, source: CaptureSource, opened: Opened, page: Page, request: ReadLog) -> bool:
-        """Do `_deliver`, but give each overtaker's earlier messages first."""
+        """Deliver a page in its authors' order, fetching late messages from further ahead in the log. Returns as
+        `_deliver`."""
         ahead, start = ReadAhead(self._context.sources, source, request, page), 0
         for place in page.overtakers:
             end = bisect_left(page.rows, place[0], start, key=itemgetter(0))
@@ -742,7 +753,8 @@ class Reader:
             await self._context.pace.rest(began_s, _ROWS_PER_STEP)
 
     def _is_too_old(self, log: int, row: Row) -> bool:
-        """Times need not rise, so older history may follow the start. A live message counts whatever its time."""
+        """Return whether a message is older than the start time, although it is stored after the starting offset. A
+        live message never is."""
         start = self._timed_starts.get(log)
         return start is not None and row[1] < start.since_us and OUT_OF_TURN < row[0] <= start.end
 
@@ -797,7 +809,8 @@ class Reader:
     def _checked(
         self, source: CaptureSource, log: int, row: Row, signed: RpcMessage | None, is_repaired: bool
     ) -> tuple[Step, TopicMessage] | None:
-        """Return a row as a message for the program, or pass over it."""
+        """Return a row's step and message. For a repeat or a row that fails a check, move the position past it and
+        return None."""
         seq, stored_us = row[:2]
         if signed is None:
             self._refuse(Step(log, seq), _FORGED)
@@ -876,7 +889,7 @@ class Reader:
         return is_crossed and step.author in position.marks and now - since_s < _CROSSED_S
 
     def _after_counted_gap(self, step: Step) -> Step:
-        """Do `_after_gap` for a message that the program will not get."""
+        """Report any gap before a refused message, as far as its chain's indexes prove one."""
         if step.place is None:
             return step
         missing = self._position.chains.missing_before(step.place, lacks_previous=False, is_log_whole=False)
