@@ -207,7 +207,10 @@ def _crash_loops(loops: Sequence["CrashLoop"]) -> Iterator[Attention]:
     if runs := {each.name: each.attempts for each in loops if not each.queue}:
         names = [f"{name!r} ({count} runs)" for name, count in runs.items()]
         text = f"A durable reader keeps crashing or ending on the same message: {_some(names)}"
-        todo = "Its program's log has the cause. Fix the program, or skip the message with `dep2p queue durable reset`."
+        todo = (
+            "Its program's log has the cause. Fix the program, or print and skip its oldest unfinished message: run "
+            "`dep2p subscribe TOPIC --durable NAME -n 1` on its node, with its topic or pattern and its token, if any."
+        )
         yield _warn("delays", text, todo, "topics")
     if names := [f"{each.name} on {each.queue} ({each.attempts} attempts)" for each in loops if each.queue]:
         todo = "Their log has the cause. Fix it, or have them raise RejectMessage, which makes a dead letter."
