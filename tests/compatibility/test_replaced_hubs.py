@@ -1,5 +1,6 @@
 """Three workers and an audit keep running on real daemons while both hubs are restarted, destroyed and replaced."""
 
+import asyncio
 import signal
 import subprocess
 import sys
@@ -10,7 +11,7 @@ import pytest
 
 from bench.harness.servers import free_port
 from bench.upgrade.releases import python_of
-from dep2p import sync
+from dep2p.client import Client
 from tests.cli.test_real_daemons import DEP2P, Person, wait_for
 from tests.compatibility import billing_programs
 from tests.compatibility.billing_programs import ORDERS_PER_S
@@ -70,12 +71,12 @@ class Business:
         self._await_orders(due, *WORKERS)
         self._await_orders(due, "audit")
         wait_for("work for all", lambda: all(max(self.orders(each), default=0) > before for each in WORKERS))
-        wait_for("repair", lambda: all(due <= stored_in(each) for each in hubs))
+        wait_for("repair", lambda: all(due <= asyncio.run(stored_in(each)) for each in hubs))
 
 
-def stored_in(hub):
-    with sync.Client(data_dir=hub.directory) as client, client.queues.of().export("events") as messages:
-        return {int(each.body) for each in messages}
+async def stored_in(hub):
+    async with Client.open(data_dir=hub.directory) as client, client.queues.of().export("events") as messages:
+        return {int(each.body) async for each in messages}
 
 
 @pytest.mark.parametrize("old", [None, "first", "second"])
