@@ -100,10 +100,17 @@ class Step(Struct, frozen=True, gc=False):
     """Whether the step stands for a message that retention has removed, and that was reported as a gap."""
     passed: Sequence[bytes] = ()
     """For the end of a `StepRun`: the hashes of the new messages between ``previous`` and this one."""
+    skipped_sum: int = 0
+    """The sum of the hashes of messages that the cursor has skipped. See `fingerprint_step`."""
 
 
 def _hash_of(author: bytes, seqno: int) -> bytes:
     return blake2b(author + seqno.to_bytes(8), digest_size=8).digest()
+
+
+def fingerprint_step(log: int, messages: Sequence[tuple[bytes, int]]) -> Step:
+    """Return the step that adds skipped messages, given by stream and seqno, to the fingerprint of their log."""
+    return Step(log, OUT_OF_TURN, skipped_sum=sum([int.from_bytes(_hash_of(*each)) for each in messages]))
 
 
 class StepRun:
@@ -302,6 +309,8 @@ class Position(Struct):
             self._pass(step)
             if not self.wants_last:
                 self._add_to_fingerprints(step)
+        elif step.skipped_sum:
+            self._count_skipped(log, step.skipped_sum)
         elif step.ends_doubt:
             self.doubted, self.fingerprints[log] = set(), self.fingerprint
         elif step.is_upgrading is not None:
@@ -316,6 +325,11 @@ class Position(Struct):
             if step.is_restored:
                 self.fingerprints.pop(log, None)
                 self.marks = {author: (mark[0], 0, mark[2], mark[0]) for author, mark in self.marks.items()}
+
+    def _count_skipped(self, log: int, hash_sum: int) -> None:
+        self.fingerprints[log] = (self.fingerprints.get(log, 0) + hash_sum) % 2**64
+        if self.fingerprints[log] == self.fingerprint:
+            self.doubted.discard(log)
 
     def _note_read_elsewhere(self, covered: dict[int, int], left_out: dict[int, int]) -> None:
         known = self.read_elsewhere

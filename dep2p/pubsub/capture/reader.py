@@ -62,6 +62,7 @@ from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stre
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
 from dep2p.pubsub.capture.read_ahead import ReadAhead
 from dep2p.pubsub.capture.runs import CheckedRows, RunFilter, messages_of, take_run, without_own_headers
+from dep2p.pubsub.capture.skipped_ranges import SkippedRanges
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.capture.verified import VerifiedMessages
@@ -181,6 +182,7 @@ class Reader:
         """When the reader last fetched a late message ahead of its cursor."""
         self._searched_until: dict[tuple[int, bytes], int] = {}
         """By log and author: the seqno up to which the reader has searched for late messages."""
+        self._skipped = SkippedRanges(context.sources)
         self._handed_over_at_s = math.inf
         self._scope = trio.CancelScope()
 
@@ -504,6 +506,7 @@ class Reader:
         is_restored = opened.kept_until is not None and after > opened.kept_until
         if is_restored:
             after = opened.kept_until or opened.start
+            self._skipped.forget(log)
         self._report_downtime(opened)
         self._take(Step(log, after, run=opened.run, is_restored=is_restored))
         self._note_coverage(opened)
@@ -525,6 +528,7 @@ class Reader:
                 self._take(Step(log, after, live_since_s=opened_s - _OVERLAP_S))
                 continue
             if (unread_after := position.skip_from(after, opened.run_ends)) > after:
+                self._skipped.add(log, after, unread_after)
                 after, ahead = unread_after, None
                 self._take(Step(log, after))
             request = replace(first, after=after, last_until=last_until)
@@ -549,7 +553,7 @@ class Reader:
                 if position.cursors.get(log) != after:
                     self._take(Step(log, after))
                 if after >= opened.end and not source.capture.is_last_only:
-                    self._settle_doubts(log, page)
+                    await self._settle_doubts(source, first, page)
                 self._report_caught_up(is_at_end=page.is_end or after >= opened.end)
             if not is_complete or (self._holes and page.is_end):
                 for _behind, unasked, _since_s in self._holes.values():
@@ -593,10 +597,14 @@ class Reader:
         if (end := position.covered_in(opened.run_ends)) > position.covered.get(opened.run, 0):
             self._take(Step(opened.log, OUT_OF_TURN, covered={opened.run: end}))
 
-    def _settle_doubts(self, log: int, page: Page) -> None:
+    async def _settle_doubts(self, source: CaptureSource, request: ReadLog, page: Page) -> None:
         """At the end of a log, report a gap for skipped messages that were not proven to be repeats, and record how far
         it covers the other logs."""
+        log = request.log
+        while log in self._position.doubted and (step := await self._skipped.fetch_page(source, request)):
+            self._take(step)
         if self._position.doubted:
+            self._skipped.forget(log)
             self._gap(_SKIPPED)
             self._take(Step(log, OUT_OF_TURN, ends_doubt=True))
         has_new_run = not page.left_out.keys() <= self._position.read_elsewhere.keys()

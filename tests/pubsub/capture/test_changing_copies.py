@@ -84,3 +84,19 @@ def test_a_position_remembers_what_a_restarted_copy_had_left_out():
     position.take(Step(1, OUT_OF_TURN, covered={7: 100}, left_out={7: 40}))
     position.take(Step(1, OUT_OF_TURN, covered={7: 110, 8: 130}, left_out={7: 0, 8: 0}))
     assert [position.skip_from(cursor, {7: 110, 8: 150}) for cursor in (0, 40, 140)] == [0, 130, 140]
+
+
+async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(autojump_clock, network, monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.capture.position._RECENT_BYTES", 64)
+    async with fleet(2, 2, network=network) as (first, second):
+        async with first.subscribe("sensors.a", durable="x") as messages:
+            await second.publish("sensors.a", b"skipped later")
+            assert await all_of(messages, 20) == [b"skipped later"]
+            for body in numbered(0, 100):  # the other topic leaves more holes than a position lists
+                await second.publish("sensors.a", body)
+                await second.publish("sensors.b", body)
+            assert await all_of(messages, 0.3) == numbered(0, 100)
+        await first.queues.of().delete("readings")
+        await trio.sleep(1)
+        async with first.subscribe("sensors.a", durable="x") as messages:
+            assert await all_of(messages, 15) == []
