@@ -139,7 +139,7 @@ class Page(Struct, frozen=True):
     lacks_replaced: bool = False
     """Whether a queue of last values may have removed wanted messages from this part of its log."""
     removed: list[Place] = []
-    """With ``is_cut``: the last removed message of each wanted topic, if all are known."""
+    """With ``is_cut``: the last removed message of each wanted topic, if all are known, and each withheld one."""
     repaired: list[Number] = []
     """The offsets of the rows that repair has fetched from another copy."""
     overtakers: list[Place] = []

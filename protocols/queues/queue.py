@@ -370,12 +370,14 @@ class Queue:
             made = made_for.setdefault(log, [])
             for each in group:
                 body, attributes, priority, due_us, head = each.body, each.attributes, each.priority, 0, plain_head
-                published_us = each.published_us or wall_us
+                published_us, ends_us = each.published_us or wall_us, expires_us
                 if priority or each.delay_s or each.published_us:
                     due_us = wall_us + round(each.delay_s * 1e6) if each.delay_s else 0
-                    head = pack_meta(published_us, due_us, expires_us, 0, priority) + author
+                    if ttl_s:  # a message from another copy has spent a part of its time there
+                        ends_us -= max(0, wall_us - published_us)
+                    head = pack_meta(published_us, due_us, ends_us, 0, priority) + author
                 rows.append(MessageRow(partition, seq, head + attributes, body))
-                made.append(QueuedMessage(seq, published_us, due_us, expires_us, 0, priority, attributes, body, author))
+                made.append(QueuedMessage(seq, published_us, due_us, ends_us, 0, priority, attributes, body, author))
                 seq += 1
             publish.runs.append(Run(partition, first, len(group)))
         for log, made in made_for.items():

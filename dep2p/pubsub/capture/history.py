@@ -47,7 +47,7 @@ from dep2p.protocols.queues.recent import RecentMessages
 from dep2p.pubsub.capture.damage import LogDamage
 from dep2p.pubsub.capture.durable_lags import DurableLags
 from dep2p.pubsub.capture.durable_names import DurableNames
-from dep2p.pubsub.capture.envelope import captured_envelope, describe, first_stored_us, headers_in
+from dep2p.pubsub.capture.envelope import captured_envelope, describe, first_stored_us, headers_in, identify
 from dep2p.pubsub.capture.history_start import HistoryStart
 from dep2p.pubsub.capture.index_file import IndexFile, PageKind
 from dep2p.pubsub.capture.last_values import CapturedVersion, LastOfHistory, LastValues, StoredLastValues
@@ -70,6 +70,8 @@ _RARE: Final = 8
 _TICK_S: Final = 1.0
 _REPLACED_S: Final = 5.0
 """A replaced value is kept this long, so that live subscribers get every message."""
+_REMOVAL_LAG_US: Final = 3_000_000
+"""An expired message is normally removed within this time. Withholding it sooner would give each new reader a gap."""
 _LISTED_KEYS_MAX: Final = 16_384
 _LISTED_KEY_BYTES: Final = 28
 _FOLLOWED_TOPICS_MAX: Final = 100_000
@@ -320,8 +322,8 @@ class History:
             if len(first) < len(messages):
                 messages, end = first, first[-1].seq
             page = await self._annotated(self._page(request, messages, end), request.topic, after)
-            if page.rows and self._is_withheld(first[0]):
-                return Page([], end, is_cut=True)
+            if first and self._is_withheld(first[0]):
+                page = _as_removed(page)
             if first and is_damaged(first[0]) and await self.damage.is_lost([each.seq for each in first]):
                 page = replace(page, is_cut=True, removed=[], is_damaged=True)
             if await self._has_removed_values(request.topic, after, page.after):
@@ -340,7 +342,11 @@ class History:
         return list(next(groupby(messages, is_damaged))[1]) if messages else []
 
     def _is_withheld(self, message: QueuedMessage) -> bool:
-        return self._queue.expiry.withholds(message.expires_us, self._engine.wall_us())
+        """Return whether a message has expired, and is still stored because the clock is doubted or removal lags."""
+        wall_us = self._engine.wall_us()
+        if self._queue.expiry.withholds(message.expires_us, wall_us):
+            return True
+        return 0 < message.expires_us <= wall_us - _REMOVAL_LAG_US and not is_damaged(message)
 
     async def _rest_if_far_behind(self, after: int, began_s: float, items: int) -> None:
         if self._log.count(after + 1, self._log.visible) > LONG_JOB_ITEMS:
@@ -575,6 +581,14 @@ class History:
                     if not count % _PAGE_ITEMS:
                         await self._engine.flush()
             await trio.sleep(_TICK_S)
+
+
+def _as_removed(page: Page) -> Page:
+    """Turn the rows of a page into removals. The reader reports those that it has not read at another copy."""
+    if not page.rows:
+        return replace(page, overtakers=[])  # or the reader would fetch withheld messages out of turn
+    withheld = [(seq, *identify(envelope)[:2]) for seq, _, envelope, _ in page.rows]
+    return Page([], page.after + page.is_partial, is_cut=True, removed=[*page.removed, *withheld])
 
 
 def _versions(page: Sequence[QueuedMessage], *, with_replaced: bool) -> list[tuple[int, str, CapturedVersion]]:

@@ -5,7 +5,7 @@ import trio
 
 from dep2p.protocols.queues.aging.withheld import OVERTAKEN
 from dep2p.protocols.timing.steady_clock import SETTLE_S
-from tests.pubsub.capture.test_capture import numbered
+from tests.pubsub.capture.test_capture import all_of, gaps_marked, numbered
 from tests.pubsub.capture.test_long_history import hubs, read, send
 from tests.pubsub.capture.test_reading_and_recording import warnings
 from tests.pubsub.capture.test_repair import add_copy, network, stored
@@ -113,3 +113,45 @@ async def test_a_durable_name_gets_a_gap_for_withheld_commands_and_they_stay_rea
     machine_clock.wrong_by_s = 0
     async with hubs.run() as hub:
         assert await read(hub) == [b"first", *OLD, b"new"]
+
+
+@pytest.mark.parametrize("unread", [[], OLD], ids=["all read", "some unread"])
+async def test_another_copy_reports_only_the_withheld_commands_that_were_not_read(
+    autojump_clock, machine_clock, hubs, unread
+):
+    async with hubs.run() as hub, hubs.run("spare", hub) as spare:
+        await add_copy(hub, ttl_s=600)
+        await add_copy(spare, ttl_s=600)
+        await send(hub, [b"first"])
+        async with hub.subscribe("sensors.>", durable="valve") as messages:
+            await anext(messages)
+        await send(hub, unread)
+    machine_clock.wrong_by_s = NIGHT_S
+    async with hubs.run("spare") as spare, spare.subscribe("sensors.>", durable="valve") as messages:
+        assert gaps_marked(await all_of(messages, 5)) == (["gap"] if unread else [])
+        assert messages.lagged_total == len(unread)
+
+
+async def test_a_reader_that_starts_before_the_removal_gets_no_expired_command(autojump_clock, machine_clock, hubs):
+    async with hubs.run() as hub:
+        await add_copy(hub, ttl_s=20)
+        assert await read(hub, durable="valve") == []
+        await send(hub, OLD)
+    machine_clock.wrong_by_s = 25  # too short a leap to be doubted
+    async with hubs.run() as hub:
+        assert await read(hub, durable="valve") == ["gap"]
+
+
+async def test_repair_does_not_renew_the_time_to_live(autojump_clock, machine_clock, hubs):
+    async with hubs.run() as hub:
+        await add_copy(hub, ttl_s=100)
+        async with hubs.run("spare", hub) as spare:
+            await add_copy(spare, ttl_s=100)
+            await spare.queues.of().create_channel("readings", "work")
+        await hub.publish("sensors.a", b"open")
+        await trio.sleep(60)
+        async with hubs.run("spare", hub) as spare:
+            await trio.sleep(15)
+            assert await stored(spare) == [b"open"]
+            await trio.sleep(35)
+            assert await work(spare, exclusive=False) == []
