@@ -315,7 +315,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         progress; calling it again then sends only the rest. Also raises FileTransferError, NoHandlerError (the member
         is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or invalid), and as :meth:`stream`.
         """
-        from dep2p.api.files.sending import send_over
+        from dep2p.api.files.sending import retry_while_busy, send_over
         from dep2p.api.files.transfer import check_progress, local_path
         from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
@@ -325,7 +325,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         idle_s = stream_idle_timeout_s(timeout_s)
         open_stream = partial(self.stream, peer, name or PROTOCOL_NAME, realm=realm, idle_timeout_s=idle_s)
         try:
-            return await send_over(open_stream, local_path(path), timeout_s, progress)
+            return await retry_while_busy(
+                partial(send_over, open_stream, local_path(path), timeout_s, progress), timeout_s
+            )
         except NoHandlerError as error:
             remedy = "call receive_files() or run `dep2p stream receive` there"
             raise NoHandlerError(f"{peer} is not receiving files ({error}): {remedy}") from None

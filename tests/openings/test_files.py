@@ -99,3 +99,15 @@ async def test_a_tilde_is_the_home_directory(program, me, peer, folder):
         async with program.receive_files("~/downloads", name="home") as files:
             await peer.send_file(me, "~/note.txt", name="home")
             assert (await anext(files)).path == folder / "downloads" / "note.txt"
+
+
+@covers(Node="send_file")
+async def test_more_files_than_the_receiver_takes_at_once_wait_for_their_turn(program, peer, folder):
+    async def send(path):
+        await program.send_file(peer.peer_id, path)
+
+    paths = [written(folder, f"{number}.jpg", CONTENT[:100_000]) for number in range(8)]
+    async with peer.receive_files(folder / "album"), trio.open_nursery() as nursery:
+        for path in paths:
+            nursery.start_soon(send, path)
+    assert len(list((folder / "album").iterdir())) == len(paths)

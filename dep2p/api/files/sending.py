@@ -1,6 +1,6 @@
 """Sends one file: from where an earlier attempt stopped, and verified at the end."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, closing
 from dataclasses import replace
 from pathlib import Path
@@ -12,11 +12,13 @@ from anyio.to_thread import run_sync
 from dep2p.api.files.partial_file import SourceFile
 from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.base.concurrency.exception_groups import first_error
-from dep2p.base.seams import time
+from dep2p.base.seams import entropy, time
 from dep2p.errors import FileTransferError, ProtocolError, RequestTimeoutError, StreamClosedError
 from dep2p.errors.outside_text import printable
 from dep2p.protocols.messaging.file_transfer import FileOffer, FileOfferAnswer, FileSender, FileVerdict, FileVerdictCode
+from dep2p.protocols.timing.backoff import Backoff
 
+_BUSY_BACKOFF: Final = Backoff(first_s=0.2, max_s=5.0)
 _IN_FLIGHT_BYTES: Final = 2_097_152
 """The most bytes that the daemon and the transport hold when the last one was given to them."""
 _FLIGHT_BYTES_PER_S_MIN: Final = 4_096
@@ -45,6 +47,19 @@ async def send_over(
         cause = printable(outcome.text) or outcome.code.value
         raise FileTransferError(f"the receiver did not accept {path.name}: {cause}", outcome.code.value)
     return outcome
+
+
+async def retry_while_busy(send: Callable[[], Awaitable[FileTransfer]], timeout_s: float) -> FileTransfer:
+    """Repeat a transfer for up to ``timeout_s`` while the receiver is busy with earlier ones of this member."""
+    refusals, deadline_s = 0, anyio.current_time() + timeout_s
+    while True:
+        try:
+            return await send()
+        except FileTransferError as error:
+            if error.reason != FileVerdictCode.BUSY.value or anyio.current_time() >= deadline_s:
+                raise
+        refusals += 1
+        await anyio.sleep(_BUSY_BACKOFF.jittered(refusals, entropy.rng()))
 
 
 class _Sending:
