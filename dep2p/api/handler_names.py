@@ -27,8 +27,9 @@ class HandlerName(NamedTuple):
     def replaces(self, earlier: "HandlerName", *, is_asked: bool) -> bool:
         """Whether this handler takes the place of an earlier one. ``is_asked`` is the decorator's ``replace``.
 
-        A durable name has one reader, so its handler is replaced even if the program did not ask for that.
+        A durable name has one reader, so its handler is replaced even if the program did not ask for that. The realms
+        must then be equal: a handler that names none may read another realm, which was the only one when it began.
         """
-        if not (is_asked or self.durable):
-            return False
+        if not is_asked:
+            return bool(self.durable) and self == earlier
         return self._replace(realm=earlier.realm) == earlier and self.shares_realm_with(earlier)

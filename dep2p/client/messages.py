@@ -383,7 +383,11 @@ class Incoming:
             try:
                 async with subscription as messages:
                     started()
-                    await handler.run(messages, logger, self._background.exit)
+                    try:
+                        await handler.run(messages, logger, self._background.exit)
+                    finally:
+                        if entry.replaced.is_set():
+                            await messages._mark_replaced()  # pyright: ignore[reportPrivateUsage]
             except _EXITS as error:
                 self._background.exit(error)
 

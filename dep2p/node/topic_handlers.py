@@ -21,12 +21,14 @@ class _TopicHandlerTask:
         self.started, self.ended = trio.Event(), trio.Event()
         self.messages: Subscription | None = None
 
-    async def stop(self) -> None:
+    async def stop(self, *, is_replaced: bool = False) -> None:
         """Take no new messages. The buffered ones are still handled."""
         if not self.started.is_set():
             await self.started.wait()
         assert self.messages is not None
         self.messages.close()
+        if is_replaced:
+            self.messages._mark_replaced()  # pyright: ignore[reportPrivateUsage]
 
 
 class TopicHandlers:
@@ -75,7 +77,7 @@ class TopicHandlers:
     async def _retire(self, predecessors: list[_TopicHandlerTask]) -> None:
         while predecessors:
             earlier = predecessors.pop()
-            await earlier.stop()
+            await earlier.stop(is_replaced=True)
             earlier.scope.deadline = min(earlier.scope.deadline, trio.current_time() + self._drain_timeout_s)
             if earlier.name.durable:
                 await earlier.ended.wait()
