@@ -5,10 +5,12 @@ The general codec makes and checks each template, and handles every message that
 
 import re
 import struct
+import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, cast
 
+from dep2p.base.encoding.shapes import is_list
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import (
     YEAR_3000_US,
@@ -156,6 +158,17 @@ def decoded_chained_headers(encoded: bytes) -> MessageHeaders:
     if found is None or (template := _template_of(found[1], found.group(3, 5, 7, 9))) is None:
         return decoded_headers(encoded)
     return ChainedHeaders(template, found.group(2, 4, 6, 8), encoded)
+
+
+@lru_cache(maxsize=2)  # a reader asks three times about each message
+def previous_seqnos(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
+    """Return the author's previous seqnos on the topic and under a captured pattern; 0: not known."""
+    value = headers.own.get(OwnHeader.PREVIOUS)
+    numbers = [each for each in value if type(each) is int and 0 <= each < 2**64] if is_list(value) else []
+    if len(numbers) == 3:  # one captured pattern
+        return numbers[0], numbers[2] if numbers[1] == zlib.crc32(pattern.encode()) else 0
+    by_pattern = dict(zip(numbers[1::2], numbers[2::2], strict=False))
+    return (numbers[0], by_pattern.get(zlib.crc32(pattern.encode()), 0)) if numbers else (0, 0)
 
 
 def origin_in(encoded: bytes) -> tuple[int | None, object]:

@@ -5,11 +5,12 @@ from the start, because a copy may be created while the stream is stopped. In an
 message that the position has not had, and the tasks leave out later ones that it has.
 """
 
+import logging
 import math
 import time
 import zlib
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import Final
 
 from msgspec import Struct, msgpack
@@ -20,11 +21,14 @@ from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.columns import IDENTITY, numbers_in
-from dep2p.protocols.queues.operations.offsets import FindOffsets, OffsetRange, ReadColumns, ReadMark
+from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, OffsetRange, ReadColumns, ReadMark
 from dep2p.protocols.queues.range_set import Ranges
+from dep2p.spark.author_chains import UNCHECKED, ChainVerdict, check_chains, previous_in
 from dep2p.spark.batches import pages
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.planning import ALL, LogSlice, report_loss
+
+_logger = logging.getLogger("dep2p.spark")
 
 _OVERLAP_S: Final = 5.0
 """Copies store a message at slightly different times."""
@@ -32,8 +36,9 @@ _FETCH_POLL_S: Final = 1.0
 _LEFT_MAX: Final = 16
 _RUN_MAX: Final = 32_768
 _UNJOINED: Final = (
-    "this copy of the capture begins after the last message that the query has read from another, so messages between "
-    "them may be missing, as when a queue is created again. Read a copy with a longer retention"
+    "this copy of the capture begins after the last message that the query has read from another, so the query cannot "
+    "tell whether messages between them are missing, as when a queue is created again. Read a copy with a longer "
+    "retention"
 )
 _NOT_PORTABLE: Final = (
     "the position has only the offsets of another log, as releases before 0.7.0 stored it: this is another copy of the "
@@ -58,6 +63,8 @@ class CaptureProgress(Struct, frozen=True):
     aligned_s: float = 0.0
     hosts: list[str] = []
     left: list[tuple[int, int]] = []
+    was_only_copy: bool = False
+    """Whether the copy that it read last knew of no other."""
 
     def opened(self) -> Position:
         """Return the position. Its ``log`` counts the moves, so a copy to which the stream returns is new again."""
@@ -182,7 +189,7 @@ class CaptureCopy:
         That is behind the repeats at its start, so that it is no loss when retention removes those.
         """
         progress = replace(progress.moved(), left=[*progress.left, (mark.log, mark.offset)][-_LEFT_MAX:])
-        self._require_joined(progress.opened())
+        self._require_joined(progress)
         start = self._connection.ask(FindOffsets(queue=self._options.queue)).until
         passage = _Passage(progress, start.log)
         passage.take(takewhile(lambda each: passage.is_repeat(*each), self._all_steps(passage.position.log)))
@@ -193,23 +200,50 @@ class CaptureCopy:
             start = found.until
         return start, replace(progress, position=_packed(passage.position))
 
-    def _require_joined(self, position: Position) -> None:
-        """A new copy is given time to fetch the history."""
-        copy, started_s = self, time.monotonic()
-        while not copy._joins(position):
-            if copy.is_caught_up or time.monotonic() - started_s >= self._options.retry_timeout_ms / 1_000:
-                report_loss(self._options, 0, _UNJOINED)
-                return
+    def _require_joined(self, progress: CaptureProgress) -> None:
+        """A new copy is given time to fetch the history, or else to get the authors' next messages."""
+        copy, position, options = self, progress.opened(), self._options
+        deadline_s = time.monotonic() + options.retry_timeout_ms / 1_000
+        history_until_s = progress.aligned_s + _OVERLAP_S if progress.was_only_copy else math.inf
+        while not copy._joins(position, history_until_s):
+            is_late = time.monotonic() >= deadline_s
+            if copy.is_caught_up or is_late:
+                verdict = copy._chains(position)
+                if verdict and verdict.continues:
+                    _logger.warning(UNCHECKED)
+                    return
+                if is_late or not (verdict and verdict.may_improve and options.fail_on_data_loss):
+                    report_loss(options, 0, verdict.cause() if verdict else _UNJOINED)
+                    return
             time.sleep(_FETCH_POLL_S)
             copy = CaptureCopy(self._connection)
 
-    def _joins(self, position: Position) -> bool:
-        """Whether this copy reaches back to what the stream has read. A new one may store live messages first."""
+    def _chains(self, position: Position) -> ChainVerdict | None:
+        """Check the authors' chains. Return None if the stream knows no author, or this copy has removed messages."""
+        whole = self._range(ALL)
+        if whole.loss or not position.marks:
+            return None
+        request = ReadColumns(queue=self._options.queue, until=whole.until, identify=True, signed_headers=True)
+        messages = (
+            (step, previous_in(page.signed_headers[start:end], self.topics))
+            for page in pages(self._connection, request)
+            for (step, _), (start, end) in zip(
+                _steps_in(page, position.log), pairwise(numbers_in(page.signed_header_bounds)), strict=True
+            )
+        )
+        return check_chains(position, messages)
+
+    def _joins(self, position: Position, history_until_s: float) -> bool:
+        """Whether this copy reaches back to what the stream has read. A new one may store live messages first.
+
+        A message that it got from its author after ``history_until_s`` is a retry, which says nothing about others.
+        """
         is_whole, oldest_s = not self._range(0).loss, math.inf
         if is_whole and not position.marks and self.others:
             return True
         for step, at_s in self._all_steps(position.log):
-            if step.author and (is_whole or at_s < oldest_s):
+            is_retry = is_whole and not step.is_repaired and at_s > history_until_s
+            if step.author and not is_retry and (is_whole or at_s < oldest_s):
                 oldest_s = at_s
                 if _has_had(position, step, at_s) or (is_whole and step.is_repaired and not position.marks):
                     return True
@@ -233,7 +267,13 @@ class CaptureCopy:
         elif not until.ahead:
             aligned_s = max(aligned_s, self._aligned_s)
         hosts = [*filter(None, [self._options.peer]), *self.others]
-        return replace(progress, position=_packed(passage.position), aligned_s=aligned_s, hosts=hosts)
+        return replace(
+            progress,
+            position=_packed(passage.position),
+            aligned_s=aligned_s,
+            hosts=hosts,
+            was_only_copy=not self.others,
+        )
 
     def replayed(self, start: CaptureProgress, end: CaptureProgress, count: int) -> list[LogSlice]:
         """Return the task that reads a batch of ``count`` messages, which was planned in another copy."""
@@ -264,10 +304,14 @@ class CaptureCopy:
         """Yield each message with the time at which a copy first stored it. One that was not captured has no author."""
         request = ReadColumns(queue=self._options.queue, after=after, until=until, identify=True)
         for page in pages(self._connection, request):
-            first_us = [repaired_us(raw) for raw in page.attributes]
-            offsets, times_us, indexes = map(numbers_in, (page.offsets, page.published_us, page.attribute_indexes))
-            for offset, at_us, index, (author, seqno) in zip(
-                offsets, times_us, indexes, IDENTITY.iter_unpack(page.bodies), strict=True
-            ):
-                step = Step(log, offset, author if seqno else b"", seqno, is_repaired=bool(first_us[index]))
-                yield step, (first_us[index] or at_us) / 1e6
+            yield from _steps_in(page, log)
+
+
+def _steps_in(page: MessageColumns, log: int) -> Iterator[tuple[Step, float]]:
+    first_us = [repaired_us(raw) for raw in page.attributes]
+    offsets, times_us, indexes = map(numbers_in, (page.offsets, page.published_us, page.attribute_indexes))
+    for offset, at_us, index, (author, seqno) in zip(
+        offsets, times_us, indexes, IDENTITY.iter_unpack(page.bodies), strict=True
+    ):
+        step = Step(log, offset, author if seqno else b"", seqno, is_repaired=bool(first_us[index]))
+        yield step, (first_us[index] or at_us) / 1e6

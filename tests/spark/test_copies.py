@@ -13,6 +13,7 @@ from bench.upgrade.releases import plain_environment
 from dep2p.errors import QueueMessageNotFoundError
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.spark import copies
+from dep2p.spark.author_chains import check_chains
 from dep2p.spark.landing import job
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import INITIAL_OFFSET
@@ -141,6 +142,82 @@ def test_a_new_query_starts_with_what_retention_leaves(hub):
     hub.until_kept("shrinking", 1)
     for slices in (planned, stream.slices(INITIAL_OFFSET, end)):
         assert numbers(rows_of(stream.options, slices)) == [3]
+
+
+def publish_reliably(author, hub, name, values):
+    for number in values:
+        topic = f"{name}.{number % 2}"
+        author.client.publish_reliably(topic, b"%d" % number, critical_peers=[hub.client.peer_id()])
+
+
+@pytest.mark.parametrize(
+    ("unread", "later", "refusal"),
+    [([], [7], None), ([4], [], "cannot tell.* 1 of 2 known"), ([4], [7], "were lost.* 1 of its authors")],
+    ids=["all had landed", "a quiet author's rows had not", "that author publishes again"],
+)
+def test_a_job_outlives_its_only_hub_if_each_chain_continues(hub, other, unread, later, refusal, caplog):
+    name, busy, quiet = f"only{len(unread)}{len(later)}", hub, other
+
+    def new_hub():
+        member = beside(busy, stack)
+        member.client.connect(quiet.client.status().listen[0])
+        member.queues.create(name, {"capture": f"{name}.>"})
+        return member
+
+    with ExitStack() as stack:
+        old = new_hub()
+        publish_reliably(busy, old, name, [1, 2])
+        publish_reliably(quiet, old, name, [3])
+        old.until_kept(name, 3)
+        start, _ = first_run(old, name)
+        del start["capture"]["was_only_copy"]  # as 0.7.0 stores it
+        publish_reliably(quiet, old, name, unread)
+        old.until_kept(name, 3 + len(unread))
+        old.queues.delete(name)  # or the authors would keep their next messages for it
+        old.daemon.close()
+
+        new = new_hub()
+        publish_reliably(busy, new, name, [5, 6])
+        publish_reliably(quiet, new, name, later)
+        new.until_kept(name, 2 + len(later))
+        if refusal:
+            with pytest.raises(QueueMessageNotFoundError, match=refusal):
+                step(new.stream(name, retryTimeoutMs=0), start)
+        _, got = step(new.stream(name, retryTimeoutMs=0, failOnDataLoss=not refusal), start)
+        assert sorted(got) == [5, 6, *later]
+        assert ("cannot be checked" in caplog.text) == (not refusal)
+
+
+def test_one_retried_message_does_not_vouch_for_a_copy_without_history(hub, caplog):
+    capture(hub, "retried")
+    hub.client.publish_reliably("retried", b"1")
+    hub.until_kept("retried", 1)
+    start, _ = first_run(hub, "retried")
+    start["marks"][0]["log"] ^= 1  # as if the job had read it in another copy
+    assert step(hub.stream("retried"), start)[1] == [] and "replaced" not in caplog.text
+    start["capture"]["aligned_s"] -= 60  # and this copy had got it a minute later
+    assert step(hub.stream("retried", retryTimeoutMs=0), start)[1] == [] and "replaced" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("messages", "broken", "unproven"),
+    [
+        ([(b"a", 40, 30), (b"a", 30, 20), (b"a", 41, None), (b"new", 5, 0), (b"new", 6, 5)], 0, 0),
+        ([(b"a", 30, 20), (b"a", 50, 40)], 1, 0),
+        ([(b"a", 30, 15)], 1, 1),
+        ([(b"a", 30, 20), (b"new", 6, 5)], 1, 0),
+        ([(b"a", 30, None)], 0, 1),
+        ([(b"a", 30, 0), (b"a", 40, 30)], 0, 1),
+    ],
+    ids=["out of order", "later gap", "overtaken", "new author's gap", "only plain", "chain starts again"],
+)
+def test_each_link_of_a_chain_must_be_read_or_stored(messages, broken, unproven):
+    position = Position(log=1)
+    for seqno in (10, 20):
+        position.take(Step(1, seqno, b"a", seqno))
+    position.log = 2
+    verdict = check_chains(position, [(Step(2, 1, author, seqno), previous) for author, seqno, previous in messages])
+    assert (verdict.broken, verdict.unproven) == (broken, unproven)
 
 
 def landed(lake):

@@ -8,7 +8,7 @@ notices when one member's log lacks a message, and asks another. A third counts 
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property
 from itertools import islice
 from typing import Final, Protocol
 
@@ -16,7 +16,7 @@ from msgspec import Struct, structs
 
 from dep2p.base.encoding.shapes import is_list
 from dep2p.base.topic_patterns import has_wildcard
-from dep2p.gossipsub.chained_headers import ChainedHeaders, chained_encoder, chained_headers
+from dep2p.gossipsub.chained_headers import ChainedHeaders, chained_encoder, chained_headers, previous_seqnos
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.protocols.capture.chains import ChainPlace
@@ -53,27 +53,16 @@ def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:
     return isinstance(marks, bytes) and mark in marks
 
 
-@lru_cache(maxsize=2)  # a reader asks three times about each message
-def _previous(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
-    """Return the author's previous seqnos on the topic and under a captured pattern; 0: not known."""
-    value = headers.own.get(OwnHeader.PREVIOUS)
-    numbers = [each for each in value if type(each) is int and 0 <= each < 2**64] if is_list(value) else []
-    if len(numbers) == 3:  # one captured pattern
-        return numbers[0], numbers[2] if numbers[1] == zlib.crc32(pattern.encode()) else 0
-    by_pattern = dict(zip(numbers[1::2], numbers[2::2], strict=False))
-    return (numbers[0], by_pattern.get(zlib.crc32(pattern.encode()), 0)) if numbers else (0, 0)
-
-
 def previous_seqno(headers: MessageHeaders, subscribed: str) -> int:
     """Return the seqno of the author's latest earlier message that certainly matches a subscription; 0 if none is
     known."""
-    return max(_previous(headers, subscribed))
+    return max(previous_seqnos(headers, subscribed))
 
 
 def exact_previous(headers: MessageHeaders, name: str) -> int:
     """Return the seqno of the author's previous message on a topic, or under a captured pattern; 0 if it is not
     known."""
-    return _previous(headers, name)[has_wildcard(name)]
+    return previous_seqnos(headers, name)[has_wildcard(name)]
 
 
 def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: str) -> ChainPlace | None:
