@@ -49,6 +49,11 @@ def write_copy(first: Path, number: int) -> str:
     return str(place)
 
 
+def peak_mb(pid: int | str = "self") -> float:
+    """Return the most memory that a process has had resident."""
+    return int(re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1024 / 1e6
+
+
 def measure(silver: list[str]) -> str:
     """Make a report in this process, and return a line about it."""
     session = open_session(SparkOptions(master="local[2]", memory="1g"))
@@ -58,10 +63,9 @@ def measure(silver: list[str]) -> str:
     seconds, cpu_s = time.perf_counter() - began_s, family_cpu_s() - used_s
     close_session(session)
     events = int(report.tables["runs"]["events"].sum())
-    peak_kib = int(re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[0])
     tables_bytes = sum(table.memory_usage().sum() for table in report.tables.values())
     return (
-        f"{events:>12,} events: driver {peak_kib * 1024 / 1e6:.0f} MB, its tables {tables_bytes / 1e6:.1f} MB, "
+        f"{events:>12,} events: driver {peak_mb():.0f} MB, its tables {tables_bytes / 1e6:.1f} MB, "
         f"{seconds:.0f} s, {cpu_s / events * 1e6:.2f} us of CPU an event"
     )
 

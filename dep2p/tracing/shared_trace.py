@@ -19,6 +19,7 @@ from dep2p.protocols.traces.collection import (
     TraceAsk,
     TraceRead,
 )
+from dep2p.traces.schema import TRACE_STOPPED
 from dep2p.tracing.file_reader import TraceFileReader, WriterState
 from dep2p.tracing.settings import TraceSettings, TraceSharing, TraceStatus
 from dep2p.types import PeerId
@@ -82,7 +83,7 @@ class SharedTrace:
         if ask.op == "stop":
             if self._runs.status().is_on:
                 log("a member stopped this node's trace")
-            await self._runs.stop(f"stopped by {peer}")
+            await self._runs.stop(TRACE_STOPPED + peer)
         elif ask.op == "read":
             try:
                 place, data = await self._read(ask.read)

@@ -35,7 +35,29 @@ def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
         *_drops(found, figures),
         *_scores(found),
         *_many_topics(figures),
+        *_holes(figures),
+        *_due_by_pattern(found),
     ]
+
+
+def _holes(figures: Figures) -> list[Finding]:
+    unknown = sum(each["unknown_deliveries"] for each in figures["topics"])
+    inferred = sum(each["inferred_deliveries"] for each in figures["topics"])
+    if not (unknown or inferred):
+        return []
+    text = (
+        f"readers ran while their traces have holes: {inferred:,} deliveries count as arrived because they were "
+        f"acknowledged, and {unknown:,} are unknown. With the setting trace.enabled, a node traces from its start"
+    )
+    return [Finding("note", "trace-hole", text, evidence={"inferred": inferred, "unknown": unknown})]
+
+
+def _due_by_pattern(found: Analysis) -> list[Finding]:
+    text = (
+        "the table due lists patterns without their many topics, which changes no figure: to get the spans of a topic, "
+        "join the tables routes and reader_spans"
+    )
+    return [] if found.is_due_by_topic else [Finding("note", "due-by-pattern", text)]
 
 
 def _many_topics(figures: Figures) -> list[Finding]:
@@ -365,7 +387,7 @@ def _without_witness(figures: Figures) -> list[Finding]:
         )
         for topic in figures["topics"]
         if topic["messages"]
-        and not (topic["expected"] or topic["waiting_deliveries"])
+        and not (topic["expected"] or topic["waiting_deliveries"] or topic["unknown_deliveries"])
         and not figures["input"]["selection"]
     ]
     return capped(result, "topics")

@@ -15,6 +15,8 @@ from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
 from dep2p.spark_analytics.kernels.blame import DELAYED_US, blamed
 from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, discards_of, is_due
+from dep2p.spark_analytics.kernels.holds import FAILED_HOLDS
+from dep2p.spark_analytics.kernels.holes import TraceHoles, hides_arrival, hides_outcome
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS, parse_printed_id, printed_id
@@ -112,11 +114,13 @@ class MessageStory:
     """What the publisher's log, each other holder, the mesh and each capturing queue did with a published message."""
     waiting: list[MessageLoss] = field(default_factory=list)
     """The readers for which the publisher still holds it."""
+    untraced: list[MessageLoss] = field(default_factory=list)
+    """The readers whose traces have a hole at that time, with the reason ``acknowledged`` or ``unknown``."""
 
 
 def story_of(message: str, found: Analysis) -> MessageStory:
     """Return the story of the message that an analysis was asked for."""
-    events, spans = found.tables["story"], found.tables["due"]
+    events, spans = found.tables["story"], found.tables["reader_spans"]
     if not len(events):
         steps = steps_of(message, found)
         return MessageStory(message, "", steps[0].node, steps[0].at_us, 0, 0, [], [], steps, found.names)
@@ -124,19 +128,28 @@ def story_of(message: str, found: Analysis) -> MessageStory:
     first = next((publishes if len(publishes) else events).itertuples())
     publisher = first.node if len(publishes) else None
     scene = _Scene(found, first.topic, first.t, publisher)
-    spans = spans[(spans["topic"] == first.topic) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
+    spans = spans[spans["route"].isin(scene.routes) & covers(spans["begin"], spans["end"], first.t, found.settle_us)]
     assigned = set(scene.holds["peer"]) - scene.given_up.keys()
     assigned -= scene.discarded.keys() - set(spans.loc[spans["group"] == NO_GROUP, "node"])
     served_groups = set(spans.loc[spans["node"].isin(assigned), "group"]) - {NO_GROUP}
-    spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(list(scene.had)))]
+    acknowledged = scene.acknowledged_in_holes()
+    arrived = scene.had.keys() | acknowledged
+    spans = spans[is_due(spans["ready"], first.t, scene.was_refused, spans["node"].isin(arrived))]
     due = {*spans["node"], *scene.given_up} - {publisher} if publisher else set()
-    waits = scene.held_for(due) - scene.had.keys() - scene.given_up.keys()
+    waits = scene.held_for(due) - arrived - scene.given_up.keys()
     waiting = [
         scene.outage(node) or MessageLoss(node, "unconfirmed", "it has not taken the message yet")
         for node in sorted(waits)
     ]
     due -= waits
     needed = due & {*spans.loc[~spans["group"].isin(served_groups), "node"], *scene.given_up}
+    unknown = (needed - arrived) & scene.unknown_in_holes()
+    untraced = [
+        MessageLoss(node, "acknowledged", "it arrived in a hole of the trace") for node in sorted(acknowledged & due)
+    ]
+    untraced += [MessageLoss(node, "unknown", "its trace has a hole at that time") for node in sorted(unknown)]
+    due -= unknown
+    needed -= unknown | acknowledged
     missed = ((needed | scene.rejected.keys()) - scene.had.keys()) | scene.overflowed.keys() | scene.discarded.keys()
     lost = [MessageLoss(node, *scene.loss(node)) for node in sorted(missed)]
     duplicates = int((events["k"] == KIND_CODES["duplicate"]).sum())
@@ -155,6 +168,7 @@ def story_of(message: str, found: Analysis) -> MessageStory:
         later,
         holds=[_hold_step(message, found, row) for row in scene.holds.itertuples()],
         waiting=waiting,
+        untraced=untraced,
     )
 
 
@@ -281,8 +295,8 @@ class _Scene:
         self._traced = set(tables["runs"]["node"])
         self._found, self._t, self._publisher = found, t, publisher
         self.holds = tables["app_story"][tables["app_story"]["k"] == KIND_CODES["hold"]]
-        self._routes = set(tables["routes"].loc[tables["routes"]["topic"] == topic, "route"])
-        self.readers = _readers_of(found, topic, self._routes)
+        self.routes = set(tables["routes"].loc[tables["routes"]["topic"] == topic, "route"])
+        self.readers = _readers_of(found, topic, self.routes)
         self.overflowed = {
             row.node: row.consumer for row in tables["app_story"].itertuples() if row.reason == BUFFER_FULL
         }
@@ -301,13 +315,13 @@ class _Scene:
         links = tables["mesh_sessions"]
         self._mesh: dict[str, set[str]] = {}
         self._cut: set[str] = set()
-        for row in links[links["topic"].isin(self._routes) & (links["begin"] <= t) & (links["end"] > t)].itertuples():
+        for row in links[links["topic"].isin(self.routes) & (links["begin"] <= t) & (links["end"] > t)].itertuples():
             for one, other in ((row.node, row.peer), (row.peer, row.node)):
                 self._mesh.setdefault(one, set()).add(other)
                 if other in self.had and row.end < t + found.settle_us:
                     self._cut.add(one)
         self._reached, edge = set[str](), {publisher} if publisher else set(self.had)
-        if publisher and (len(self._routes) > 1 or publisher not in self._mesh):
+        if publisher and (len(self.routes) > 1 or publisher not in self._mesh):
             # A publisher sends into the meshes that it has not joined, by links that no trace shows.
             edge |= {node for node, row in self.had.items() if row.parent == publisher}
         while edge:
@@ -320,6 +334,22 @@ class _Scene:
         last = own.drop_duplicates("peer", keep="last")
         readers = last.loc[last["state"] == "held", "peer"]
         return set(readers.dropna()) | (due if readers.isna().any() else set())
+
+    def acknowledged_in_holes(self) -> set[str]:
+        """Return the readers that have acknowledged the message, and whose traces have a hole for its delivery."""
+        holes, times = self._holes(), self.holds[self.holds["state"] == "acknowledged"].groupby("peer")["t"].min()
+        return set(holes.node[hides_arrival(holes, self._t, holes.node.map(times))])
+
+    def unknown_in_holes(self) -> set[str]:
+        """Return the nodes that may have got the message in a hole of their traces."""
+        holes, is_kept = self._holes(), bool((self.holds["state"] != "relayed").any())
+        return set(holes.node[hides_outcome(holes, self._t, is_kept, self._found.settle_us)])
+
+    def _holes(self) -> TraceHoles:
+        """Return the holes of the nodes for which no trace shows a delivery, a drop or a failure."""
+        rows, failed = self._found.tables["holes"], self.holds.loc[self.holds["state"].isin(FAILED_HOLDS), "peer"]
+        rows = rows[~rows["node"].isin([*self.had, *self.given_up, *self.discarded, *failed])]
+        return TraceHoles(*(rows[name] for name in TraceHoles._fields))
 
     def outage(self, node: str) -> MessageLoss | None:
         """Return the outage on which the report blames a delivery to this node."""

@@ -10,8 +10,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from dep2p.spark_analytics.kernels.blame import DELAYED_US, blamed
-from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, is_due, is_forwarded
+from dep2p.spark_analytics.kernels.due import NO_GROUP, is_due, is_forwarded, last_covered
 from dep2p.spark_analytics.kernels.holds import unfinished_holds
+from dep2p.spark_analytics.kernels.holes import arrived_in_hole, unknown_in_hole
+from dep2p.spark_analytics.kernels.intervals import expanded, points_within
 from dep2p.spark_analytics.kernels.jobs import ReaderPairs, served_elsewhere
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
@@ -35,7 +37,6 @@ TREE_ROWS_MAX = 200_000
 LOSS_SLOT_US = 300_000_000
 """Missing deliveries are counted in steps of this length, however long the steps of the report are."""
 _COVERAGES = ("t50", "t90", "t99", "t100")
-_PAIRS_PER_STEP = 4_000_000
 
 
 class Events(NamedTuple):
@@ -112,14 +113,24 @@ def walk(
     by_time = np.argsort(dm * len(t) + first)  # ``first`` is the place in the order of time
     counted = publishes._replace(published=published * scope.within(t0))
     refused = np.isin(ids, numbers(discards.filter(discards["is_refused"]), "msg_id"))
-    pairs = _reader_pairs(counted, nodes, keys, refused, scope)
+    failed = np.append(
+        _keys_in(discards, "node_id", ids, nodes), _keys_in(holds.filter(holds["failed"]), "peer_id", ids, nodes)
+    )
+    acknowledged = _acknowledged_in_holes(holds, ids, nodes, t0, scope)
+    acknowledged = np.setdiff1d(acknowledged[~_is_in(acknowledged, keys)], failed)
+    arrived = np.insert(keys, np.searchsorted(keys, acknowledged), acknowledged)
+    pairs = _reader_pairs(counted, nodes, arrived, refused, scope)
     due = _distinct(pairs.key[pairs.is_due])
+    acknowledged = acknowledged[_is_in(acknowledged, due)]
     waiting = _waiting(unfinished_holds(holds, copies), due, ids, nodes, counted, scope)
-    waiting = waiting[~_is_in(waiting, keys)]
+    waiting = waiting[~_is_in(waiting, arrived)]
     due = _with_given_up(due[~_is_in(due, waiting)], discards, ids, nodes, counted, scope)
     waiting = waiting[~_is_in(waiting, due)]
     served = _served(pairs, holds, discards, ids, nodes)
-    served = served[_is_in(served, due) & ~_is_in(served, keys)]
+    served = served[_is_in(served, due) & ~_is_in(served, arrived)]
+    missing = np.setdiff1d(due[~_is_in(due, arrived)], served, assume_unique=True)
+    unknown = _unknown_in_holes(missing[~np.isin(missing, failed)], holds, ids, nodes, t0, scope)
+    due = due[~_is_in(due, unknown)]
     in_due = _is_in(keys, due)
     is_read = ~is_forwarded(published[dm] == 1, in_due, np.isin(nodes, scope.recording)[dn])
     is_dropped = _is_dropped(ids[dm], nodes[dn], discards)
@@ -127,9 +138,9 @@ def walk(
     in_due &= ~is_dropped
     eligible = np.bincount(due // width, minlength=count)
     delivered = np.bincount(dm, minlength=count)
-    elsewhere = np.bincount(served // width, minlength=count)
-    reached = np.bincount(dm[in_due], minlength=count) + elsewhere
-    coverage = _coverage(dm[by_time], latency[by_time], in_due[by_time], eligible - elsewhere, count)
+    untimed = np.bincount(np.append(served, acknowledged) // width, minlength=count)
+    reached = np.bincount(dm[in_due], minlength=count) + untimed
+    coverage = _coverage(dm[by_time], latency[by_time], in_due[by_time], eligible - untimed, count)
 
     last, last_us, latency_sum = (np.full(count, start, dtype=np.int64) for start in (-1, -1, 0))
     by_time = by_time[is_read[by_time]]
@@ -154,6 +165,8 @@ def walk(
             **{"unreached": unreached, "published": published, "discarded": discarded, "repeated": repeated},
             "forwarded": np.bincount(dm[~is_read], minlength=count),
             "waiting": np.bincount(waiting // width, minlength=count),
+            "acknowledged": np.bincount(acknowledged // width, minlength=count),
+            "unknown": np.bincount(unknown // width, minlength=count),
         }
     ).filter(scope.within(t0))
     senders, receivers = nodes[routes.sender], nodes[routes.keys % width]
@@ -162,15 +175,23 @@ def walk(
     each = pa.table({"topic_id": topics[dm], "publisher_id": publishers[dm], "bucket": bucket[dm], "hops": hops})
     timed = with_columns(each, latency_us=bucket_of(latency)).filter(known)
     due = due[~_is_in(due, served)]
-    lost = due[(eligible > reached)[due // width]]
-    fates = {"lost": lost[~_is_in(lost, keys)], "delayed": keys[in_due & (latency > DELAYED_US)], "waiting": waiting}
+    lost = missing[~_is_in(missing, unknown)]
+    fates = {"lost": lost, "delayed": keys[in_due & (latency > DELAYED_US)], "waiting": waiting}
     fates["repeated"] = keys[times > 1]
+    extra = (0, len(acknowledged))  # these reached their nodes, and have no lateness
     return _of_messages(spread) | {
         "outage_costs": _outage_costs(fates, nodes, publishes, scope),
         "links": grouped(
             links, "from_id to_id", firsts=COUNT, **{f"delay_{how}": (how, "delay") for how in ("sum", "min", "max")}
         ),
-        "node_coverage": _per_node(nodes, due, keys, in_due, late, bucket),
+        "node_coverage": _per_node(
+            nodes,
+            due,
+            np.append(keys, acknowledged),
+            np.pad(in_due, extra, constant_values=True),
+            np.pad(late, extra),
+            bucket,
+        ),
         "hops": grouped(each, "topic_id hops", deliveries=COUNT),
         "latency": grouped(timed, "topic_id publisher_id latency_us", deliveries=COUNT),
         "latency_steps": grouped(timed, "bucket latency_us", deliveries=COUNT),
@@ -212,17 +233,38 @@ def _outage_costs(fates: dict[str, np.ndarray], nodes: np.ndarray, publishes: Pu
     )
 
 
+def _keys_in(rows: pa.Table, node: str, ids: np.ndarray, nodes: np.ndarray) -> np.ndarray:
+    """The key (message, node) of each row whose message is among ``ids``. ``node`` names a column."""
+    rows = rows.filter(_is_in(numbers(rows, "msg_id"), ids))
+    return np.searchsorted(ids, numbers(rows, "msg_id")) * len(nodes) + np.searchsorted(nodes, numbers(rows, node))
+
+
+def _acknowledged_in_holes(
+    holds: pa.Table, ids: np.ndarray, nodes: np.ndarray, t0: np.ndarray, scope: PassScope
+) -> np.ndarray:
+    """The keys (message, node) that a reader has acknowledged, and whose delivery a hole in its trace may hide."""
+    rows = holds.filter(numbers(holds, "acknowledged") & _is_in(numbers(holds, "msg_id"), ids))
+    rows = grouped(rows, "msg_id peer_id", t=("min", "t"))
+    keys = _keys_in(rows, "peer_id", ids, nodes)
+    return keys[arrived_in_hole(scope.holes, numbers(rows, "peer_id"), t0[keys // len(nodes)], numbers(rows, "t"))]
+
+
+def _unknown_in_holes(
+    missing: np.ndarray, holds: pa.Table, ids: np.ndarray, nodes: np.ndarray, t0: np.ndarray, scope: PassScope
+) -> np.ndarray:
+    """Those of the keys (message, node) without a delivery whose outcome a hole in the reader's trace hides."""
+    message, reader = np.divmod(missing, len(nodes))
+    is_kept = np.isin(ids[message], numbers(holds, "msg_id"))
+    return missing[unknown_in_hole(scope.holes, nodes[reader], t0[message], is_kept, scope.settle_us)]
+
+
 def _served(pairs: ReaderPairs, holds: pa.Table, discards: pa.Table, ids: np.ndarray, nodes: np.ndarray) -> np.ndarray:
     """The keys of `served_elsewhere`, except those at which a message was given up or dropped."""
     if (pairs.group == NO_GROUP).all():
         return pairs.key[:0]
-
-    def keys_in(rows: pa.Table, node: str) -> np.ndarray:
-        rows = rows.filter(_is_in(numbers(rows, "msg_id"), ids))
-        return np.searchsorted(ids, numbers(rows, "msg_id")) * len(nodes) + np.searchsorted(nodes, numbers(rows, node))
-
-    failed = keys_in(discards, "node_id")
-    assigned = np.setdiff1d(keys_in(holds, "peer_id"), keys_in(discards.filter(discards["is_given_up"]), "node_id"))
+    failed = _keys_in(discards, "node_id", ids, nodes)
+    given_up = _keys_in(discards.filter(discards["is_given_up"]), "node_id", ids, nodes)
+    assigned = np.setdiff1d(_keys_in(holds, "peer_id", ids, nodes), given_up)
     # Beside another reader, a drop may be that reader's.
     assigned = np.setdiff1d(assigned, np.setdiff1d(failed, pairs.key[pairs.group == NO_GROUP]))
     return np.setdiff1d(served_elsewhere(pairs, assigned, len(nodes)), failed)
@@ -267,6 +309,7 @@ def _of_messages(spread: pa.Table) -> Tables:
             "topic_id published",
             messages=COUNT,
             **sums("eligible reached delivered latency_sum parents unreached discarded repeated forwarded waiting"),
+            **sums("acknowledged unknown"),
             last_us=("max", "last_us"),
             worst=("min", only(eligible > 0, pa.array(reached / np.maximum(eligible, 1)))),
             last_hops=("sum", np.maximum(last_hops, 0)),
@@ -377,28 +420,18 @@ def _reader_pairs(
 ) -> ReaderPairs:
     """Match messages with the spans of their readers. ``delivered``: the keys (message, node) of those that came."""
     topics, t0, publisher, published = publishes
-    width, settle_us = len(nodes), scope.settle_us
-    at_topic, at_node, groups, begins, ready, ends = scope.subscribed
-    place = np.searchsorted(nodes, at_node)
-    found = [ReaderPairs(delivered[:0], groups[:0], np.zeros(0, dtype=bool))]
+    span_route, span_node, groups, begins, ready, ends = scope.subscribed
+    route_topic, route = scope.routes
     with_publish = np.flatnonzero(published)
-    with_publish = with_publish[np.argsort(topics[with_publish], kind="stable")]
-    topic_of = topics[with_publish]
-    for topic in np.unique(topic_of):
-        messages = with_publish[np.searchsorted(topic_of, topic) : np.searchsorted(topic_of, topic, side="right")]
-        low, high = np.searchsorted(at_topic, topic), np.searchsorted(at_topic, topic, side="right")
-        step = max(1, _PAIRS_PER_STEP // max(1, int(high - low)))
-        for start in range(0, len(messages), step):
-            part = messages[start : start + step]
-            fits = covers(begins[None, low:high], ends[None, low:high], t0[part, None], settle_us)
-            which, interval = np.nonzero(fits)
-            message, number = part[which], place[low + interval]
-            keys, keep = message * width + number, number != publisher[message]
-            facts = (ready[low + interval], t0[message], refused[message])
-            unsure = np.flatnonzero(~is_due(*facts, has_arrived=False))  # only these are worth a search
-            keep[unsure] &= _is_in(keys[unsure], delivered)
-            found.append(ReaderPairs(keys, groups[low + interval], keep))
-    return ReaderPairs(*map(np.concatenate, zip(*found, strict=True)))
+    row, at = expanded(*(np.searchsorted(route_topic, topics[with_publish], side) for side in ("left", "right")))
+    routed = with_publish[row]
+    row, span = points_within((route[at], t0[routed]), (span_route, begins, last_covered(ends, scope.settle_us)))
+    message, reader = routed[row], np.searchsorted(nodes, span_node)[span]
+    keys, keep = message * len(nodes) + reader, reader != publisher[message]
+    # Only these are worth a search.
+    unsure = np.flatnonzero(~is_due(ready[span], t0[message], refused[message], has_arrived=False))
+    keep[unsure] &= _is_in(keys[unsure], delivered)
+    return ReaderPairs(keys, groups[span], keep)
 
 
 def _coverage(

@@ -30,9 +30,14 @@ def discards_of(has_reason: Callable[[str], Values], has_peer: Values) -> Discar
     return Discards(is_loss & ~has_peer, is_loss & has_peer, has_reason(NOT_ACCEPTED))
 
 
+def last_covered(end: Values, settle_us: int) -> Values:
+    """Return the time of the last publish that has time to arrive before a reader's span ends."""
+    return end - settle_us
+
+
 def covers(begin: Values, end: Values, t0: Values, settle_us: int) -> Values:
     """Whether a reader's span lasts from a publish until the message has had time to arrive."""
-    return (begin <= t0) & (t0 + settle_us <= end)
+    return (begin <= t0) & (t0 <= last_covered(end, settle_us))
 
 
 def is_due(ready: Values, t0: Values, was_refused: Values, has_arrived: Values) -> Values:

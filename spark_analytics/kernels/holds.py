@@ -9,16 +9,22 @@ from dep2p.spark_analytics.kernels.partials import Tables, among, grouped, mixed
 from dep2p.spark_analytics.kernels.scope import is_kind, of_kinds
 from dep2p.traces.schema import FORWARDED_BY
 
+FAILED_HOLDS = ("failed", "expired")
+NEUTRAL_HOLDS = ("captured", "shared", "relayed")
+"""The states that neither begin nor end a hold."""
+
 
 def map_holds(events: pa.Table) -> Tables:
     """Shuffle the events of the kind ``hold`` by message. ``held``: 1 begins a hold, -1 ends it, 0 does neither."""
     is_hold, is_relay = is_kind(events, "hold"), among(events, "state", ["relayed"])
     rows = where(events, is_hold & ~is_relay)
     columns = {name: rows[name] for name in ("msg_id", "node_id", "peer_id", "t")}
-    columns["held"] = np.select([among(rows, "state", each) for each in (["held"], ["captured", "shared"])], [1, 0], -1)
+    columns["held"] = np.select([among(rows, "state", each) for each in (["held"], NEUTRAL_HOLDS)], [1, 0], -1)
     columns["left_to_repair"] = among(rows, "state", ["left_to_repair"])
     columns["captured"] = among(rows, "state", ["captured"])
     columns["expired"] = among(rows, "state", ["expired"])
+    columns["acknowledged"] = among(rows, "state", ["acknowledged"])
+    columns["failed"] = among(rows, "state", FAILED_HOLDS)
     return {
         "hold_rows": shuffled(pa.table(columns), "msg_id"),
         "relay_rows": _relays(where(events, is_hold & is_relay)),

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
 from dep2p.spark_analytics.kernels.blame import NO_OUTAGES, OutageSpans
+from dep2p.spark_analytics.kernels.holes import TraceHoles
 from dep2p.spark_analytics.kernels.partials import among, mixed, numbers, ranges_of, where, with_columns
 from dep2p.spark_analytics.kernels.skew import Cuts
 from dep2p.spark_analytics.kernels.stages import SilverSplit
@@ -85,8 +86,9 @@ def whole_minutes(us: np.ndarray) -> np.ndarray:
 class PassScope:
     """Nodes, peers, topics, files and messages are their keys; an empty selection selects all. Times are in µs.
 
-    ``subscribed``: arrays (topic, node, group, from, ready, to), sorted by topic; what is missed before ``ready``
-    was not due. ``with_duplicates``: whether a reducer needs them. ``message``: the one whose events are wanted; None
+    ``subscribed``: arrays (route, node, group, from, ready, to); what is missed before ``ready`` was not due.
+    ``routes``: arrays (topic, route), sorted by topic; a route is the topic's own name or a matching pattern.
+    ``with_duplicates``: whether a reducer needs them. ``message``: the one whose events are wanted; None
     for the slowest. ``shared_topics``: see `topic_keys`. ``period``: the only events that are read.
     """
 
@@ -94,6 +96,8 @@ class PassScope:
     excluded_sources: Sequence[int]
     traced: np.ndarray
     subscribed: tuple[np.ndarray, ...]
+    routes: tuple[np.ndarray, ...]
+    holes: TraceHoles
     bucket_us: int
     settle_us: int
     with_duplicates: bool

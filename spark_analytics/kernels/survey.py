@@ -24,6 +24,7 @@ from dep2p.spark_analytics.kernels.partials import (
 from dep2p.spark_analytics.kernels.restated import is_restated, survey_restated
 from dep2p.spark_analytics.kernels.scope import of_kinds
 from dep2p.spark_analytics.kernels.stages import KEPT, SilverSplit
+from dep2p.traces.schema import TRACE_STOPPED
 
 COPIES_MAX = 100_000
 """Events of messages from which clocks are fitted: all events of the messages with the lowest keys."""
@@ -91,10 +92,12 @@ def _survey(split: SilverSplit) -> Tables:
     asks = sum(len(rpcs) - rpcs[name].null_count for name in ("iwant", "idontwant"))
     seen = grouped(messages, "topic_id realm_id node_id k")
     stretches = _stretches(pa.concat_tables(rows.select(_EVENT.split()) for rows in parts.values()))
+    stops = of_kinds(parts["node"], "node_stop")
     return {
         **survey_restated(split, parts["node"], parts["mesh"], parts["app"], stretches),
         "stretches": stretches,
         "releases": grouped(of_kinds(parts["node"], "node_start"), "node_id run version"),
+        "stopped_traces": grouped(stops.filter(pc.starts_with(stops["reason"], TRACE_STOPPED)), "node_id run"),
         "copies": lowest(messages.select("msg_id node_id t run seq k peer_id".split()), COPIES_MAX),
         "readings": lowest(readings.drop_null(), READINGS_MAX, per="node_id"),
         "changes": changes.select("t node_id run source_id seq k peer_id topic_id realm_id".split()),

@@ -23,7 +23,7 @@ from dep2p.spark_analytics.kernels.partials import Tables, is_full, merged, orde
 from dep2p.spark_analytics.kernels.scope import Clocks, PassScope
 from dep2p.spark_analytics.kernels.stages import SilverPass
 from dep2p.spark_analytics.kernels.survey import survey
-from dep2p.spark_analytics.metrics import heartbeats, mesh, outages, readers, restated, runs
+from dep2p.spark_analytics.metrics import heartbeats, holes, mesh, outages, readers, restated, runs
 from dep2p.spark_analytics.metrics.clock_fit import ClockFit, fit_clocks
 from dep2p.spark_analytics.metrics.loss_periods import loss_periods
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
@@ -32,6 +32,7 @@ from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, ma
 from dep2p.spark_analytics.metrics.topics import (
     TopicCatalogue,
     catalogue,
+    due_by_topic,
     due_spans,
     groups_of,
     realm_labels,
@@ -146,6 +147,8 @@ class Analysis:
     answers: Sequence[QueryAnswer] = ()
     """The results of the user's queries."""
     outage_spans: OutageSpans = NO_OUTAGES
+    is_due_by_topic: bool = True
+    """Whether the table ``due`` repeats the spans of each pattern for its topics."""
 
     def label(self, node: object) -> str:
         """Return a node's member name, or else its id, shortened."""
@@ -252,6 +255,7 @@ def analyse(
     say("finding runs and clocks")
     found, first, tables, names, topics, clocks, excluded = known = surveyed(engine, silver, options, earlier)
     scope = _scope(first | tables, topics, clocks, excluded, options, found, names)
+    tables["due"], found.is_due_by_topic = due_by_topic(tables["reader_spans"], topics.routes)
     if scope.group_of:
         routes = tables["routes"]
         keys = [scope.group_of.get(topic, topic) for topic in routes["topic_id"].tolist()]
@@ -350,6 +354,8 @@ def _timeline(
     subscribed = pd.concat([joined, mesh.unjoined(topics.keyed(first["receivers"]), joined, topics.routes, others)])
     opened = mesh.subscriptions(topics.keyed(_reader_changes(first, observed, fit.clocks)), each, "group")
     reading = readers.reader_spans(opened, with_ready(subscribed, changes), recording)
+    absent = readers.absences(reading, recording, found.settle_us)
+    untraced = holes.holes_of(observed, changes, first.get("stopped_traces"))
     tables = {
         "runs": each.assign(records_readers=~each["node_id"].isin(others["node_id"])),
         "pauses": heartbeats.pauses(stretches, first["heartbeats"], first["stalls"], fit.clocks),
@@ -357,7 +363,10 @@ def _timeline(
         "changes": changes,
         "subscriptions": subscribed.sort_values("topic_id", kind="stable"),
         "observed": observed,
-        "due": due_spans(reading, readers.absences(reading, recording, found.settle_us), topics.routes, observed),
+        "holes": untraced,
+        "reader_spans": due_spans(
+            reading, absent, holes.readers_in_holes(reading, untraced, found.settle_us), observed
+        ),
         "routes": topics.routes,
         "topic_realms": topics.realms,
         "members": first["realms"].drop(columns="realm_id"),
@@ -387,13 +396,14 @@ def _scope(
     names: dict[int, str],
 ) -> PassScope:
     """Resolve the selection, and narrow the span in ``found`` to it."""
-    selection, traced, due = options.selection, np.unique(tables["runs"]["node_id"]), tables["due"]
+    selection, traced, due = options.selection, np.unique(tables["runs"]["node_id"]), tables["reader_spans"]
     window = found.window_us = selection.window(found.first_t, found.last_t)
     if window is not None:
         found.first_t, found.last_t = window[0], min(found.last_t, window[1])
     found.bucket_us = step_us(found.last_t - found.first_t, options.points)
     joined = known.routes[known.routes["route_id"].isin(tables["subscriptions"]["topic_id"])]
-    topics = {key for rows in (due, joined) for name in ("topic_id", "route_id") for key in rows[name].tolist()}
+    read = known.routes[known.routes["route_id"].isin(due["route_id"])].sort_values("topic_id")
+    topics = {key for rows in (read, joined) for name in ("topic_id", "route_id") for key in rows[name].tolist()}
     peers = names.keys() - topics - {*known.shared} - set(tables["stretches"]["source_id"].tolist())
     by_name = {name: node for node, name in found.names.items()}
     nodes = matching(
@@ -407,9 +417,9 @@ def _scope(
         clocks=clocks,
         excluded_sources=excluded,
         traced=traced,
-        subscribed=tuple(
-            due[name].to_numpy(dtype=np.int64) for name in ("topic_id", "node_id", "group", "begin", "ready", "end")
-        ),
+        subscribed=runs.columns_of(due, "route_id node_id group begin ready end"),
+        routes=runs.columns_of(read, "topic_id route_id"),
+        holes=holes.hole_columns(tables["holes"]),
         bucket_us=found.bucket_us,
         settle_us=found.settle_us,
         with_duplicates=bool(tables["asks"]["rpcs"].sum() or not tables["senders"]["peer_id"].isin([0, *traced]).all()),

@@ -19,6 +19,8 @@ class TopicFigures(TypedDict):
     reliability: float | None
     missing_deliveries: int
     waiting_deliveries: int
+    unknown_deliveries: int
+    inferred_deliveries: int
     dropped_by_subscribers: int
     repeated_deliveries: int
     worst_message: float | None

@@ -9,7 +9,10 @@ import numpy as np
 import pandas as pd
 
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.intervals import points_within
+from dep2p.spark_analytics.kernels.partials import mixed
 from dep2p.spark_analytics.kernels.snapshots import peer_bits
+from dep2p.spark_analytics.metrics.runs import columns_of
 
 
 def subscriptions(found: pd.DataFrame, runs: pd.DataFrame, *kept: str) -> pd.DataFrame:
@@ -41,18 +44,26 @@ def mesh_sessions(found: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     A GRAFT while in the mesh changes nothing. The end of a run ends what is open then; ``open`` says so.
     """
     link = ["node_id", "run", "topic_id", "peer_id"]
-    links = _of_kinds(found, "graft", "prune")
-    links = links.assign(up=links["k"] == KIND_CODES["graft"])
-    known = links.loc[links["up"], [*link, "realm_id"]].drop_duplicates()
-    gone = _of_kinds(found, "remove_peer")[["node_id", "run", "peer_id", "realm_id", "t", "seq"]]
-    gone = gone[gone["peer_id"] != 0].merge(known, on=["node_id", "run", "peer_id", "realm_id"]).assign(up=False)
-    left = _of_kinds(found, "leave").drop(columns=["peer_id", "realm_id"]).merge(known, on=link[:3]).assign(up=False)
-    rows = _in_order(pd.concat([links, gone, left], ignore_index=True), link)
+    kinds = (("graft", "prune"), ("remove_peer",), ("leave",))
+    found = _in_order(pd.concat([_of_kinds(found, *each) for each in kinds]), ["node_id", "run"])
+    found = found.assign(seq=np.arange(len(found)), up=found["k"] == KIND_CODES["graft"])
+    grafts, removals = found[found["up"]], _of_kinds(found[found["peer_id"] != 0], "remove_peer")
+    gone = _next_ends(grafts, removals, "node_id run peer_id realm_id")
+    left = _next_ends(grafts, _of_kinds(found, "leave"), "node_id run topic_id")
+    rows = _in_order(pd.concat([_of_kinds(found, "graft", "prune"), gone, left], ignore_index=True), link)
     up = rows["up"].to_numpy(dtype=bool)
     was = np.concatenate([[False], up[:-1]]) & _as_before(rows, link)
     rows = _with_ends(rows[up != was], link, runs)
     chosen = ["node_id", "topic_id", "peer_id", "begin", "end", "open"]
     return rows.loc[rows["up"].astype(bool), chosen].reset_index(drop=True)
+
+
+def _next_ends(grafts: pd.DataFrame, ends: pd.DataFrame, keys: str) -> pd.DataFrame:
+    """Return a row that closes each graft's link at the next of ``ends`` with the same keys. Both are in order."""
+    key, (seq, t) = mixed(*columns_of(ends, keys)), columns_of(ends, "seq t")
+    previous = ends["seq"].groupby(key).shift(fill_value=-1).to_numpy()
+    graft, end = points_within((mixed(*columns_of(grafts, keys)), grafts["seq"].to_numpy()), (key, previous, seq))
+    return grafts.iloc[graft].assign(seq=seq[end], t=t[end], up=False)
 
 
 def leaves(snapshots: pd.DataFrame, sessions: pd.DataFrame) -> np.ndarray:
@@ -78,8 +89,10 @@ def churn(found: pd.DataFrame) -> pd.DataFrame:
 def unjoined(receivers: pd.DataFrame, joined: pd.DataFrame, routes: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """The subscriptions of nodes without a join, in a filtered trace: their whole runs, for delivered topics."""
     pair = ["topic_id", "node_id"]
-    joined = joined.rename(columns={"topic_id": "route_id"}).merge(routes, on="route_id")
-    silent = receivers[pair].drop_duplicates().merge(joined[pair].drop_duplicates(), "left", on=pair, indicator=True)
+    receivers = receivers.loc[receivers["node_id"].isin(runs["node_id"]), pair].drop_duplicates()
+    joins = joined[pair].drop_duplicates().rename(columns={"topic_id": "route_id"})
+    explained = receivers.merge(routes).merge(joins)[pair].drop_duplicates()
+    silent = receivers.merge(explained, "left", on=pair, indicator=True)
     spans = runs[["node_id", "first_t", "last_t"]].rename(columns={"first_t": "begin", "last_t": "end"})
     return silent.loc[silent["_merge"] == "left_only", pair].merge(spans, on="node_id")
 
@@ -108,9 +121,11 @@ def checked(snapshots: pd.DataFrame, sessions: pd.DataFrame, runs: pd.DataFrame)
 
 def without_stale(sessions: pd.DataFrame, differing: pd.DataFrame) -> pd.DataFrame:
     """End each link that two snapshots lack, at the first: one lost PRUNE would keep it for the rest of the run."""
-    rows = sessions.reset_index().merge(differing, on=["node_id", "topic_id"])
-    lacks = peer_bits(rows["peer_id"].to_numpy()) & ~rows["bits"].to_numpy() != 0
-    times = rows[lacks & (rows["begin"] < rows["t"]) & (rows["t"] < rows["end"])].groupby("index")["t"]
+    of_links, of_snapshots = (mixed(*columns_of(rows, "node_id topic_id")) for rows in (sessions, differing))
+    (peer, begin, end), t = columns_of(sessions, "peer_id begin end"), differing["t"].to_numpy()
+    snapshot, link = points_within((of_snapshots, t), (of_links, begin + 1, end - 1))
+    lacks = peer_bits(peer[link]) & ~differing["bits"].to_numpy()[snapshot] != 0
+    times = pd.Series(t[snapshot[lacks]]).groupby(sessions.index[link[lacks]])
     ends, found = times.min()[times.size() > 1], sessions.copy()
     found.loc[ends.index, "end"], found.loc[ends.index, "open"] = ends, False
     return found

@@ -30,8 +30,8 @@ def sampled(
     )
     spans = spans[np.argsort(spans[:, 0], kind="stable")]
     states = [rows[["node_id", "begin", "end"]].to_numpy(dtype=np.int64) for rows in (watched, down)]
-    found = [row for part in ranges_of(spans[:, 0]) for row in _of_topic(spans[part], states, bucket_us)]
-    return pd.DataFrame(found, columns=NAMES, dtype="int64")
+    found = (row for part in ranges_of(spans[:, 0]) for row in _of_topic(spans[part], states, bucket_us))
+    return pd.DataFrame(np.fromiter(found, np.dtype((np.int64, len(NAMES)))), columns=NAMES)
 
 
 class _Spans:

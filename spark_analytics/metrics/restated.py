@@ -6,6 +6,9 @@ from typing import Final
 import pandas as pd
 
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.intervals import points_within
+from dep2p.spark_analytics.kernels.partials import mixed
+from dep2p.spark_analytics.metrics.runs import columns_of
 
 _RUN: Final = ["node_id", "run"]
 _SUBJECT: Final = ["k", "realm_id", "topic_id", "peer_id"]
@@ -17,11 +20,14 @@ _ENDED_BY: Final = {
 
 def first_restatements(restated: pd.DataFrame, observed: pd.DataFrame) -> pd.DataFrame:
     """Return the first restatement of each span that lacks the run's start. ``span``: its index in ``observed``."""
-    spans = observed.loc[~observed["from_start"], [*_RUN, "first_seq", "last_seq"]].reset_index(names="span")
-    rows = restated.merge(spans, on=_RUN)
-    rows = rows[rows["seq"].between(rows["first_seq"], rows["last_seq"])].sort_values("seq", kind="stable")
+    spans = observed[~observed["from_start"]]
+    of_rows, of_spans = (mixed(*columns_of(each, "node_id run")) for each in (restated, spans))
+    row, span = points_within(
+        (of_rows, restated["seq"].to_numpy()), (of_spans, *columns_of(spans, "first_seq last_seq"))
+    )
+    rows = restated.iloc[row].assign(span=spans.index[span]).sort_values("seq", kind="stable")
     openers = rows[rows["k"] == KIND_CODES["depths"]].drop_duplicates("span")
-    return rows.merge(openers[["span", "t"]]).drop(columns=["first_seq", "last_seq"])
+    return rows.merge(openers[["span", "t"]])
 
 
 def with_known_state(observed: pd.DataFrame, restated: pd.DataFrame) -> pd.DataFrame:

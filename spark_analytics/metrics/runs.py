@@ -17,6 +17,11 @@ APART_US: Final = 3_600_000_000
 _STRAY_SHARE: Final = 0.1
 
 
+def columns_of(rows: pd.DataFrame, names: str) -> tuple[np.ndarray, ...]:
+    """Return columns of integers for numpy. ``names`` has spaces between them."""
+    return tuple(rows[name].to_numpy(dtype=np.int64) for name in names.split())
+
+
 def by_common_clock(rows: pd.DataFrame, clocks: Clocks, t: str = "t", seq: str = "seq") -> pd.DataFrame:
     """Correct the column ``t`` of rows that have ``node_id``, ``run`` and the column ``seq``."""
     return rows.assign(**{t: corrected(clocks, *(rows[name].to_numpy() for name in ("node_id", "run", seq, t)))})

@@ -97,11 +97,13 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
                 "messages": messages,
                 "published_untraced": messages - published,
                 "local_deliveries": int(row["local"]),
-                "deliveries": int((spread["delivered"] - spread["forwarded"]).sum()),
+                "deliveries": int((spread["delivered"] - spread["forwarded"] + spread["acknowledged"]).sum()),
                 "expected": int(known["eligible"].sum()),
                 "reliability": ratio(int(known["reached"].sum()), int(known["eligible"].sum())),
                 "missing_deliveries": int((known["eligible"] - known["reached"]).sum()),
                 "waiting_deliveries": int(known["waiting"].sum()),
+                "unknown_deliveries": int(known["unknown"].sum()),
+                "inferred_deliveries": int(known["acknowledged"].sum()),
                 "dropped_by_subscribers": int(known["discarded"].sum()),
                 "repeated_deliveries": int(spread["repeated"].sum()),
                 "worst_message": _worst(known),
@@ -342,7 +344,11 @@ def input_figures(found: Analysis, topics: list[TopicFigures], rpcs: RpcFigures 
     heard = tables["gossip"][tables["gossip"]["k"] == KIND_CODES["recv_rpc"]]
     unlisted = len({*heard.loc[heard["listed"] < heard["ihave"], "peer"]} - {*tables["runs"]["node"]})
     blind = tables["observed"].loc[tables["observed"]["known_t"] < 0, "node"].nunique()
+    hidden = sum(topic["unknown_deliveries"] for topic in topics)
+    inferred = sum(topic["inferred_deliveries"] for topic in topics)
     unknown = {
+        f"whether {hidden:,} deliveries arrived: their readers' traces have holes": hidden,
+        f"the latency of {inferred:,} deliveries: only their acknowledgements are traced": inferred,
         "whether messages were delivered: none was due at a traced node": topics
         and not any(topic["expected"] for topic in topics),
         f"latency and loss of {unpublished:,} messages: their publishes are not in the trace": unpublished,

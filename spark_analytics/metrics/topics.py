@@ -12,7 +12,9 @@ import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.keys import keys_of
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.intervals import overlapping
 from dep2p.spark_analytics.kernels.scope import topic_keys
+from dep2p.spark_analytics.metrics.runs import columns_of
 from dep2p.spark_analytics.metrics.selection import pattern_regex
 from dep2p.traces.schema import PUBLIC_REALM
 
@@ -20,6 +22,8 @@ SETUP_US: Final = 5_000_000
 """The time that a new subscription may take to find its peers and to build its mesh."""
 GRAFT_US: Final = 250_000
 """The time that a GRAFT may take to reach its peer."""
+DUE_ROWS_MAX: Final = 100_000
+"""The rows that the table ``due`` may spend on repeating the spans of patterns for each matching topic."""
 _PUBLIC: Final[int] = keys_of(pa.array([PUBLIC_REALM]))[0].as_py()
 
 
@@ -109,18 +113,29 @@ def _matches(joined: pd.DataFrame, topics: pd.DataFrame) -> Iterable[np.ndarray]
 
 
 def due_spans(
-    subscribed: pd.DataFrame, absent: pd.DataFrame, routes: pd.DataFrame, observed: pd.DataFrame
+    subscribed: pd.DataFrame, absent: pd.DataFrame, in_holes: pd.DataFrame, observed: pd.DataFrame
 ) -> pd.DataFrame:
-    """(topic_id, route_id, node_id, begin, ready, end, group): when messages are due at a node, sorted by topic.
+    """(route_id, node_id, begin, ready, end, group, in_hole): when messages of a name or pattern are due at a node.
 
-    That is while it subscribes by name or by a pattern, and its files are there to show what came. ``absent``:
-    further spans, which need no files.
+    That is while it subscribes, and its files are there to show what came. ``absent`` and ``in_holes`` are further
+    spans, which need no files.
     """
-    rows = subscribed.merge(observed[["node_id", "first_t", "last_t"]], on="node_id")
-    rows = rows.assign(begin=np.maximum(rows["begin"], rows["first_t"]), end=np.minimum(rows["end"], rows["last_t"]))
-    rows = pd.concat([rows[absent.columns], absent]).rename(columns={"topic_id": "route_id"}).merge(routes)
-    rows = rows.loc[rows["begin"] <= rows["end"], ["topic_id", "route_id", "node_id", "begin", "ready", "end", "group"]]
-    return rows.sort_values("topic_id", kind="stable")
+    _, first_t, last_t = traced = columns_of(observed, "node_id first_t last_t")
+    span, at = overlapping(columns_of(subscribed, "node_id begin end"), traced)
+    rows = subscribed.iloc[span]
+    rows = rows.assign(begin=np.maximum(rows["begin"], first_t[at]), end=np.minimum(rows["end"], last_t[at]))
+    rows = pd.concat([rows.assign(in_hole=False), absent.assign(in_hole=False), in_holes.assign(in_hole=True)])
+    rows = rows.loc[rows["begin"] <= rows["end"], ["topic_id", "node_id", "begin", "ready", "end", "group", "in_hole"]]
+    return rows.rename(columns={"topic_id": "route_id"})
+
+
+def due_by_topic(spans: pd.DataFrame, routes: pd.DataFrame) -> tuple[pd.DataFrame, bool]:
+    """Return the table ``due`` for users' programs, and whether it has a row for each topic that a pattern matches."""
+    spans = spans[~spans["in_hole"]].drop(columns="in_hole")
+    is_own = routes["topic_id"] == routes["route_id"]
+    is_whole = bool(spans["route_id"].map(routes.loc[~is_own, "route_id"].value_counts()).sum() <= DUE_ROWS_MAX)
+    rows = (routes if is_whole else routes[is_own]).merge(spans)
+    return rows.sort_values("topic_id", kind="stable"), is_whole
 
 
 def with_ready(subscribed: pd.DataFrame, changes: pd.DataFrame) -> pd.DataFrame:

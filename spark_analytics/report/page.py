@@ -86,6 +86,9 @@ def _answer(figures: Figures, findings: Sequence[Finding]) -> str:
             if messages
             else "The trace contains no topic messages."
         )
+    if unknown := sum(topic["unknown_deliveries"] for topic in figures["topics"]):
+        hidden = f"Holes in the trace leave {unknown:,} {'more' if expected else 'deliveries'} unknown."
+        head = f"{head} {hidden}" if expected else hidden
     alarms = [item for item in findings if item.level != "note"]
     rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}." if alarms else "No finding."
     level = f" is-{alarms[0].level}" if alarms else ""

@@ -66,17 +66,21 @@ class PeriodPlan:
         raw, events, node = self._raw[:, mine], self._events[mine], self._node[mine]
         low, high = (int(raw.min()), int(raw.max())) if len(mine) else (0, -1)
         near = (min(begin - SPREAD_US_MAX, oldest_t), end + SPREAD_US_MAX + scope.settle_us)
-        topic, subscriber, group, *times = scope.subscribed
+        route, subscriber, group, *times = scope.subscribed
         due = np.flatnonzero((times[0] < near[1]) & (times[-1] >= near[0]))
         away, cause, *spans = scope.outages
         hit = np.flatnonzero((spans[0] < end) & (spans[1] >= near[0]))
-        readers = topic[due], subscriber[due], group[due]
+        readers = route[due], subscriber[due], group[due]
+        untraced, *edges = scope.holes
+        holes = np.flatnonzero((scope.holes.begin < near[1]) & (scope.holes.end >= near[0]))
+        ran_untraced = (scope.holes.running_t < scope.holes.end)[holes]
         source, first_t, last_t = self._excluded
         facts = (
             *(begin, carried, int(np.unique(self._digest[mine]).sum()), int((self._shift[:, mine] * events).sum())),
             # In seconds, because each new fit of the clocks moves these times a little.
             int(mixed(*readers, *(t[due].clip(*near) // 1_000_000 for t in times)).sum()),
             int(mixed(away[hit], cause[hit], *(t[hit].clip(*near) // 1_000_000 for t in spans)).sum()),
+            int(mixed(untraced[holes], ran_untraced, *(t[holes].clip(*near) // 1_000_000 for t in edges)).sum()),
             np.unique(source[(first_t <= high) & (last_t >= low)]).tolist(),
             scope.window and np.clip(scope.window, *near).tolist(),
             (scope.settle_us, scope.message, scope.topics, scope.nodes, scope.peers, scope.shared_topics),

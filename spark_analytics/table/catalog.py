@@ -13,11 +13,12 @@ import pandas as pd
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.screen import T_END_US
-from dep2p.spark_analytics.kernels.due import NO_GROUP
+from dep2p.spark_analytics.kernels.due import NO_GROUP, last_covered
+from dep2p.spark_analytics.kernels.intervals import expanded
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, surveyed
 from dep2p.spark_analytics.metrics.readers import recording_nodes
-from dep2p.spark_analytics.metrics.runs import by_common_clock
+from dep2p.spark_analytics.metrics.runs import by_common_clock, columns_of
 from dep2p.spark_analytics.metrics.topics import realm_labels
 
 Rows = Sequence[tuple[int | float | str | None, ...]]
@@ -28,9 +29,10 @@ CLOCKS_DDL = (
     "end_run BIGINT, end_seq BIGINT"
 )
 RUNS_DDL = "node_id BIGINT, run BIGINT, last_t BIGINT"
-DUE_DDL = (
-    "topic_id BIGINT, realm_key BIGINT, node_id BIGINT, begin_t BIGINT, ready_t BIGINT, end_t BIGINT, group BIGINT"
-)
+ROUTES_DDL = "topic_ids STRING, realm_key BIGINT, id BIGINT, slot_us BIGINT"
+"""A name or pattern that has readers, and the keys of its topics, with commas between them."""
+DUE_DDL = "route_id BIGINT, slot BIGINT, node_id BIGINT, begin_t BIGINT, ready_t BIGINT, end_t BIGINT, group BIGINT"
+HOLES_DDL = "node BIGINT, begin BIGINT, running_t BIGINT, end BIGINT"
 _LAST = (1 << 63) - 1
 
 
@@ -45,7 +47,9 @@ class Catalog:
     nodes: Rows = ()
     clocks: Rows = ()
     runs: Rows = ()
+    routes: Rows = ()
     due: Rows = ()
+    holes: Rows = ()
     realms: dict[str, str] = field(default_factory=dict[str, str])
     recording: Sequence[int] = ()
     copied_files: Sequence[int] = ()
@@ -83,19 +87,39 @@ def catalog_of(
     )
     outages = tables["outages"].query("is_over")
     is_overnight = outages["begin"] // DAY_US < outages["end"] // DAY_US
+    routes = keyed.merge(tables["routes"], on="topic_id")
+    spans = tables["reader_spans"]
+    spans = _in_slots(spans[spans["route_id"].isin(routes["route_id"])], found.last_t, found.settle_us)
+    routes = routes.merge(spans[["route_id", "slot_us"]].drop_duplicates()).groupby(["realm_id", "route_id", "slot_us"])
     return Catalog(
         nodes=[(key, node, found.names.get(node, node)) for key, node in nodes],
         clocks=clocks,
         runs=_rows(tables["runs"], "node_id run last_t"),
-        due=_rows(keyed.merge(tables["due"], on="topic_id"), "name_id realm_id node_id begin ready end group"),
+        routes=[(",".join(map(str, topics)), *map(int, route)) for route, topics in routes["name_id"]],
+        due=_rows(spans, "route_id slot node_id begin ready end group"),
+        holes=_rows(tables["holes"], "node_id begin running_t end"),
         realms={row.realm: labels[row.realm_id] for row in tables["realms"].itertuples()},
         recording=recording_nodes(tables["runs"]),
         copied_files=survey.excluded,
         ahead_us=(int(ahead.min()), int(ahead.max())),
         span_us=(found.first_t, found.last_t),
-        has_groups=bool((tables["due"]["group"] != NO_GROUP).any()),
+        has_groups=bool((spans["group"] != NO_GROUP).any()),
         has_overnight_outage=bool((is_overnight & (outages["end"] - outages["begin"] > SPREAD_US_MAX)).any()),
     )
+
+
+def _in_slots(spans: pd.DataFrame, last_t: int, settle_us: int) -> pd.DataFrame:
+    """Repeat each span for the slots of time that it covers, so that a join tries only the spans near a publish.
+
+    A slot is as long as the mean span of its route, which at most triples the rows.
+    """
+    spans = spans.assign(last=last_covered(spans["end"], settle_us).clip(upper=last_t))
+    spans = spans[spans["begin"] <= spans["last"]].reset_index(drop=True)
+    mean_us = (spans["last"] - spans["begin"]).groupby(spans["route_id"]).transform("mean")
+    spans = spans.assign(slot_us=mean_us.astype("int64") + 1)
+    begin, last, slot_us = columns_of(spans, "begin last slot_us")
+    row, slot = expanded(begin // slot_us, last // slot_us + 1)
+    return spans.iloc[row].assign(slot=slot)
 
 
 def _rows(table: pd.DataFrame, columns: str) -> Rows:

@@ -12,15 +12,17 @@ from pyspark.sql import functions as F
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, NESTED
 from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, discards_of, is_due, is_forwarded
+from dep2p.spark_analytics.kernels.holds import FAILED_HOLDS, NEUTRAL_HOLDS
+from dep2p.spark_analytics.kernels.holes import TraceHoles, hides_arrival, hides_outcome
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS
-from dep2p.spark_analytics.table.catalog import DUE_DDL, RUNS_DDL
+from dep2p.spark_analytics.table.catalog import DUE_DDL, HOLES_DDL, ROUTES_DDL, RUNS_DDL
 from dep2p.spark_analytics.table.scan import TraceTable, date_at, is_kind
-from dep2p.traces.schema import RESTATED
+from dep2p.traces.schema import FORWARDED_BY, RESTATED
 
 _ID_LISTS: Final = ("iwant", "idontwant")
 """Silver has the keys of these ids; ``events`` has their count, like that of ``ihave``."""
-_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP, _REFUSED, _HELD = range(7)
+_PUBLISH, _OWN_DELIVERY, _RECEPTION, _DISCARD, _GIVEN_UP, _REFUSED, _HELD, _KEPT, _RELAYED = range(9)
 
 
 def events(table: TraceTable) -> DataFrame:
@@ -32,7 +34,8 @@ def events(table: TraceTable) -> DataFrame:
             fields.setdefault(name, []).append(F.array_size(column) if name in _ID_LISTS else column)
     del fields["announced"]
     realm = F.coalesce("realm", _unless_empty("of_app.namespace"))
-    return table.named(table.named(table.rows, "node"), "peer").select(
+    rows = _with_member(table, table.rows, "forwarded_by", _forwarder())
+    return table.named(table.named(rows, "node"), "peer").select(
         "date",
         _time("at", "time"),
         "kind",
@@ -46,21 +49,79 @@ def events(table: TraceTable) -> DataFrame:
         _time("t", "node_time"),
         *("run", "seq", "part"),
         F.col("source").alias("file"),
+        *("forwarded_by", "forwarded_by_name"),
     )
 
 
+def _forwarder() -> Column:
+    """The member that has passed a reliable message on to the node of an event."""
+    is_passed_on = is_kind("hold", "delivery") & F.col("reason").startswith(FORWARDED_BY)
+    return F.when(is_passed_on, F.col("reason").substr(F.lit(len(FORWARDED_BY) + 1), F.length("reason")))
+
+
+def _with_member(table: TraceTable, rows: DataFrame, role: str, peer: Column) -> DataFrame:
+    """Add a peer id as the column ``role``, and its name as ``<role>_name``."""
+    return table.named(rows.withColumns({role: peer, f"{role}_id": F.xxhash64(peer)}), role)
+
+
 def deliveries(table: TraceTable) -> DataFrame:
-    """One row for each published message and each node that was due to get it, or got it."""
+    """One row for each published message and each node that was due to get it, got it, or may get or have got it."""
+    rows, message = _message_events(table)
+    each, origin = _by_reader(_with_readers(table, rows)), F.col("origin")
+    is_published, is_traced = origin.role <= _OWN_DELIVERY, F.col("at").isNotNull()
+    each = each.withColumn("is_served", _is_served_elsewhere(message) if table.catalog.has_groups else F.lit(False))
+    each = _with_holes(table, each.where(~is_published | (F.col("node_id") != origin.node_id)))
+
+    inferred, given_up = F.col("inferred"), F.col("was_given_up") & is_published
+    arrived = is_traced | inferred
+    expected = F.col("ready_t").isNotNull() & is_due(F.col("ready_t"), origin.at, F.col("refused"), arrived)
+    is_held = (F.col("open_holds") > 0) | (F.col("is_held_for_all") & expected)
+    waiting = is_held & ~arrived & ~given_up
+    unknown = expected & F.col("is_hidden") & ~(arrived | waiting | F.col("is_served"))
+    each = each.withColumns({"waiting": waiting, "unknown": unknown})
+    is_open = F.col("waiting") | F.col("unknown")
+    each, due = each.withColumn("due", (expected & ~is_open) | given_up), F.col("due")
+
+    forwarded = is_forwarded(is_published, due, F.col("node_id").isin(0, *table.catalog.recording))
+    each = each.where(due | is_traced | is_open).withColumn("publisher_id", F.when(is_published, origin.node_id))
+    each = _with_member(table, each, "from_peer", F.when(is_traced, F.col("sender")))
+    return table.named(table.named(each, "publisher"), "node").select(
+        "date",
+        _time("origin.at", "publish_time"),
+        table.realm_name(origin.realm).alias("realm"),
+        "topic",
+        _hex(origin.msg).alias("message_id"),
+        *("publisher", "publisher_name", "node", "node_name", "due"),
+        (arrived | (due & F.col("is_served"))).alias("delivered"),
+        (is_traced & F.col("was_discarded")).alias("dropped"),
+        _time("at", "delivery_time"),
+        F.when(is_published & ~forwarded, (F.col("at") - origin.at) / 1000).alias("latency_ms"),
+        *("from_peer", "times_delivered"),
+        F.col("msg_id").alias("message_key"),
+        *("from_peer_name", "inferred", "waiting", "unknown"),
+    )
+
+
+def _message_events(table: TraceTable) -> tuple[DataFrame, WindowSpec]:
+    """Return each ``event`` of a message with the message's ``origin``, and the window over one message."""
     is_discard = is_kind("discard")
     fates = discards_of(F.col("reason").eqNullSafe, F.col("peer_id").isNotNull())
     is_dropped, is_given_up, is_refused = (is_discard & each for each in fates)
-    is_held, has_groups = is_kind("hold") & F.col("peer_id").isNotNull(), table.catalog.has_groups
-    rows = table.of_kinds("publish", "deliver", "discard", *["hold"] * has_groups)
-    rows = rows.where(is_kind("publish", "deliver") | is_dropped | is_given_up | is_held)
+    is_held, state = is_kind("hold") & F.col("peer_id").isNotNull(), F.col("state")
+    rows = table.of_kinds("publish", "deliver", "discard", "hold").where(~is_discard | is_dropped | is_given_up)
+    rows = rows.withColumns(
+        {
+            "writer_id": F.col("node_id"),
+            "sender": F.coalesce(_forwarder(), "peer"),
+            "state": F.when(is_kind("hold"), F.col("of_app.state")),
+        }
+    )
     rows = rows.withColumn("node_id", F.when(is_given_up | is_held, F.col("peer_id")).otherwise(F.col("node_id")))
     role = (
         F.when(is_kind("publish"), _PUBLISH)
+        .when(state == "relayed", _RELAYED)
         .when(is_held, _HELD)
+        .when(is_kind("hold"), _KEPT)
         .when(is_given_up, _GIVEN_UP)
         .when(is_refused, _REFUSED)
         .when(is_dropped, _DISCARD)
@@ -70,30 +131,55 @@ def deliveries(table: TraceTable) -> DataFrame:
     realm_key = F.coalesce("realm_id", F.lit(0)).alias("realm_key")
     # The smallest of these is the message's origin: its publish, or else its first traced event.
     event = F.struct(role.alias("role"), "at", "node_id", "date", "topic_id", realm_key, "realm", "msg")
-    rows, is_by_date = _by_publish_date(table, rows.select("date", "topic", "msg_id", "peer", event.alias("event")))
+    rows = rows.select("date", "topic", "msg_id", "writer_id", "sender", "state", event.alias("event"))
+    rows, is_by_date = _by_publish_date(table, rows)
     message = ["topic", "msg_id", *["date"] * is_by_date]
     own, origin, whole = F.col("event"), F.col("origin"), Window.partitionBy(*message)
-    rows = rows.withColumns({"origin": F.min(own).over(whole), "refused": F.max(own.role == _REFUSED).over(whole)})
-    rows = rows.where(F.col("date") == origin.date) if is_by_date else rows.withColumn("date", origin.date)
-    is_published = origin.role <= _OWN_DELIVERY
-    is_publisher = is_published & (own.node_id == origin.node_id)
+    rows = rows.withColumns(
+        {
+            "origin": F.min(own).over(whole),
+            "refused": F.max(own.role == _REFUSED).over(whole),
+            "is_kept": F.max(own.role.isin(_HELD, _KEPT)).over(whole),
+        }
+    )
+    # As in `map_holds`, 1 begins a hold and -1 ends it. Only those of the publisher make a message wait.
+    is_own_hold = (origin.role <= _OWN_DELIVERY) & (F.col("writer_id") == origin.node_id) & ~state.isin(*NEUTRAL_HOLDS)
+    rows = rows.withColumn("held", F.when(is_own_hold, F.when(state == "held", 1).otherwise(-1)).otherwise(0))
+    held_for_all = F.sum(F.when(own.role == _KEPT, F.col("held")).otherwise(0)).over(whole)
+    rows = rows.withColumn("is_held_for_all", held_for_all > 0)
+    return rows.where(F.col("date") == origin.date) if is_by_date else rows.withColumn("date", origin.date), whole
 
-    # The row of the publish becomes one row for each subscription. So the files are read once, with one shuffle.
+
+def _with_readers(table: TraceTable, rows: DataFrame) -> DataFrame:
+    """Turn the row of each publish into one row for each subscription. So the files are read once, with one shuffle."""
+    own, origin = F.col("event"), F.col("origin")
+    is_publisher = (origin.role <= _OWN_DELIVERY) & (own.node_id == origin.node_id)
+    routes = table.small(table.catalog.routes, ROUTES_DDL, "route_")
+    routes = routes.withColumn("route_topic_id", F.explode(F.split("route_topic_ids", ",").cast("array<bigint>")))
+    is_routed = (origin.topic_id == F.col("route_topic_id")) & (origin.realm_key == F.col("route_realm_key"))
+    rows = rows.join(routes.drop("route_topic_ids"), (own.role == origin.role) & is_publisher & is_routed, "left")
     is_subscribed = (
-        (own.role == origin.role)
-        & is_publisher
-        & (origin.topic_id == F.col("due_topic_id"))
-        & (origin.realm_key == F.col("due_realm_key"))
+        (F.col("route_id") == F.col("due_route_id"))
+        & (F.expr("origin.at DIV route_slot_us") == F.col("due_slot"))
         & covers(F.col("due_begin_t"), F.col("due_end_t"), origin.at, table.settle_us)
     )
     rows = rows.join(table.small(table.catalog.due, DUE_DDL, "due_"), is_subscribed, "left")
-    rows = rows.where(F.col("due_node_id").isNotNull() | ~is_publisher | (own.role > _RECEPTION))
+    return rows.where(F.col("due_node_id").isNotNull() | ~is_publisher | (own.role > _RECEPTION))
+
+
+def _by_reader(rows: DataFrame) -> DataFrame:
+    """Sum up the events and subscriptions of each message at each node."""
+    own, origin, state = F.col("event"), F.col("origin"), F.col("state")
     received_at = F.when(own.role == _RECEPTION, own.at)
-    each = rows.groupBy(
-        "date", "topic", "msg_id", "origin", "refused", F.coalesce("due_node_id", own.node_id).alias("node_id")
-    ).agg(
+    # The delivery of a reliable publish names its author. A relay names the neighbour, so it wins a tie.
+    arrival_order = F.when(own.role == _RELAYED, 2 * own.at).otherwise(2 * received_at + 1)
+    message = ("date", "topic", "msg_id", "origin", "refused", "is_kept", "is_held_for_all")
+    return rows.groupBy(*message, F.coalesce("due_node_id", own.node_id).alias("node_id")).agg(
         F.min(received_at).alias("at"),
-        F.min_by("peer", received_at).alias("from_peer"),
+        F.min_by("sender", arrival_order).alias("sender"),
+        F.sum("held").alias("open_holds"),
+        F.min(F.when((own.role == _HELD) & (state == "acknowledged"), own.at)).alias("acknowledged_t"),
+        (F.count_if((own.role == _HELD) & state.isin(*FAILED_HOLDS)) > 0).alias("has_failed_hold"),
         F.count(received_at).alias("times_delivered"),
         F.max(own.role == _DISCARD).alias("was_discarded"),
         F.max(own.role == _GIVEN_UP).alias("was_given_up"),
@@ -102,27 +188,24 @@ def deliveries(table: TraceTable) -> DataFrame:
         F.collect_set("due_group").alias("groups"),
         F.collect_set(F.when(F.col("due_ready_t") <= origin.at, F.col("due_group"))).alias("ready_groups"),
     )
-    each = each.withColumn("is_served", _is_served_elsewhere(whole) if has_groups else F.lit(False))
-    each = each.where(~is_published | (F.col("node_id") != origin.node_id))
-    delivered = F.col("at").isNotNull()
-    due = F.col("ready_t").isNotNull() & is_due(F.col("ready_t"), origin.at, F.col("refused"), delivered)
-    due |= F.col("was_given_up") & is_published
-    forwarded = is_forwarded(is_published, due, F.col("node_id").isin(0, *table.catalog.recording))
-    each = each.where(due | delivered).withColumn("publisher_id", F.when(is_published, origin.node_id))
-    return table.named(table.named(each, "publisher"), "node").select(
-        "date",
-        _time("origin.at", "publish_time"),
-        table.realm_name(origin.realm).alias("realm"),
-        "topic",
-        _hex(origin.msg).alias("message_id"),
-        *("publisher", "publisher_name", "node", "node_name"),
-        due.alias("due"),
-        (delivered | F.col("is_served")).alias("delivered"),
-        (delivered & F.col("was_discarded")).alias("dropped"),
-        _time("at", "delivery_time"),
-        F.when(is_published & ~forwarded, (F.col("at") - origin.at) / 1000).alias("latency_ms"),
-        *("from_peer", "times_delivered"),
-        F.col("msg_id").alias("message_key"),
+
+
+def _with_holes(table: TraceTable, each: DataFrame) -> DataFrame:
+    """Add ``inferred`` by `hides_arrival` and ``is_hidden`` by `hides_outcome`, where no trace shows the outcome."""
+    holes = table.small(table.catalog.holes, HOLES_DDL).groupBy(F.col("node").alias("node_id"))
+    holes = holes.agg(F.collect_list(F.struct(*TraceHoles._fields)).alias("holes"))
+    is_known = F.col("at").isNotNull() | F.col("was_discarded") | F.col("was_given_up") | F.col("has_failed_hold")
+
+    def in_some_hole(rule: Callable[[TraceHoles], Column]) -> Column:
+        found = F.exists("holes", lambda hole: rule(TraceHoles(*(hole[name] for name in TraceHoles._fields))))
+        return ~is_known & F.coalesce(found, F.lit(False))
+
+    t0 = F.col("origin.at")
+    return each.join(F.broadcast(holes), "node_id", "left").withColumns(
+        {
+            "inferred": in_some_hole(lambda hole: hides_arrival(hole, t0, F.col("acknowledged_t"))),
+            "is_hidden": in_some_hole(lambda hole: hides_outcome(hole, t0, F.col("is_kept"), table.settle_us)),
+        }
     )
 
 

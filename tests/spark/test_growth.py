@@ -1,22 +1,28 @@
 """Neither an attacker nor a long past makes a report grow without a bound."""
 
 import shutil
+import tracemalloc
 from collections import Counter
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import numpy as np
 import pandas as pd
 import pytest
 
+from bench.spark.topic_memory import PATTERN, write_trace
 from dep2p.spark_analytics import job
 from dep2p.spark_analytics.__main__ import main
+from dep2p.spark_analytics.api import analyze
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.job import ReportOptions, report_of
 from dep2p.spark_analytics.kernels import scope
+from dep2p.spark_analytics.kernels.intervals import overlapping
 from dep2p.spark_analytics.kernels.stages import SilverSplit
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, RunningSurvey, analyse
 from dep2p.spark_analytics.metrics.selection import TraceSelection
+from dep2p.spark_analytics.table.catalog import catalog_of
 from dep2p.traces import schema
 from tests.spark.app_trace import START_US, write_node
 
@@ -46,6 +52,46 @@ def test_invented_peers_and_topics_fill_no_table_beyond_the_bound(engine: Any, t
     assert {*whole.tables["runs"]["node"]} == {*"abc"} and not len(whole.tables["suspects"])
     for name, table in whole.tables.items():
         pd.testing.assert_frame_equal(table, split.tables[name], obj=name)
+
+
+def _with_peak_bytes(place: Path) -> tuple[Any, int]:
+    LocalEngine().compact([str(place / "traces")], str(place / "silver"))
+    tracemalloc.start()
+    try:
+        found = analyse(LocalEngine(), str(place / "silver"), AnalysisOptions(groups=[PATTERN], points=1))
+        return found, tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def test_memory_does_not_follow_topics_times_subscriptions(tmp_path: Path) -> None:
+    write_trace(tmp_path / "traces", 2_000, 2_000, 500)
+    found, peak_bytes = _with_peak_bytes(tmp_path)
+    assert peak_bytes < 20e6 and found.tables["topic_sums"]["reached"].sum() == 2_000 and not found.is_due_by_topic
+    assert len(catalog_of(LocalEngine(), [str(tmp_path / "silver")], AnalysisOptions()).due) <= 3_000
+
+
+def test_memory_does_not_follow_meshes_times_reconnections(tmp_path: Path) -> None:
+    events: list[schema.TraceEvent] = []
+    for number in range(700):
+        t = START_US + 10 * number
+        events += [schema.GraftEvent(1, "a", 0, t, "b", f"t{number}"), schema.RemovePeerEvent(1, "a", 0, t + 5, "b")]
+    write_node(tmp_path / "traces", "a", events)
+    found, peak_bytes = _with_peak_bytes(tmp_path)
+    assert peak_bytes < 20e6 and found.tables["mesh_sessions"].eval("end - begin").tolist() == [5] * 700
+
+
+def test_the_table_due_of_a_small_trace_has_each_topic_of_a_pattern(tmp_path: Path) -> None:
+    write_trace(tmp_path, 2, 2, 1)
+    assert set(analyze(tmp_path).tables["due"]["topic"]) == {PATTERN, "sensors.device0", "sensors.device1"}
+
+
+def test_a_join_of_intervals_finds_each_overlap_once() -> None:
+    key, begin, length = np.random.default_rng(1).integers(-4, 5, (3, 2, 80))
+    end = begin + abs(length)
+    wanted = (key[0, :, None] == key[1]) & (begin[0, :, None] <= end[1]) & (end[0, :, None] >= begin[1])
+    found = overlapping(*zip(key, begin, end, strict=True))
+    assert sorted(np.transpose(found).tolist()) == np.argwhere(wanted).tolist()
 
 
 def _write_hour(place: Path, hour: int) -> str:

@@ -115,6 +115,8 @@ def why(
         run.print(printable(f"{(step.at_us - story.at_us) / 1000:>10,.1f} ms  {named(step.node)}  {step.text}"))
     for wait in story.waiting:
         run.print(printable(f"{'waiting':>13}  {named(wait.node)}  {wait.reason}: {wait.text}"))
+    for reader in story.untraced:
+        run.print(printable(f"{reader.reason:>13}  {named(reader.node)}  {reader.text}"))
     for loss in story.lost:
         run.print(
             f"{run.paint('lost'.rjust(13), 'red')}  " + printable(f"{named(loss.node)}  {loss.reason}: {loss.text}")
