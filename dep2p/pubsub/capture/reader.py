@@ -312,7 +312,7 @@ class Reader:
         warning = self.subscription.start_warning = (
             f"the durable name {self._name!r} starts over on {self._topic!r}, because a position belongs to one "
             f"filter, and the name has so far read {others}. Messages that it has handled there can come again: "
-            "`dep2p queue durable reset` skips them, and `dep2p queue durable rm` deletes an unused position"
+            "`dep2p queue durable reset --to TIME` skips them, and `dep2p queue durable rm` deletes an unused position"
         )
         _logger.log(logging.INFO if PROGRAM.get() else logging.WARNING, "%s", warning)  # a client logs it itself
 
