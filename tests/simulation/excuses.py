@@ -421,12 +421,17 @@ class Excuses:
         return is_rejected or self.is_void(message, group) or bool(self.causes_of_loss(message, group))
 
     def may_be_repaired(self, message, group):
-        """Whether one copy may have lost the message, and fetched it from another later."""
+        """Whether one copy may have lost the message, or not have existed yet, and fetched it from another later.
+
+        A new copy cannot tell whether the other is cut off or dead, so it stores new messages without waiting for it.
+        """
+        replaced = self._during(self._tried[message].at_s, kinds=["replace"])
+        is_new_copy = group[0].kind == "capture" and any(each.step.machine == group[0].machine for each in replaced)
         is_plain = self._actors[message[0]].kind == "mqtt0"
         restored = self._during(self._tried[message].at_s, kinds=ROLLBACKS)
         is_restored = any(each.step.machine in self._captures(group[0]) for each in restored)
         return len(self._captures(group[0])) > 1 and bool(
-            is_plain or self.causes_of_loss(message, group) or is_restored
+            is_plain or self.causes_of_loss(message, group) or is_restored or is_new_copy
         )
 
     def _crashed_while_full(self, sites, first, second):
