@@ -1,1 +1,1 @@
-"""What all parts of delivery stand on: commits, clocks, signatures, and waiting for room."""
+"""Building blocks of reliable delivery: batched commits, message ages, batch signatures and backpressure."""

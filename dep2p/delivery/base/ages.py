@@ -1,4 +1,4 @@
-"""Stamps the messages that go to disk, and tells their ages when they come back. See `AgeClock` for the rules."""
+"""Timestamps stored messages so that their ages survive restarts and clock changes. `AgeClock` has the rules."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -19,7 +19,10 @@ _STORE_S: Final = 60.0
 
 
 class MessageAges:
-    """``on_downtime`` is told by how much the messages of earlier runs have turned out to be older."""
+    """Runs an `AgeClock` on the machine's clocks, and stores its state.
+
+    If the node turns out to have been off for longer than assumed, ``on_downtime`` is called with the extra seconds.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,7 @@ class MessageAges:
         return self._clock.time_s(trio.current_time() + self._asleep_s)
 
     def stamp_us(self, created_s: float) -> int:
-        """Return the stamp for a time on trio's clock."""
+        """Convert a time on trio's clock to the timestamp that is stored with a message."""
         if created_s > self._looked_s + _LOOK_S:
             self._looked_s = created_s
             self.review()
@@ -60,14 +63,17 @@ class MessageAges:
         return self._clock.age_s(stamp_us / 1e6, now + self._asleep_s)
 
     def review(self, members_offset_s: float | None = None) -> None:
-        """Notice sleep and a clock that was set. ``members_offset_s``: how far the members' clocks are ahead."""
+        """Detect that the machine was suspended or that its clock was set.
+
+        ``members_offset_s`` is how far the other members' clocks are ahead of this one.
+        """
         self._asleep_s = asleep_s()
         is_news = members_offset_s is not None and self.is_clock_behind
         if is_news or self._clock.is_stepped(trio.current_time() + self._asleep_s, time.time()):
             self.store(members_offset_s)
 
     def store(self, members_offset_s: float | None = None) -> None:
-        """Give the state of the clock to the next commit."""
+        """Update the `AgeClock`, and store its state with the next commit."""
         self._stored_s, self._asleep_s, unix_s = trio.current_time(), asleep_s(), time.time()
         members_unix_s = None if members_offset_s is None else unix_s + members_offset_s
         off_s = self._clock.observe(self._stored_s + self._asleep_s, unix_s, members_unix_s)

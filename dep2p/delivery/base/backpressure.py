@@ -1,4 +1,4 @@
-"""The messages that wait for room in the log: one line for each full lane, so they hold up no other."""
+"""Makes senders wait while the outbox is full. Each full lane has its own waiting line, so it blocks no other."""
 
 from collections import deque
 from collections.abc import Callable, Hashable
@@ -12,8 +12,10 @@ from dep2p.base.concurrency.wait_queue import Sleeper, suspend
 _NEVER: Final = float("inf")
 
 Attempt = Callable[[Hashable | None], Hashable | None]
-"""Appends a message and returns None, or returns the lane that it must wait for. It gets the lane in whose line it is
-first, and must not raise."""
+"""Tries to append a message. Returns None when the attempt is over, or else the full lane to wait for.
+
+The argument is the lane whose waiting line the message heads, or None on the first try. It must not raise.
+"""
 
 
 class _Waiter(Struct, eq=False):
@@ -23,7 +25,7 @@ class _Waiter(Struct, eq=False):
 
 
 class LogAdmission:
-    """Appends waiting messages while their tasks sleep, because tasks would wake in any order."""
+    """Appends waiting messages in FIFO order on behalf of their tasks, which trio would wake in any order."""
 
     def __init__(self) -> None:
         self.lines: dict[Hashable, deque[_Waiter]] = {}
@@ -42,7 +44,7 @@ class LogAdmission:
             raise
 
     async def sleep(self, lane: Hashable, attempt: Attempt, sleeper: Sleeper) -> None:
-        """Do `wait` in a line that exists, and sleep on until the message's commit wakes ``sleeper``."""
+        """Join a lane's existing waiting line, and return only when the message's commit wakes ``sleeper``."""
         self.lines[lane].append(waiter := _Waiter(attempt, None, lane))
         try:
             await sleeper.wait()
@@ -59,7 +61,7 @@ class LogAdmission:
             del self.lines[waiter.lane]
 
     def admit(self) -> None:
-        """Let the waiting messages try again. Call it after messages have ended, or a reader has come or gone."""
+        """Retry the waiting messages. Call it after messages have left the outbox, or a reader has come or gone."""
         self._admit_at = _NEVER
         if not self.lines or self._is_admitting:
             return
@@ -83,5 +85,4 @@ class LogAdmission:
         return self._admit_at if self._admit_at < _NEVER else None
 
     def on_deadline(self, now: float) -> None:
-        """Do `admit`."""
         self.admit()

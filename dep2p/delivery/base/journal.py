@@ -1,5 +1,8 @@
-"""The stored state of reliable delivery: accepted messages, those that have ended, and the handled numbers of each
-sender."""
+"""Batches the writes of reliable delivery into shared commits, so that many messages cost one disk sync.
+
+It stores pending and lost messages, receive windows (which messages of each sender were handled), and notes, which are
+small key-value entries for all other state.
+"""
 
 import logging
 import math
@@ -32,11 +35,11 @@ logger: logging.Logger = RenamedLogger("dep2p.delivery", formerly="dep2p.io")
 
 STORE_RETRY_S: Final = 1.0
 _LAZY_S: Final = 0.25
-"""How long a change that a crash may undo waits to share another commit."""
+"""How long a non-urgent change, which is safe to lose in a crash, waits to share a commit with others."""
 
 
 class Addition(Protocol):
-    """A message on its way to the disk."""
+    """A new message that waits for its commit, with callbacks for the outcome."""
 
     @property
     def rows(self) -> Sequence[OutboxRow]:
@@ -45,12 +48,12 @@ class Addition(Protocol):
 
     @property
     def notes(self) -> Mapping[tuple[str, str], bytes]:
-        """Notes that are stored if and only if the message is."""
+        """Key-value entries that are committed atomically with the message."""
         ...
 
     @property
     def refusals(self) -> Sequence[Exception] | None:
-        """Shared by messages that must not overtake each other. Once one is refused, the unwritten ones are too."""
+        """A list of errors shared by messages that must stay in order. Once it has one, the unwritten messages fail."""
         ...
 
     @property
@@ -59,17 +62,17 @@ class Addition(Protocol):
         ...
 
     def windows(self) -> Mapping[tuple[str, str], SendWindowRow]:
-        """Return the present numbering of its lanes."""
+        """Return the current epoch and next number of the message's lanes, which are stored with it."""
         ...
 
     def accept(self) -> None:
-        """Act on the commit. Messages are accepted in the order in which they were added."""
+        """Called when the commit has succeeded, in the order in which the messages were added."""
 
     def refuse(self, error: Exception) -> None:
-        """Act on a commit that failed."""
+        """Called when the commit has failed."""
 
     def doubt(self, error: Exception) -> None:
-        """Act on a commit that has missed its deadline. `accept` or `refuse` follows."""
+        """Called when the commit has timed out with an unknown outcome. `accept` or `refuse` follows."""
 
 
 class _PendingCommit:
@@ -86,7 +89,7 @@ class _PendingCommit:
 
 
 class _Changes:
-    """The pending changes, and those that are being written: the owner of the batches of a `GroupCommit`."""
+    """Collects changes into batches for a `GroupCommit`, and reports each batch's outcome to those that wait."""
 
     def __init__(self) -> None:
         self.pending = _PendingCommit()
@@ -184,8 +187,10 @@ class _Changes:
 
 class _JournalCommit(GroupCommit[DeliveryBatch]):
     async def _rest(self) -> None:
-        """An acknowledgement wakes this task and the senders that wait for room, in any order. Let the senders run
-        first, so that their messages share the commit that removes the acknowledged ones.
+        """Yield once more between commits, so that blocked senders run first.
+
+        An acknowledgement wakes this task and the senders in any order. If the senders run first, their new messages
+        share the commit that removes the acknowledged ones.
         """
         await super()._rest()
         await trio.lowlevel.checkpoint()
@@ -252,7 +257,7 @@ class Journal:
         return pending.batch
 
     def before_commit(self, prepare: Callable[[], None]) -> None:
-        """Ask for a commit soon, and have a function add its changes when that begins."""
+        """Schedule a non-urgent commit, and call ``prepare`` to add its changes just before that commit begins."""
         if self.is_durable and prepare not in self._changes.preparations:
             self._changes.preparations[prepare] = None
             self._changed(is_lazy=True)
@@ -265,8 +270,10 @@ class Journal:
     def remove(
         self, realm: str, lane: str, number: int, removed: Callable[[], None], *, lost: LostMessage | None = None
     ) -> None:
-        """Remove a message that has failed; ``removed`` is called when that is on disk. Before that a crash may bring
-        it back. In the same step ``lost`` is kept among the lost messages."""
+        """Delete a failed message, and call ``removed`` after the commit. Until then a crash may bring it back.
+
+        The same commit adds ``lost`` to the list of lost messages.
+        """
         batch = self._changed()
         batch.removed.append((realm, lane, number))
         if lost is not None:
@@ -274,7 +281,7 @@ class Journal:
         self._changes.pending.removed.append(removed)
 
     def clear(self, realm: str, lane: str, low: int, high: int, removed: Callable[[], None]) -> None:
-        """Do `remove` for all messages from ``low`` to ``high``."""
+        """Delete a lane's messages from ``low`` to ``high``, and call ``removed`` after the commit."""
         self._changed().cleared.append((realm, lane, low, high))
         self._changes.pending.removed.append(removed)
 
@@ -287,13 +294,13 @@ class Journal:
         self._changed().lost.append((realm, message))
 
     def clear_lost(self, realm: str, peer: str) -> None:
-        """Keep none of a receiver's lost messages."""
+        """Delete all stored lost messages for one receiver."""
         batch = self._changed()
         batch.lost = [(its_realm, each) for its_realm, each in batch.lost if (its_realm, each.peer) != (realm, peer)]
         batch.forgotten_peers.append((realm, peer))
 
     def forget_lost(self, realm: str, messages: Iterable[LostMessage]) -> None:
-        """Keep these lost messages no more."""
+        """Delete these messages from the stored list of lost messages."""
         if self.is_durable and (keys := [(realm, message.peer, message.number) for message in messages]):
             self._changed().forgotten += keys
 
@@ -303,7 +310,7 @@ class Journal:
             self._changed(is_lazy=True).notes[realm, key] = value
 
     def note_all(self, realm: str, values: Mapping[str, bytes]) -> None:
-        """Do `note` for several values."""
+        """Store several small values with a non-urgent commit."""
         if self.is_durable:
             self._changed(is_lazy=True).notes.update({(realm, key): value for key, value in values.items()})
 

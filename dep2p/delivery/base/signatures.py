@@ -1,4 +1,4 @@
-"""One signature for the records of a frame. It is a batch signature of pub/sub, so captures can keep and serve it."""
+"""Signs all messages of a frame with one signature, in pub/sub's batch format, which captures can store and serve."""
 
 from collections.abc import Callable, Sequence
 from hashlib import sha256
@@ -10,7 +10,10 @@ from dep2p.protocols.delivery.records import TopicRecord
 
 
 class SignedRecords:
-    """Builds the tree only when it is needed: the connection proves the author to all readers but captures."""
+    """A batch of messages under one signature.
+
+    The Merkle tree is built on demand: only captures need it, since the connection proves the author to other readers.
+    """
 
     def __init__(self, author: bytes, records: Sequence[TopicRecord], signature: bytes = b"") -> None:
         self.author = author
