@@ -1,1 +1,1 @@
-"""All that this node has accepted, until each reader has it or its loss is reported. Users know it as the outbox."""
+"""The log, which users know as the outbox: keeps each message until its readers have it or its loss is reported."""

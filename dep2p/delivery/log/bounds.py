@@ -1,4 +1,4 @@
-"""How much of the log each kind of reader may use, and what a new message does when one has had its share.
+"""Limits how much of the log each kind of reader may fill, and decides whether a new message waits or skips it.
 
 The shares rise with what is at stake: spare copies stop first, then absent subscribers, then absent captures. The last
 part is only for readers that are present, so no absent reader can stop those.
@@ -23,20 +23,20 @@ from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.types import PeerId
 
 _SPARE_UNTIL: Final = 1 / 4
-"""Up to this part of its size, the log also keeps messages for leaves and for slow subscriptions."""
+"""Below this fill level, the log also keeps optional data, such as messages for leaves and slow subscriptions."""
 _SKIPPED_FROM: Final = 1 / 2
-"""From this part of the log's size on, absent readers lose new messages if the publisher can do without them."""
+"""Above this fill level, new messages skip the absent readers that the publish does not require."""
 _EVICTED_FROM: Final = 3 / 4
 _ABSENT_UNTIL: Final = 7 / 8
-"""The rest is kept for readers that are present."""
+"""Above this fill level, the remaining space is reserved for readers that are present."""
 _RECHECK_S: Final = 0.25
-"""Space on disk comes free with a later commit, which may be that of another realm."""
+"""How often a waiting message checks for disk space, which any later commit may free, even another realm's."""
 _LAGGING_BYTES: Final = 8 << 20
-"""A lane with a larger backlog takes no expendable message."""
+"""A lane with a larger backlog drops new best-effort messages (`LogEntry.is_expendable`)."""
 
 
 class LogBounds:
-    """It only decides, and changes no message."""
+    """Decides whether the log has room for a message. It changes no message."""
 
     def __init__(self, context: DeliveryContext, is_connected: Callable[[PeerId], bool]) -> None:
         limits, usual = context.limits, Limits()
@@ -51,7 +51,7 @@ class LogBounds:
         self._limits_all_bytes = limits.delivery_queue_bytes_max != usual.delivery_queue_bytes_max
         self.message_bytes_max: int = min(limits.delivery_queue_bytes_max, self._bytes_max)
         self.unchecked_bytes: float = self._bytes_max * _SKIPPED_FROM
-        """While the log is smaller, only the limits of a lane apply to a direct message."""
+        """While the log is smaller than this, a direct message is checked only against the limits of its lane."""
 
     @property
     def _used_bytes(self) -> int:
@@ -63,12 +63,12 @@ class LogBounds:
 
     @property
     def has_spare_room(self) -> bool:
-        """Whether the log is far from the bounds of this node's own messages."""
+        """Whether the log is empty enough to keep optional data, such as spare copies and other authors' parcels."""
         return self._used_bytes < self._capacity_bytes * _SPARE_UNTIL
 
     @property
     def is_short_of_space(self) -> bool:
-        """Whether the log is so near its limit, or the end of its disk, that dispensable messages must go."""
+        """Whether the log or its disk is so full that the backlogs of low-priority readers must be evicted."""
         return self._used_bytes > self._capacity_bytes * _EVICTED_FROM
 
     def has_ample_room(self, entry: LogEntry, lanes: Sequence[PeerSender]) -> bool:
@@ -87,7 +87,7 @@ class LogBounds:
         return True
 
     def admit(self, entry: LogEntry, lane: PeerSender, *, is_in_line: bool) -> Literal["take", "skip", "wait"]:
-        """Decide what a new message does about one of its lanes."""
+        """Decide whether a new message enters a lane, skips that lane's reader, or waits for room."""
         admission, used = self._context.admission, self._used_bytes + entry.size_bytes
         part = used / self._bytes_max
         pressure = used / self._capacity_bytes  # of the limit, or of the disk if that ends sooner
@@ -115,7 +115,7 @@ class LogBounds:
         return "take"
 
     def _has_had_its_share(self, lane: PeerSender, pressure: float) -> bool:
-        """Whether a reader for which nobody waits loses a new message. Until then its backlog may grow."""
+        """Whether a reader that exerts no backpressure has used up its share of the log, and so loses new messages."""
         if lane.lane == PRECAUTION_LANE:
             return pressure > _SPARE_UNTIL
         if pressure > 1:
@@ -124,7 +124,11 @@ class LogBounds:
         return pressure > _SKIPPED_FROM and is_behind
 
     def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
-        """An empty lane of a connected member always takes a message, so a full log only slows those that read."""
+        """Whether a lane may use the space that is reserved for present readers.
+
+        An empty lane of a connected member always takes a message, so a full log slows active readers but never stops
+        them.
+        """
         if lane.backlog:
             return part <= 1 and lane.receiver.is_present(name)
         return part <= 1 or self._is_connected(lane.peer)
@@ -136,7 +140,7 @@ class LogBounds:
         return core.next_number > NUMBER_MAX or (not self._is_durable and core.is_full)
 
     def is_full(self, lane: PeerSender, name: str, size_bytes: int, ttl_s: float) -> bool:
-        """Whether a lane is at its own limits for such a message."""
+        """Whether a message of this name, size and time to live would exceed the per-lane limits."""
         if self._is_out_of_numbers(lane):
             return True
         if not is_of_author(lane.lane) and self._is_durable:  # these limits are for what this node sends

@@ -10,11 +10,11 @@ from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import MAIN_LANE, has_link, is_of_author
 
 _ANSWER_S: Final = 5.0
-"""How long the caller waits to hear of a recall. The recall itself goes on."""
+"""How long the caller waits for holders to confirm that they deleted their copies. The recall outlives this timeout."""
 
 
 class OutboxDrop(Struct):
-    """The result of one request."""
+    """One request to drop messages: counts them, and remembers which may already have been sent."""
 
     log: MessageLog
     count: int = 0

@@ -1,4 +1,4 @@
-"""A message on its way into the log, for all its readers at once."""
+"""Describes a new message to the log, so that it is appended for all its readers in one commit or for none."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -13,30 +13,31 @@ from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 
 
 class LogEntry(ABC):
-    """A subclass says who reads the message. The log fills in the rest, and the journal sees it as an `Addition`."""
+    """A message to append. A subclass chooses its lanes, and the journal commits it as an `Addition`."""
 
     name: str
     items: int = 1
-    """Its messages, which all go to the same lanes. `MessageLog.append` admits only an entry of one."""
+    """The number of messages in the entry, which all go to the same lanes. `MessageLog.append` requires 1."""
     size_bytes: int
     ttl_s: float
     is_long_lived: bool = False
-    """Whether the limits treat it so, whatever its time to live."""
+    """Whether the message is exempt from the default per-lane limits, as if it had a long time to live."""
     is_from_client: bool = False
-    """An MQTT client would only time out, so its message is refused where a program waits for an absent reader."""
+    """Whether an MQTT client published it. A client would time out, so an absent reader's full lane refuses it."""
     is_expendable: bool = False
-    """Whether nobody was told that it is kept. It is in the log only for the order, and on disk only in a backlog."""
+    """Whether the message is best-effort. It is in the log only for ordering, and reaches the disk only in a
+    backlog."""
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
     may_spend: bool = False
     refusals: list[Exception] | None = None
     """See `Addition`."""
     receipts: Sequence[Receipt] = ()
-    """For each message in turn, one for each lane, also for those that were skipped."""
+    """One receipt for each message and lane, ordered by message. Skipped lanes have one too."""
     kept: Sequence[tuple[PeerSender, Receipt]] = ()
     rows: Sequence[OutboxRow] = ()
-    """Set until the commit has an outcome."""
+    """The rows to write. They are cleared when the commit succeeds."""
     uploads: LaneUploads | None = None
-    """Set if it has several copies, which may share a route."""
+    """Chooses a shared route, through a holder or the mesh. Set only if the message enters several lanes."""
     error: Exception | None = None
     on_stored: Callable[[], None] | None = None
     """Called once, when its commit has an outcome or has missed its deadline."""
@@ -54,12 +55,12 @@ class LogEntry(ABC):
         return False
 
     def is_awaited(self, lane: PeerSender) -> bool:
-        """Whether the sender waits for this reader while it is slow."""
+        """Whether this reader exerts backpressure, so that the sender waits while the lane is full."""
         return True
 
     @abstractmethod
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
-        """Return the message for each lane. Called once, at the moment that fixes its place in the order."""
+        """Build the message's receipt for each lane. Called once, when the message gets its place in the order."""
 
     async def stored(self) -> None:
         """Return when the message is on disk. Raises StoreError. When the caller is cancelled, the write goes on."""
@@ -94,7 +95,7 @@ class LogEntry(ABC):
         self._wake()
 
     def doubt(self, error: Exception) -> None:
-        """See `Addition`. A caller with notes waits for the outcome, because it recognises a repetition by them."""
+        """Fail the caller after a commit timeout, unless it deduplicates by `notes` and so needs the true outcome."""
         if not self.notes:
             self.error = error
             self._wake()
@@ -106,21 +107,21 @@ class LogEntry(ABC):
 
 
 class AppendedPublishes(Struct):
-    """A program's messages that share an entry. They are accepted once it is `LogEntry.stored`."""
+    """A batch of a program's publishes in one entry. They count as accepted once `LogEntry.stored` returns."""
 
     entry: LogEntry
     published: list[TopicPublish]
 
 
 class SingleEntry(Struct):
-    """A direct message that has room. It skips what `LogEntry` does for many readers, a quarter of its cost."""
+    """The fast path for a direct message with room in its lane. It costs a quarter less than a `LogEntry`."""
 
     lane: PeerSender
     receipt: Receipt
     rows: tuple[OutboxRow, ...]
     caller: Sleeper
     general: LogEntry | None = None
-    """What was appended in its place, near a bound."""
+    """The ordinary entry that was appended instead, because the log was near a limit."""
     error: Exception | None = None
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
     refusals: None = None

@@ -1,4 +1,4 @@
-"""The log of one realm: all that this node has accepted, until each reader has it or its loss is reported.
+"""One realm's outbox: keeps each accepted message until every reader has it or its loss is reported.
 
 Accepting is appending: a message enters the lanes of all its readers in one step and one commit, or none of them.
 Design: docs/design/log.md.
@@ -76,17 +76,17 @@ _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 _LOST_LINES_PER_S: Final = 0.1
 """The rate limit for logging lost messages; a summary line counts the suppressed ones."""
 _UNLISTED: Final = frozenset((PRECAUTION_LANE, *HELD_JOB_LANES))
-"""The lanes of spare copies. They are not counted, and their end is no loss."""
+"""The lanes of spare copies. Statistics leave them out, and a copy that fails or expires is not reported as lost."""
 _FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *RETIRED_LANES, *_UNLISTED))
 """The lanes of messages for which no sender here waits."""
 _NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE, UNCAPTURED_LANE, *JOB_LANES}
 _PREFIX_NOTE: Final = "prefix "
 _PREFIX_SEPARATOR: Final = b"\xff"
-"""UTF-8 has no such byte."""
+"""Separates stored topic prefixes. This byte never occurs in UTF-8."""
 
 
 class UnaddressedCopies(Protocol):
-    """See `OfflinePublishes`."""
+    """Keeps spare copies for readers that this node does not know yet. `OfflinePublishes` implements it."""
 
     @property
     def is_awaited(self) -> bool: ...
@@ -97,7 +97,7 @@ class UnaddressedCopies(Protocol):
 
 
 class CaptureKeeper(Protocol):
-    """See `CaptureReplacement`."""
+    """Keeps a removed capture's messages for its replacement. `CaptureReplacement` implements it."""
 
     def keeps(self, lane: PeerSender) -> bool: ...
     def is_orphaned(self, lane: PeerSender) -> bool: ...
@@ -123,15 +123,15 @@ class MessageLog:
         self.capture_replacement: CaptureKeeper
         self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
         self.on_failure: Callable[[Receipt], None] = lambda _message: None
-        """It may find that the message `Receipt.is_spare`."""
+        """Called for each failed or expired message. It may set `Receipt.is_spare`, so that no loss is reported."""
         self.recalls: ParcelRecalls = ParcelRecalls(context)
         self.moving_receipts: MovingReceipts = MovingReceipts()
         self.short_of_space: WaitQueue = WaitQueue()
         """Woken when space is short for a reader that must not lose its message."""
         self.lanes: dict[str, PeerSender] = {}
-        """By `lane_key`."""
+        """All lanes, by `lane_key`."""
         self.older_publishes: dict[PeerId, trio.Event] = {}
-        """Set when the publishes that 0.4.0 stored for a member have ended."""
+        """For each member, an event that is set once no publish stored by release 0.4.0 is pending for it."""
         self.lost: LostList = LostList(context.journal, context.realm_id, limits, context.drops)
         self.unconfirmed: UnconfirmedLosses = UnconfirmedLosses(self)
         self.watchers: dict[Statuses, None] = {}
@@ -148,7 +148,7 @@ class MessageLog:
         self._by_peer: dict[PeerId, list[PeerSender]] = {}
         self._lost_lines = TokenBucket(_LOST_LINES_PER_S, burst=8)
         self._lost_unsaid = 0
-        """Lost messages since the last line of the log."""
+        """The number of messages that were lost since the last warning."""
 
     # Life
 
@@ -241,7 +241,7 @@ class MessageLog:
             await self.older_publishes[lane.peer].wait()
 
     def prefixes_in(self, lane: PeerSender) -> tuple[str, ...]:
-        """Return the prefixes of the topics that a lane has taken on."""
+        """Return the topic prefixes that are assigned to a lane."""
         stored = self.context.notes.get(_PREFIX_NOTE + lane.key, b"")
         return tuple(each.decode() for each in stored.split(_PREFIX_SEPARATOR))
 
@@ -261,7 +261,7 @@ class MessageLog:
         return lane
 
     def takes_topics(self, lane: PeerSender, topics: Sequence[str], lanes: range) -> bool:
-        """Whether `lane_of_topic` returns a lane for all these topics once it has a message."""
+        """Whether `lane_of_topic` will choose ``lane`` for all these topics once that lane has a pending message."""
         busy = dict.fromkeys(self.prefixes_in(lane), lane.lane) | self._busy(lane.peer, lanes)
         return follow_lane(topics, lane.lane, busy)
 
@@ -295,7 +295,7 @@ class MessageLog:
     # Appending
 
     async def append(self, entry: LogEntry, *, wait: bool = True) -> bool:
-        """Give a message its place in the order, and return whether it waited for that. `LogEntry.stored` follows.
+        """Append a message, and return whether it had to wait for room. Await `LogEntry.stored` for the commit.
 
         Raises DeliveryQueueFullError without ``wait``, MessageTooLargeError, StreamClosedError when this node stops,
         and what `LogEntry.write` raises. It is a checkpoint only if it waits.
@@ -313,17 +313,20 @@ class MessageLog:
         return full is not None
 
     def try_append(self, entry: LogEntry) -> bool:
-        """Do `append` unless that would wait or raise."""
+        """Append a message unless `append` would wait or raise, and return whether it was appended."""
         return self.attempt(entry, None) is None and entry.error is None
 
     def append_moved(self, entry: LogEntry) -> None:
-        """Do `append` without admission, for a message that leaves another lane."""
+        """Append a message that moves from another lane, without checking the limits."""
         lanes = entry.lanes()
         entry.receipts = entry.write(lanes)
         self.store(entry, lanes, set())
 
     def append_direct(self, entry: SingleEntry) -> bool:
-        """Do `append` on disk for a direct message whose turn it is. Returns False near any bound."""
+        """Append a direct message to a durable log by the fast path. Returns False, with nothing done, near a limit.
+
+        The caller ensures that no earlier message is waiting for room.
+        """
         lane, new = entry.lane, entry.receipt
         context, core, size = self.context, lane.core, new.size_bytes
         is_closed = context.nursery is None or context.is_draining
@@ -355,7 +358,8 @@ class MessageLog:
         )
 
     def attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
-        """See `Attempt`."""
+        """Try to append a message. Returns the full lane to wait for, or None if it was appended or got an
+        ``error``."""
         full = self._try_to_append(entry, first_of)
         if full is None:
             return None
@@ -389,7 +393,7 @@ class MessageLog:
         return None
 
     def append_admitted(self, entry: LogEntry, lanes: list[PeerSender], skipped: Collection[PeerSender] = ()) -> None:
-        """Do `append` for an entry that its lanes have room for. A failure becomes its ``error``."""
+        """Append an entry that has passed the checks for room. A failure is stored in ``entry.error``."""
         try:
             entry.receipts = entry.write(lanes)
         except (Dep2pError, ValueError) as error:
@@ -449,7 +453,10 @@ class MessageLog:
     async def sweep(
         self, lane: PeerSender, end: int, choose: Callable[[list[Receipt]], list[Receipt]], after: int = 0
     ) -> None:
-        """`release` the chosen ones of a lane's messages below a number, once no backfill needs them."""
+        """Page through a lane's messages between ``after`` and ``end``, and `release` those that ``choose`` returns.
+
+        It waits while a backfill is copying from the lane.
+        """
         await lane.until_stored(end)
         while lane.backlog:
             try:
@@ -520,7 +527,7 @@ class MessageLog:
                 self.notify_watchers(receipt, DeliveryState.ACKNOWLEDGED)
 
     def changed(self, lane: PeerSender, receipt: Receipt) -> None:
-        """Act on a message's new state, other than acknowledged."""
+        """Handle any change of state but an acknowledgement: count it, notify watchers, and remove a failed message."""
         state = receipt.state
         if lane.lane in _UNLISTED:
             if self._is_durable and state in ENDS:
@@ -543,7 +550,7 @@ class MessageLog:
             self.notify_watchers(receipt, state)
 
     def _pass_to_other_capture(self, lane: PeerSender, receipt: Receipt) -> None:
-        """End a message in its lane, and have its receipt go on waiting."""
+        """Offer other captures a message that was rejected because its capture has ended. Its receipt stays pending."""
         failed = structs.replace(receipt, waiting=None)
         receipt.state, receipt.reason = DeliveryState.DELIVERED, ""
         self.moving_receipts.expect_copies(receipt)
@@ -617,11 +624,12 @@ class MessageLog:
         return denial_text(self._host.peer_id, RightKind.PUBLISH) in message.reason
 
     async def before_link(self, connection: Connection) -> None:
-        """Learn which of a reader's losses are true, before a new epoch makes it forget."""
+        """Ask a reader which lost messages it has handled after all, before a link with a new epoch resets its
+        window."""
         await self.unconfirmed.ask(connection)
 
     def take_back(self, message: LostMessage) -> None:
-        """Count a message as lost no more, neither in the list nor in the gap that its reader has yet to get."""
+        """Remove a message from the list of lost messages, and from the gap that its reader has yet to get."""
         self.lost.remove([message])
         if makes_gap(message):
             self.context.gaps.remove(PeerId(message.peer), {self.context.gaps.key_of(message): 1})
@@ -637,7 +645,7 @@ class MessageLog:
             trace_late_acknowledgement(self.context.trace_log, message, epoch, self.context.realm_id)
 
     def notify_watchers(self, message: Receipt, state: DeliveryState) -> None:
-        """Report a change to those that follow all of them."""
+        """Report a message's new state to the open `Statuses` streams and the trace."""
         for watcher in () if message.lane in _FOR_OTHERS else self.watchers:
             watcher.record(message, state, self.context.realm_id)
         if self.context.trace_log is not None and message.lane in PARCEL_LANES:
@@ -647,7 +655,7 @@ class MessageLog:
 
 
 def _harmless_end(message: Receipt) -> str:
-    """Return the counter for a message whose failure is no loss that this node reports; otherwise nothing."""
+    """Return the name of the counter for a failure that is not reported as a loss, or an empty string for a loss."""
     if message.lane in PARCEL_LANES:
         return "parcels_left_to_author"
     if message.flags & EXPENDABLE:

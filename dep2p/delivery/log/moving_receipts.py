@@ -1,4 +1,4 @@
-"""Receipts for messages that may move to other lanes: the publisher holds one that ends as the moved messages do.
+"""Keeps a publisher's receipt valid when its message moves to another worker, a successor or a newly learnt reader.
 
 Invariant: a moving receipt ends at most once, and its state is final. `_end` checks that, and empties `parts`, so the
 later results of those parts are ignored.
@@ -14,21 +14,22 @@ from dep2p.types import PeerId
 
 
 class MovingReceipt(Receipt, eq=False, kw_only=True):
-    """It ends when its parts decide the outcome."""
+    """A receipt whose outcome comes from its ``parts``, the receipts of the message's copies. All or one must
+    succeed."""
 
     needs_all: bool
     parts: Sequence[Receipt] = ()
     outcome: DeliveryState
-    """What it reports if no part is left."""
+    """The final state to report once no part is pending."""
 
     def follow(self, part: Receipt) -> None:
-        """Also wait for this message."""
+        """Add a copy's receipt to the parts that decide the outcome."""
         self.parts = (*self.parts, part)
         part.watch(partial(self._review, part))
         self._review(part)
 
     def let_go(self, part: Receipt) -> None:
-        """Stop waiting for a message whose copies it follows."""
+        """Stop waiting for one part, and complete this receipt if that was the last."""
         self.parts = [each for each in self.parts if each.id != part.id]
         if not self.parts:
             self._end()
@@ -61,7 +62,7 @@ class MovingReceipts:
     def __init__(self) -> None:
         self._by_part: WeakValueDictionary[str, MovingReceipt] = WeakValueDictionary()
         self._copies: WeakValueDictionary[str, MessageCopies] = WeakValueDictionary()
-        """By the id of a message from which a backfill may make more."""
+        """The copies of each message that a backfill may copy again, by the message's id."""
         self._following: WeakSet[Receipt] = WeakSet()
 
     def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> MovingReceipt:
@@ -91,7 +92,7 @@ class MovingReceipts:
             found.follow(copy)
 
     def moved(self, original: Receipt, copy: Receipt) -> None:
-        """Do `copied`, and have the moving receipt name the new receiver."""
+        """Make a message's moving receipt wait for ``copy``, and take on that copy's receiver and id."""
         if (found := self._by_part.get(original.id)) is not None and found.id == original.id and not found.has_ended:
             found.peer, found.lane, found.number = copy.peer, copy.lane, copy.number
         self.copied(original, copy)
@@ -104,7 +105,10 @@ class MovingReceipts:
     # Receipts for a capture or a member that may be replaced
 
     def relate(self, receipts: Sequence[Receipt], equals: Sequence[Receipt], unaddressed: Receipt | None) -> None:
-        """Let the receipts of a new message follow some ``equals``, or a copy for a reader that is learnt later."""
+        """Record which copies a new message's receipts may follow if their readers are replaced.
+
+        These are ``equals``, the copies for interchangeable captures, and any later backfill of ``unaddressed``.
+        """
         copies = MessageCopies(equals)
         for each in receipts:
             each.copies = copies
@@ -112,7 +116,7 @@ class MovingReceipts:
             self._copies[unaddressed.id] = copies
 
     def expect_copies(self, held: Receipt) -> None:
-        """Have `handed_over` find a receipt for as long as anything holds it."""
+        """Track the future copies of a message for as long as its receipt is referenced, so that it can follow them."""
         if held.copies is None:
             held.copies = MessageCopies()
         self._copies[held.id] = held.copies
@@ -124,7 +128,7 @@ class MovingReceipts:
             copy.copies = copies
 
     def follow_heirs(self, original: Receipt, heirs: Container[PeerId]) -> bool:
-        """Have a receipt end as its copies for the members that took its message over, if there are any."""
+        """Make a receipt report the outcome of its message's copies for ``heirs``. Returns False if there are none."""
         others = (each for each in original.copies or () if each is not original and each not in self._following)
         followed = [each for each in others if each.peer in heirs]
         if not followed:

@@ -1,6 +1,6 @@
-"""Which holder must forget a lane's parcels, because their author has dropped some of their messages.
+"""Tracks recalls: requests that a holder delete a lane's parcels, because the author has dropped messages in them.
 
-Invariant: a recall stays in the notes until a holder has answered it, so it survives a restart of either.
+Invariant: a recall stays stored until a holder has answered it, so it survives a restart of either node.
 """
 
 from typing import Final
@@ -23,7 +23,7 @@ class _Uploaded(Struct, array_like=True, frozen=True):
 
 
 class ParcelRecalls:
-    """The author's side of it."""
+    """The author's record of each lane's holder and unanswered recall."""
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context
@@ -43,7 +43,7 @@ class ParcelRecalls:
             self._context.note(_HOLDER_NOTE + lane.key, msgpack.encode(uploaded))
 
     def add(self, lane: PeerSender) -> None:
-        """Begin a recall."""
+        """Record that the holder must be asked to delete a lane's parcels."""
         self._forgotten_by.pop(lane.key, None)
         self._context.note(_RECALL_NOTE + lane.key, b"")
 
@@ -52,7 +52,7 @@ class ParcelRecalls:
         return _RECALL_NOTE + lane.key in self._context.notes
 
     def answered(self, lane: PeerSender, holder: PeerId, *, has_forgotten: bool) -> None:
-        """End a recall."""
+        """Record a holder's answer to a recall, and wake the tasks that wait for it."""
         if has_forgotten:
             self._forgotten_by[lane.key] = holder
         self._context.note(_RECALL_NOTE + lane.key, None)
@@ -64,7 +64,7 @@ class ParcelRecalls:
         return uploaded is not None and self._context.gate.verified_connection(uploaded.holder) is not None
 
     async def has_succeeded(self, lane: PeerSender, first: int) -> bool:
-        """Wait for a connected holder's answer. Returns whether none has a dropped message from this number on."""
+        """Wait for a connected holder's answer. Returns whether no holder has a dropped message from ``first`` on."""
         uploaded = self._uploaded(lane)
         if uploaded is None or self._context.gate.verified_connection(uploaded.holder) is None:
             return False

@@ -1,4 +1,4 @@
-"""A published message that has its number already, and goes on to further lanes."""
+"""Log entries for messages that were published earlier, and are now copied or moved to other lanes."""
 
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
@@ -13,7 +13,7 @@ from dep2p.pubsub.logged import mark_of
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 
 _SENT_TO_MAX: Final = 64
-"""Each reader gets the whole list, so its cost grows with the square of their number."""
+"""The most members in `TopicRecord.sent_to`. Each reader gets the whole list, so its cost is quadratic."""
 
 
 def sent_to_marks(members: Collection[str]) -> bytes | None:
@@ -24,13 +24,13 @@ def sent_to_marks(members: Collection[str]) -> bytes | None:
 
 
 def record_receipts(record: TopicRecord, ttl_s: float, lanes: Sequence[PeerSender]) -> list[Receipt]:
-    """Return a record as the message for each lane. They share one body."""
+    """Return one receipt for each lane. They share the encoded record as their body."""
     body, now, topic = encode_topic_record(record), trio.current_time(), record.topic
     return [Receipt(b"", 0, body, now, False, ttl_s, peer=each.peer, name=topic, topic=topic) for each in lanes]
 
 
 class RecordEntry(LogEntry):
-    """It waits only for readers that are present."""
+    """Appends an already published message. It waits for room at present readers, and skips full absent ones."""
 
     def __init__(
         self,
