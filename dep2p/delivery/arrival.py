@@ -1,4 +1,4 @@
-"""A published message that a lane has brought to this node."""
+"""Represents a received publish in the same way, whether its author, a holder or the mesh has brought it."""
 
 from collections.abc import Callable
 from hashlib import sha256
@@ -23,19 +23,21 @@ from dep2p.types import PeerId
 _LATE_S: Final = 5
 
 TopicVerdict = Literal["kept", "handled", "rejected", "here", "absent", "unsubscribed"]
-"""``kept``: it is on disk, with readers that recognise a repetition by themselves. ``here``: a program has it, and
-another verdict follows. ``absent``: the sender must resend it. ``unsubscribed``: the same, once a program
-subscribes."""
+"""What the receiving node has done with a message, besides ``handled`` and ``rejected``.
+
+``kept``: readers that deduplicate by themselves have it on disk. ``here``: a program has it, and another verdict
+follows. ``absent``: the sender must resend it. ``unsubscribed``: the sender must resend it once a program subscribes.
+"""
 
 
 class LaneSource(Protocol):
-    """One link of a sender's lane."""
+    """The inbound link on which messages have arrived, and through which they are acknowledged."""
 
     peer: PeerId
     key: str
     lane: int
     settled: int
-    """As the last HELLO has said."""
+    """The sender has no pending message up to this number, according to its last HELLO."""
     window: ReceiveWindow | None
 
     @property
@@ -50,11 +52,11 @@ class LaneSource(Protocol):
         """Send this node's cursor towards the author of parcels, unless the link has ended."""
 
     def restart(self, reason: str) -> None:
-        """End the link."""
+        """End the link, so that the sender resends its unacknowledged messages."""
 
 
 class Arrival(Struct, eq=False):
-    """The message, and what this node has done with it so far."""
+    """A received publish, and what this node has done with it so far."""
 
     source: LaneSource
     number: int
@@ -64,30 +66,30 @@ class Arrival(Struct, eq=False):
     """None for a message that its author stored under release 0.4.0 or earlier."""
     signed: SignedRecords | None = None
     index: int = 0
-    """Its place in ``signed``."""
+    """The message's index in the batch ``signed``."""
     age_s: int = 0
     left_s: int = NUMBER_MAX
     """The rest of its time to live, if its sender has told that."""
     is_question: bool = False
-    """Whether such a message only asks about one that pub/sub brings."""
+    """Whether this has no payload, and only asks to acknowledge gossip's copy. Releases up to 0.4.0 stored these."""
     is_kept: bool = False
     """Whether a capture or the MQTT broker has it."""
     is_repeat: bool = False
     """Whether it has come before on another link."""
     refusal: str = ""
-    """Why one of its readers here will never get it."""
+    """Why one of this node's readers will never get the message; empty if none has refused it."""
     is_unreadable: bool = False
-    """Whether that is a seal which this node cannot open, so that no program will get it either."""
+    """Whether the refusal is for a sealed payload that this node cannot decrypt, so that no program gets it either."""
     departure: str = ""
-    """Why the reader that it was sent for will not return. It is a refusal only if there is no other reader."""
+    """Why the intended reader will not return. The message is rejected for that only if it has no other reader."""
     payload: bytes | None = None
-    """Its data without a seal; None if this node cannot open it."""
+    """The decrypted payload; None if this node cannot decrypt it."""
     place: tuple[str, bytes, int] | None = None
-    """If a hub may forward it: the key of its author's lane, its run, and its number there."""
+    """The author's lane key, run and number, which identify the message on any route. Set if it may be forwarded."""
     on_outcome: "Callable[[Arrival, str], None] | None" = None
-    """Takes the final verdict of such a message: "", or the reason of its rejection."""
+    """Called with the final verdict of a message that has a ``place``: an empty string, or why it was rejected."""
     is_recognised: bool = False
-    """Whether that verdict is ``kept``."""
+    """Whether the final verdict is ``kept``, so that the message's readers recognise a duplicate by themselves."""
 
     @property
     def is_from_client(self) -> bool:
@@ -101,18 +103,21 @@ class Arrival(Struct, eq=False):
 
     @property
     def sent_to(self) -> bytes | None:
-        """See `TopicRecord.sent_to`. Without that list, a late message is left to nobody: they may be newcomers."""
+        """The members among which a group chooses its worker; see `TopicRecord.sent_to`.
+
+        A late message without that list counts as sent only here, because other workers may have joined after it.
+        """
         marks = None if self.record is None else self.record.sent_to
         return b"" if marks is None and self.age_s >= _LATE_S else marks
 
     @property
     def purpose(self) -> CopyPurpose:
-        """For which of this node's readers it is."""
+        """Which kinds of this node's readers the message is for."""
         return CopyPurpose.READERS if self.record is None else self.record.purpose
 
     @property
     def job_of(self) -> bytes:
-        """The key of the group whose job it is, or nothing."""
+        """The key of the group for which the message is a job; empty if it is not a job."""
         return b"" if self.record is None else self.record.group or b""
 
     @property
@@ -122,7 +127,7 @@ class Arrival(Struct, eq=False):
 
     @property
     def is_shared_job(self) -> bool:
-        """Whether that group is a shared subscription of MQTT clients."""
+        """Whether the message is a job for a shared subscription of MQTT clients."""
         return is_share_key(self.job_of)
 
     @property
@@ -132,7 +137,7 @@ class Arrival(Struct, eq=False):
 
     @property
     def groups(self) -> GroupChoice:
-        """What it means to the groups here, if it is no job."""
+        """How this node's groups choose a worker for a message that the author has not assigned as a job."""
         return GroupChoice(self.is_open_to_groups, self.sent_to)
 
     def may_reach(self, peer: str) -> bool:
@@ -146,7 +151,7 @@ class Arrival(Struct, eq=False):
             self.on_outcome(self, (reason or "the handler failed") if verdict == "rejected" else "")
 
     def let_go(self) -> None:
-        """Keep only what a verdict needs: a program may take long, or never come back."""
+        """Free the payload, and keep only what an acknowledgement needs: a program may take long, or never return."""
         self.message = RpcMessage(self.message.id, b"", b"", self.message.topic, b"")
         self.record = self.signed = self.payload = None
 
@@ -165,7 +170,7 @@ class ArrivalReader(Protocol):
         """Tell programs of lost messages that nobody will report again."""
 
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
-        """Pass on the `RecordBatch.gaps` of an author's lane. Returns `PlacesHandled.has_read_gaps`."""
+        """Tell programs of the losses that an author reports for a lane. Returns whether it may forget the report."""
         ...
 
 

@@ -38,7 +38,7 @@ _WAITING_LINES_PER_S: Final = 0.1
 
 
 class DeliveryGate(RealmGate, Protocol):
-    """The membership, which also reports that a peer has proved to be a member."""
+    """The realm's membership as delivery uses it: a `RealmGate` that also reports newly verified members."""
 
     @property
     def realm_id(self) -> RealmId: ...
@@ -62,16 +62,16 @@ class DeliveryContext:
     rng: Rng
     sign: Callable[[bytes], bytes]
     notify_entries: Mapping[str, NotifyEntry]
-    """The handlers of notifies by name: reliable messages use the same."""
+    """The notification handlers by name, which also handle direct reliable messages."""
     fairness: Fairness
-    """The turns and quotas of the node."""
+    """Shares the node's processing time and quotas among peers."""
     admission: LogAdmission = field(default_factory=LogAdmission)
     resident_bytes: int = 0
     """The size of the waiting messages that are in memory, in all lanes."""
     notes: dict[str, bytes] = field(default_factory=dict[str, bytes])
-    """Small values that are stored with the log. Change them by `note`."""
+    """Small key-value entries that are stored with the log. Change them only through `note`."""
     ages: MessageAges = field(init=False)
-    """Set when the log is restored."""
+    """The clock for the ages of messages. It is set when the log is restored."""
     gaps: GapReports = field(init=False)
     drops: DropReports = field(init=False)
     zstd: Zstd = field(init=False)
@@ -84,7 +84,7 @@ class DeliveryContext:
     """The log of the trace, while one is on."""
     is_draining: bool = False
     waiting_lines: TokenBucket = field(default_factory=lambda: TokenBucket(_WAITING_LINES_PER_S, burst=16))
-    """Lines of the log about messages that wait for an app: members choose the names in them."""
+    """Rate-limits the warnings about messages without a handler or subscription, whose names remote members choose."""
     _run: bytes = field(init=False, default=b"")
 
     def __post_init__(self) -> None:
@@ -102,7 +102,7 @@ class DeliveryContext:
                 self.notes[key] = value
 
     def note_all(self, values: dict[str, bytes]) -> None:
-        """Do `note` for new values."""
+        """Set several `notes`, and store them soon."""
         self.notes.update(values)
         self.journal.note_all(self.realm_id, values)
 
@@ -122,7 +122,7 @@ class DeliveryContext:
         return f"/dep2p/app/{self.realm_id}/mesh/1.0.0"
 
     def start(self, task: Callable[[], Awaitable[None]]) -> bool:
-        """Run a task of a part until the service ends; False if it has ended."""
+        """Start a background task that is cancelled when delivery stops. Returns False if delivery is not running."""
         if self.nursery is None:
             return False
         self.nursery.start_soon(run_contained, task, "a task of reliable delivery")
@@ -138,7 +138,7 @@ class DeliveryContext:
         calls: LinkCalls,
         frame_bytes_max: int = 0,
     ) -> SessionLink:
-        """Make one end of a stream of this protocol."""
+        """Wrap a stream in a framed link with the realm's limits and membership check."""
         return SessionLink(
             stream,
             self.gate,
@@ -165,16 +165,16 @@ class DeliveryContext:
         return sealer.open(kind, name, sealed)
 
     def new_epoch(self) -> bytes:
-        """Return an epoch that no run has used."""
+        """Return a new random epoch, the id of one sequence of a lane's message numbers."""
         return self.rng.randbytes(EPOCH_BYTES)
 
     def current_run(self) -> bytes:
-        """Return the `TopicRecord.run` under which no lane has used its next numbers."""
+        """Return the `TopicRecord.run` for new messages. Within one run, no lane uses a number twice."""
         self._run = self._run or self.new_epoch()
         return self._run
 
     def end_run(self) -> None:
-        """Note that a lane may count from 1 again."""
+        """Give later messages a new run id, because a lane may restart its numbers at 1."""
         self._run = b""
 
     def zstd_for(self, connection: Connection) -> Zstd | None:

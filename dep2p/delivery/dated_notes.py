@@ -1,4 +1,4 @@
-"""Notes of the log about another member's lanes. They go after 60 days without a change."""
+"""Stored key-value entries about other members' lanes. They expire after 60 days unchanged, so none pile up."""
 
 from typing import Final
 
@@ -21,7 +21,7 @@ class DatedNotes:
         self._reviewed = 0
 
     def get(self, key: str) -> bytes:
-        """Return a value, or nothing."""
+        """Return the value of a key, or empty bytes if it has none."""
         return self._context.notes.get(self._prefix + key, b"")[_DATE_BYTES:]
 
     def set(self, key: str, value: bytes) -> None:
@@ -37,10 +37,9 @@ class DatedNotes:
                     context.note(name, None)
 
     def remove(self, key: str) -> None:
-        """Remove one value."""
         self._context.note(self._prefix + key, None)
 
     def remove_all(self, start: str) -> None:
-        """Remove the values whose keys begin like this."""
+        """Remove the values whose keys begin with ``start``."""
         for name in [name for name in self._context.notes if name.startswith(self._prefix + start)]:
             self._context.note(name, None)

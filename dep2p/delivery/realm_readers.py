@@ -41,7 +41,7 @@ _POLL_S: Final = 0.05
 
 
 class RealmReaders:
-    """Call `restore` after the log's, and then `run`."""
+    """Owns the components that track a realm's readers. Call `restore` after `MessageLog.restore`, and then `run`."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class RealmReaders:
 
     @cached_property
     def held_jobs(self) -> "HeldJobs":
-        """The part for the jobs of MQTT sites."""
+        """Keeps spare copies of the jobs that MQTT sites have stored. It is created on first use."""
         from dep2p.delivery.jobs.held_jobs import HeldJobs
 
         return HeldJobs(self._log, self.known, self.lanes)
@@ -146,7 +146,7 @@ class RealmReaders:
         self.discovery.start()
 
     def freeze(self) -> None:
-        """Have messages go on waiting for this node's readers, because it stops."""
+        """Keep this node's readers declared while it shuts down, so that authors go on keeping messages for them."""
         self.seen.save()
         if self._log.context.journal.is_durable and self._own_table is not None:
             self._own_table.freeze()
@@ -160,13 +160,13 @@ class RealmReaders:
             self._fail_readings(event.peer)
 
     def _fail_readings(self, member: PeerId) -> None:
-        """What MQTT clients have published would wait for 30 days."""
+        """Fail the MQTT clients' messages for a member that has left, which would otherwise wait for 30 days."""
         for lane in self._log.lanes_of(member):
             if lane.lane in CLIENT_LANES:
                 self._log.fail_all(lane, "the receiver has left the realm")
 
     async def _meet_subscribers(self, topic: str) -> None:
-        """Have the first plain publishes wait briefly, until pub/sub has a way to the readers that are up."""
+        """Delay the first plain publishes after a start briefly, until pub/sub can reach the readers that are up."""
         async with self._first_turn:  # concurrent publishes keep their order
             if self.discovery.is_starting:
                 await self.discovery.learn(topic, _FIRST_CONTACT_S)

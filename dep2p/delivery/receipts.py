@@ -19,14 +19,14 @@ from dep2p.storage.delivery_store import OVERHEAD_BYTES
 from dep2p.types import PeerId, RealmId
 
 EXPENDABLE: Final = 1 << 8
-"""A flag of a record: see `LogEntry.is_expendable`."""
+"""Flags a best-effort message; see `LogEntry.is_expendable`."""
 UNSTORED: Final = 1 << 9
-"""A flag of such a record that is only in memory."""
+"""Flags a best-effort message that was not written to disk."""
 DISPENSABLE: Final = 1 << 10
-"""A flag of a record: see `LogEntry.is_dispensable`."""
+"""Flags a message that is evicted first when space runs short; see `LogEntry.is_dispensable`."""
 _STATUSES_MAX: Final = 65_536
 _LEFT: Final = WaitQueue()
-"""Replaces the waiting tasks once the node has stopped and keeps the message for its next run."""
+"""The value of `Receipt.waiting` once the node has stopped, and keeps the message for its next run."""
 
 
 class _Waiters(WaitQueue):
@@ -54,12 +54,12 @@ class Receipt(Outgoing, eq=False, kw_only=True):
     topic: str = ""
     """The topic of the message; empty for a direct one."""
     waiting: WaitQueue | None = None
-    """Tasks that wait for its end."""
+    """The tasks that wait for the message's final state."""
     is_spare: bool = False
     """Whether the receiver can fetch the message from another capturing member, so that a failure loses nothing."""
     lane: int = 0
     copies: "MessageCopies | None" = None
-    """Its copies for other members, which it follows if its own member goes."""
+    """The message's copies for other members. If this receiver is replaced, the receipt reports their outcome."""
     _on_end: tuple[Callable[[], None], ...] = ()
 
     @property
@@ -68,7 +68,7 @@ class Receipt(Outgoing, eq=False, kw_only=True):
         return len(self.head) + len(self.body) + OVERHEAD_BYTES
 
     def watch(self, on_end: Callable[[], None]) -> None:
-        """Have a function called at the end. Called by the service."""
+        """Register a callback for when the message reaches its final state. Called by the service."""
         self._on_end += (on_end,)
         if self.waiting is None:  # the log reports an acknowledgement only to receipts that are waited for
             self.waiting = _Waiters()
@@ -126,7 +126,7 @@ class MessageCopies(list[Receipt]):
 
 
 async def report_ends(receipts: Mapping[int, Receipt], on_end: Callable[[int], None]) -> None:
-    """Do `Receipt.until_ended` for several messages in one task, and report the key of each as soon as it is done."""
+    """Wait for several receipts in one task, and call ``on_end`` with each key when `until_ended` would return."""
     ended, sleeper = deque[int](), Sleeper()
     watched: dict[Callable[[], None], _Waiters] = {}
 
@@ -159,7 +159,7 @@ def seconds_left(message: Receipt, now: float, usual_ttl_s: float) -> int:
 
 
 def copy_of_receipt(original: Receipt, peer: PeerId, lane: int, body: bytes) -> Receipt:
-    """Return a published message for another lane. It keeps its age."""
+    """Copy a published message for another lane. The copy keeps the original's age and time to live."""
     topic, ttl_s = original.topic, original.ttl_s
     return Receipt(b"", 0, body, original.created_s, ttl_s=ttl_s, peer=peer, name=topic, topic=topic, lane=lane)
 
@@ -192,12 +192,12 @@ class Statuses:
         return self
 
     def open(self) -> None:
-        """Start: changes from now on come."""
+        """Start collecting changes of state."""
         self._watchers[self] = None
         self._on_change()
 
     def end(self) -> None:
-        """End the reading: no more changes come."""
+        """Close the stream, and tell the service that it has one watcher fewer."""
         self.close()
         self._on_change()
 
@@ -211,7 +211,7 @@ class Statuses:
         self._lot.unpark_all()
 
     def record(self, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
-        """Do `put` for a message's new state. Called by the service."""
+        """Add a message's new state to the stream. Called by the service."""
         outcome = message.tries, message.reason, realm, message.may_have_been_taken
         self.put(DeliveryStatus(message.id, message.peer, message.name, state, *outcome))
 

@@ -1,7 +1,7 @@
 """Chooses the route of each lane of a full member: the mesh, a holder, or the lane's own link.
 
-The choice decides only cost and delay. A message leaves its lane by its reader's word alone, and a reader takes each
-run and number once, in order, whichever routes bring it. The lane's own link is what remains when another stalls.
+The choice affects only cost and latency. Only the reader can acknowledge a message, and it takes each run and number
+once, in order, whichever routes bring it. A lane falls back to its own link when another route stalls.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class MemberRoutes:
-    """A `LaneUploads`. A message with more than ``direct_max`` readers takes the mesh."""
+    """The `LaneUploads` of a full member. A message with more than ``direct_max`` readers goes through the mesh."""
 
     def __init__(
         self, log: MessageLog, readers: RealmReaders, direct_max: int, make_mesh: "Callable[[], MeshAuthor]"
@@ -42,7 +42,7 @@ class MemberRoutes:
         self._through_hub: WeakSet[PeerSender] = WeakSet()
         self._offered_at_stop: set[PeerSender] = set()
         self._own_leaves: set[PeerId] = set()
-        """Those that have had this node as their hub, and so will look for their messages here."""
+        """The leaves that have used this node as their hub, and so will look for their messages here."""
         self._topology.subscribe(self._note_leaf)
 
     def _note_leaf(self, peer: PeerId) -> None:
@@ -52,7 +52,10 @@ class MemberRoutes:
     # New messages
 
     def run_for(self, lanes: Sequence[PeerSender]) -> bytes:
-        """See `LaneUploads`. A reader may die unnoticed, so every message has a run once a holder is conceivable."""
+        """Return the run id that lets a new message be forwarded, or empty bytes.
+
+        A reader may die unnoticed, so every message gets one as soon as a third member could serve as a holder.
+        """
         if self._is_durable and not self._has_third_member:
             others = self._topology.full_members()[:2]
             self._has_third_member = any(each.peer not in (one, self._known.own) for one in others for each in lanes)
@@ -125,7 +128,7 @@ class MemberRoutes:
             self._handover.parcels.state(lane).confirm()
 
     def is_sending(self, lane: PeerSender) -> bool | None:
-        """See `LaneUploads`. A reader that is not connected now will not meet this run."""
+        """Whether shutdown should wait for a lane. If its reader is not connected, the lane is offered to a holder."""
         if self._mesh is not None and self._mesh.is_sending(lane):
             return True
         is_meshed = self._mesh is not None and self._mesh.carries(lane)
@@ -164,7 +167,7 @@ class MemberRoutes:
         return lane in self._through_hub or lane in self._offered_at_stop or self._is_away(lane)
 
     def _may_hand_on(self, lane: PeerSender) -> bool:
-        """A job moves to another worker instead."""
+        """Whether a lane's messages may be uploaded to a holder. Jobs may not: they move to another worker instead."""
         return self._is_durable and is_of_subscribers(lane.lane) and not self._log.capture_replacement.is_orphaned(lane)
 
     def _handover_of(self, lane: PeerSender) -> "Handover":

@@ -47,7 +47,7 @@ _IDLE_CHECK_S: Final = 60.0
 _LISTED_MIN: Final = 1_000
 _HEADS_MAX: Final = 256
 _CHECKPOINT_MASK: Final = 7
-"""One checkpoint costs a fifth of a message."""
+"""`send` checks for cancellation only at every eighth message, because a check costs a fifth of a send."""
 _YIELD_ITEMS: Final = 64
 """A task that only ever sends yields to others after this many messages."""
 
@@ -73,7 +73,8 @@ def _payload_bytes(message: Receipt | LostMessage) -> int:
 
 
 def _body_to_replay(message: LostMessage) -> bytes:
-    """A record loses its run, in which its new number may have been used."""
+    """Return a lost message's body without its run id, under which the replay's new number may already have been
+    used."""
     if message.head:
         return message.body
     return encode_topic_record(structs.replace(decode_topic_record(message.body), run=b""))
@@ -106,7 +107,7 @@ class DeliveryOfTopics(Protocol):
     def append_ready(
         self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
     ) -> list[AppendedPublishes]:
-        """Begin `publish` for the first of some messages: as many as wait only for the disk, and pass every check."""
+        """Append the leading drafts that pass every check and wait only for their commit. The caller sends the rest."""
         ...
 
 
@@ -130,7 +131,7 @@ class _DirectEntry(LogEntry):
 
 
 class _ReplayEntry(_DirectEntry):
-    """A lost message, as a new one in the lane that it had."""
+    """Appends a lost message to its original lane again, as a new message."""
 
     def __init__(self, log: MessageLog, lost: LostMessage) -> None:
         receipt = Receipt(
@@ -164,7 +165,7 @@ class _ReplayEntry(_DirectEntry):
 
 @has_old_names
 class ReliableDelivery:
-    """The reliable messages of one realm, both ways. The handler of a direct one is that of notifies of its name."""
+    """Sends and receives one realm's reliable messages. A direct one goes to the notification handler of its name."""
 
     def __init__(
         self,
@@ -285,7 +286,7 @@ class ReliableDelivery:
 
     @property
     def log(self) -> MessageLog:
-        """The messages that wait. For the node's own services."""
+        """The outbox. For the node's own services."""
         return self._log
 
     def trace_to(self, log: TraceLog | None) -> None:
@@ -411,7 +412,7 @@ class ReliableDelivery:
             raise type(entry.error)(str(entry.error))
 
     def _attempt(self, entry: SingleEntry, first_of: Hashable | None) -> PeerSender | None:
-        """See `Attempt`."""
+        """Try to append a waiting direct message, by the fast path if possible. See `Attempt`."""
         if self._log.append_direct(entry):
             return None
         if (full := self._log.attempt(general := _DirectEntry(self._log, entry.receipt, False), first_of)) is None:
@@ -451,7 +452,7 @@ class ReliableDelivery:
         return dropped.count
 
     def begin_drop(self, message_id: str | None, peer: PeerId | None) -> OutboxDrop:
-        """Do `drop`, and leave it to the caller to ask whether they may still arrive. For the daemon."""
+        """Drop messages like `drop`, but let the caller ask whether they may still arrive. For the daemon."""
         dropped = OutboxDrop(self._log)
         lanes = [each for each in self._log.listed_lanes() if peer in (None, each.peer)]
         if self.topics is not None and peer in (None, self.own_peer):
@@ -472,8 +473,7 @@ class ReliableDelivery:
         return dropped
 
     def lost(self) -> list[OutboxItem]:
-        """List the messages that failed or expired and are still kept, in the order of their ends; the ages are those
-        of today."""
+        """List the failed and expired messages that are still kept, in the order of their loss, with current ages."""
         now_us = self.context.clock.unix_us(trio.current_time())
         return [
             OutboxItem(
@@ -541,7 +541,7 @@ class ReliableDelivery:
         return Statuses(self._watchers, self._watched)
 
     def traced(self, log: TraceLog) -> "TracedStatuses":
-        """Return the same stream for a trace."""
+        """Return a watcher that writes every message's changes of state to a trace."""
         from dep2p.delivery.trace_events import TracedStatuses
 
         return TracedStatuses(
@@ -549,7 +549,7 @@ class ReliableDelivery:
         )
 
     def _watched(self) -> None:
-        """Act on watchers that came or went."""
+        """Make the lanes report every change of state only while there is a watcher."""
         for sending in self._sending.values():
             sending.core.reports_all = bool(self._watchers)
 

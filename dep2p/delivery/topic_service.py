@@ -52,14 +52,14 @@ if TYPE_CHECKING:
     from dep2p.delivery.readers.absent_captures import SpareCopies
 
 _OWN_HEADERS_BYTES: Final = 32
-"""Bytes that the single form adds to an app's headers, without the topic's name."""
+"""The bytes reserved for dep2p's own headers on a publish that is sent singly, not counting the topic's name."""
 _POLL_S: Final = 0.05
 _ASK_S: Final = 4.0
 _CLIENT_ASK_S: Final = 1.0
-"""How long a publish waits for an exchange of readers that is under way."""
+"""How long a publish waits for a running lookup of its readers."""
 _RECENT_S: Final = 0.25
 _IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
-"""A validator's own publish must not wait behind the one that it judges."""
+"""Whether a validator is running. A publish that it makes must not queue behind the one that it is validating."""
 
 
 def _checked_options(by: Acknowledgement) -> float:
@@ -188,7 +188,10 @@ class DeliveryTopics:
             self._host.remove_stream_handler(self._log.context.mesh_protocol)
 
     async def drain(self) -> None:
-        """Store who subscribes, and finish uploads. A leaf, which may never run for longer, also serves its readers."""
+        """Prepare for shutdown: store the known subscribers, and finish the uploads to holders.
+
+        A leaf also waits for direct deliveries to its readers, because it may only ever run briefly.
+        """
         self.readers.freeze()
         hubs, log = self._pubsub.hubs, self._log
         is_hub_of_leaves = self._membership.topology.is_leaf and not hubs.is_leaf
@@ -217,7 +220,7 @@ class DeliveryTopics:
         return {}
 
     def stats(self) -> dict[str, int]:
-        """Return the number of messages about whose readers this leaf has yet to ask."""
+        """Return how many messages wait until this node has learnt their readers."""
         return {"unasked": self._log.lane(self._rights.own, UNASKED_LANE).backlog}
 
     # Programs
@@ -312,7 +315,7 @@ class DeliveryTopics:
         return checked
 
     async def _prepare(self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None) -> ProgramPublish:
-        """Wait for what is on its way: the readers of a new topic, or those of a node that has just started."""
+        """Resolve a publish's options. After a start, or for a new topic, wait briefly to learn the readers."""
         named, hubs = None, self._pubsub.hubs
         if has_wildcard(topic):
             self._pubsub.logged.check(topic, 0)  # it raises, before the name can enter this leaf's scope
@@ -360,13 +363,17 @@ class DeliveryTopics:
             self._recent, self._recent_state = {}, state
 
     def _recent_audience(self, publish: ProgramPublish) -> Audience:
-        """Reuse an audience of this moment, unless something has changed since."""
+        """Return the cached audience of a publish, or find it again if the cache is stale."""
         if not self._is_recent(publish):
             self._recent[publish] = self._finder.of_program(publish)
         return self._recent[publish]
 
     def _readdressed(self, publish: ProgramPublish, checked: Audience) -> Audience:
-        """If too few readers are left, the message fails for those that have gone instead of succeeding for nobody."""
+        """Find the audience again for a message that has waited for room.
+
+        If too few readers remain, keep ``checked``: the message then fails for those that left, instead of succeeding
+        without a reader.
+        """
         audience = self._recent_audience(publish)
         try:
             self._check(audience, publish)
@@ -397,7 +404,7 @@ class DeliveryTopics:
     async def _entry(
         self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float, wait: bool
     ) -> TopicEntry:
-        """Check, seal and pace a message as any publish."""
+        """Validate, seal and rate-limit a message like a plain publish, and return its log entry."""
         pubsub = self._pubsub
         if topic in pubsub.validators.by_topic:
             outside = _IN_VALIDATOR.set(True)

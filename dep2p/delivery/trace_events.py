@@ -1,4 +1,4 @@
-"""Events of reliable messages. Delivery calls these only while a trace is on."""
+"""Writes the trace events that show where a reliable message went. It is used only while tracing is on."""
 
 from collections.abc import Callable, Iterable
 from hashlib import sha256
@@ -92,13 +92,13 @@ class TracedStatuses(Statuses):
         log: TraceLog,
         epoch_of: Callable[[Receipt], bytes],
     ) -> None:
-        """``epoch_of``: returns the numbering of a message's lane."""
+        """``epoch_of`` returns the epoch of a message's lane, which is part of the message's id in the trace."""
         super().__init__(watchers, on_change)
         self._log = log
         self._epoch_of = epoch_of
 
     def record(self, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
-        """Write a change."""
+        """Write a message's new state to the trace."""
         word = _word_for(message, state)
         if word is None:
             return
@@ -115,7 +115,7 @@ class TracedStatuses(Statuses):
             self._record_loss(message, realm)
 
     def _record_loss(self, message: Receipt, realm: RealmId) -> None:
-        """Name a lost publish by its id in pub/sub, so that it counts for its topic."""
+        """Trace a lost publish under its pub/sub id, so that reports count the loss for its topic."""
         log, record = self._log, decode_topic_record(message.body)
         msg = message_of_record(peer_id_bytes(PeerId(record.author or log.node)), record).id
         if record.served is None and log.is_sampled(msg):

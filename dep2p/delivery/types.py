@@ -18,7 +18,7 @@ AWAITS_SUCCESSOR: Final = "its member was replaced: it is kept until the success
 
 @dataclass(frozen=True, slots=True)
 class OutboxItem:
-    """A message that waits, human-readable."""
+    """A pending or lost message, as listings of the outbox show it."""
 
     id: str
     peer: PeerId
@@ -52,7 +52,7 @@ class DeliveryStats:
 
 
 class TopicDraft(Struct, gc=False):
-    """A message that has no number yet."""
+    """A message to publish, before it gets its seqno."""
 
     topic: str
     body: bytes
