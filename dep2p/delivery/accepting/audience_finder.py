@@ -1,8 +1,8 @@
-"""Answers "who wants this message" from the directory of readers, without asking anybody.
+"""Finds a message's audience, the members that must get it, in the local directory of readers without any I/O.
 
-Invariant: unless the publisher names its readers, an audience that is found out of touch is provisional, so a copy
-waits for readers that are learnt later. Nothing here awaits, so the readers, that mark and the version are all of one
-moment.
+Invariant: while the directory may be outdated, an audience is provisional unless the publisher names its readers, so a
+spare copy waits for readers that are learnt later. Nothing here awaits, so the readers, the provisional flag and the
+version form one consistent snapshot.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -35,12 +35,13 @@ _NOT_INHERITED: Final = frozenset({ReaderKind.CAPTURE, ReaderKind.LAST_VALUES, *
 
 
 class BrokerShares(Struct, frozen=True):
-    """A broker stores a client's jobs for the shared subscriptions that it knows. The log serves the others."""
+    """The shared subscriptions for which the MQTT broker stores a client's message itself. The log serves the
+    others."""
 
     served: tuple[bytes, ...]
-    """The keys of those that the broker has given the message to."""
+    """The group keys of the shared subscriptions that the broker has given the message to."""
     may_have_missed: Callable[[PeerId, str], bool]
-    """Whether a site's subscription may be news to the broker, rather than one that it knows to have ended."""
+    """Whether the broker may not have heard of a site's subscription yet, as opposed to knowing that it has ended."""
 
 
 class ProgramPublish(Struct, frozen=True):
@@ -52,11 +53,14 @@ class ProgramPublish(Struct, frozen=True):
     is_read_here: bool
     named: tuple[PeerId, ...] | None = None
     viewers: frozenset[PeerId] = frozenset()
-    """The members that have just confirmed that they only view the topic."""
+    """The members that have just confirmed that they only watch the topic, and need no reliable delivery."""
 
 
 class AudienceFinder:
-    """The directory decides. While this node is in touch, it adds the subscribers whose tables are on their way."""
+    """Finds audiences in the directory of declared readers.
+
+    While this node is in contact with the realm, it adds the pub/sub subscribers whose declarations have yet to arrive.
+    """
 
     def __init__(
         self,
@@ -165,7 +169,7 @@ class AudienceFinder:
         return self._inheritance.awaiting(topic, max(self._absent_subscriber_s, ttl_s))
 
     def _may_inherit(self, peer: PeerId, replaced: list[PeerId]) -> bool:
-        """Whether a member may be the successor of one of these. A leaf learns that only with its table."""
+        """Whether ``peer`` may succeed a member in ``replaced``. A leaf assumes so until it has that peer's readers."""
         if not replaced or peer == self._own:
             return False
         if self._pubsub.hubs.is_leaf and peer not in self._known.directory.members:
@@ -173,12 +177,12 @@ class AudienceFinder:
         return any(each in replaced for each in self._known.lineage(peer).predecessors)
 
     def _without_heirs(self, members: list[TopicMember], replaced: list[PeerId]) -> list[TopicMember]:
-        """Leave out the subscribers that will get a backfill, which a copy of their own would overtake."""
+        """Leave out the subscribers on successors of ``replaced``: a direct copy would overtake their backfill."""
         heirs = [each for each in members if self._may_inherit(each.peer, replaced)]
         return [each for each in members if each not in heirs] + with_kinds(heirs, _NOT_INHERITED)
 
     def _with_vacancies(self, audience: Audience, topic: str, replaced: list[PeerId]) -> Audience:
-        """Add the members that have gone, and whose readers nobody has taken over."""
+        """Add the departed members whose readers have no successor yet, so that the message is kept for one."""
         captures = self._capture_replacement.vacancies(topic)
         vacant = [peer for peer in dict.fromkeys([*captures, *replaced]) if peer not in audience.readers]
         if not vacant:
@@ -224,7 +228,7 @@ class AudienceFinder:
         return address(self._known.members_of(topic), 0).viewers
 
     def _present(self, topic: str, readers: Sequence[PeerId], viewers: Sequence[PeerId]) -> list[PeerId]:
-        """Gossip may reach a member through hubs although it seems down from here."""
+        """Return the other members among these that are up, or that seem down but that gossip reaches through hubs."""
         reached = set(self._pubsub.hubs.subscribers(topic))
         others = (peer for peer in dict.fromkeys([*readers, *viewers]) if peer != self._own)
         return [peer for peer in others if peer in reached or self._known.is_up(peer)]
@@ -233,7 +237,11 @@ class AudienceFinder:
         return address(members, max(self._absent_subscriber_s, ttl_s))
 
     def _members(self, topic: str, early: Collection[PeerId] | None, is_read_here: bool) -> list[TopicMember]:
-        """``early``: the subscribers that pub/sub shows; None while out of touch."""
+        """Return the members that read a topic, and this node, each with its readers.
+
+        ``early`` has pub/sub's subscribers, which may not have declared a reader yet. It is None while this node is cut
+        off.
+        """
         members = {each.peer: each for each in self._known.members_of(topic)}
         if early is not None and not self._capture_replacement.is_pending(topic):
             for peer in early:
@@ -243,7 +251,7 @@ class AudienceFinder:
         return [*members.values(), own]
 
     def _own_rows(self, topic: str, is_read_here: bool) -> list[ReaderRow]:
-        """This node sees its own readers sooner than its table does."""
+        """Return this node's readers of a topic from its live state, because its declared table lags behind."""
         rows = [ReaderRow(">")] if is_read_here else []
         for each in self._captures.own_captures():
             if matches(each.pattern, topic):
@@ -262,5 +270,8 @@ def _is_reading(row: ReaderRow) -> bool:
 
 
 def _explains_subscription(row: ReaderRow) -> bool:
-    """A worker that has closed is not taken for a new subscriber: its jobs would go to every member of its group."""
+    """Whether a declared reader accounts for its member's subscription in pub/sub.
+
+    A closed worker does. If it were taken for a new subscriber, its jobs would go to every member of its group.
+    """
     return _is_reading(row) or row.is_worker or row.kind is ReaderKind.NOBODY

@@ -13,15 +13,15 @@ from dep2p.delivery.types import TopicDraft
 from dep2p.errors import Dep2pError
 
 _MARGIN_BYTES: Final = 4_096
-"""More than a capture adds to a message."""
+"""An upper bound on the bytes that a capture adds to a message."""
 _HEADERS_BYTES_MAX: Final = 4_096
-"""Headers of this size have room for those of a capture."""
+"""The largest headers of a batched message. They leave room for the headers that a capture adds."""
 
 
 def append_batch(
     parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft], ttl_s: float, origin: object | None
 ) -> list[TopicEntry]:
-    """Append the first of some messages with one audience, as many as need not wait. `LogEntry.stored` follows."""
+    """Append drafts with one audience, up to the first that would wait. Await `LogEntry.stored` for the commits."""
     assert not audience.named  # such a message may have to wait for room in gossip
     drafts = _sealed(parts, drafts)
     if not drafts or audience.version != parts.finder.version:
@@ -60,7 +60,7 @@ def _sealed(parts: PublisherParts, drafts: Sequence[TopicDraft]) -> list[TopicDr
 
 
 def _share_lanes(parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft]) -> bool:
-    """Whether all messages go where the first one goes."""
+    """Whether all drafts go to the same lanes as the first, so that they can share one entry."""
     # Each job chooses its worker, and this node's programs get a message early only if no other waits for them.
     if audience.groups or audience.is_provisional or parts.own in audience.readers:
         return False

@@ -1,8 +1,7 @@
-"""New published messages on their way into the log.
+"""Turns new publishes into log entries: gives each message its seqno and headers, and makes a copy for each lane.
 
 Invariant: `TopicEntry.write` returns one receipt for each message and lane, message by message, because `_copies`
-follows the order of `lanes`: readers, workers, passed captures, unknown readers. `published` relies on that to find
-each message's receipts.
+follows the order of `lanes`. `published` relies on that to find each message's receipts.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -56,28 +55,28 @@ class PublisherParts(Struct, frozen=True):
 
 
 class _Copy(Struct):
-    """What one lane gets of each message."""
+    """Describes the copy of each message that goes to one lane."""
 
     peer: PeerId
     changes: Mapping[str, object]
-    """The fields in which its record differs from that of the readers."""
+    """The fields of `TopicRecord` in which this copy differs from the ordinary one."""
 
 
 class TopicEntry(LogEntry):
-    """New messages of one publisher, with the audience and the lanes of the first.
+    """A batch of one publisher's new messages, which all use the audience and lanes of the first.
 
-    They get their numbers only when the log has room, so numbers and lanes have the same order.
+    They get their seqnos only when the log has room, so each lane is in seqno order.
     """
 
     is_gossiped: bool = False
     origin: object | None = None
     readdress: Callable[[], Audience] | None = None
-    """Finds the audience again. A reader that is learnt while the message waits gets it by no backfill."""
+    """Finds the audience again, because no backfill covers a reader that is learnt while the message waits for room."""
 
     def __init__(self, parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft], ttl_s: float) -> None:
         self.drafts = drafts
         self.results: list[PublishResult] = []
-        """One for each message, once they are written."""
+        """The pub/sub result of each message, which `write` fills in."""
         self.name: str = drafts[0].topic
         self.items: int = len(drafts)
         self.size_bytes: int = sum([len(each.data) + each.headers.size_bytes + OVERHEAD_BYTES for each in drafts])
@@ -90,7 +89,8 @@ class TopicEntry(LogEntry):
         self._keys = sender_keys(self.name, drafts[0].headers) if audience.is_from_client else None
 
     def lanes(self) -> list[PeerSender]:
-        """Return the lanes of the readers, of each group's worker, of passed captures, and of unknown readers."""
+        """Return the lanes of the readers, of each group's worker, of separate copies for captures, and of the spare
+        copy for unknown readers, in that order."""
         parts = self._parts
         if self.readdress is not None and self.audience.version != parts.finder.version:
             self.audience = self.readdress()
@@ -159,7 +159,10 @@ class TopicEntry(LogEntry):
         return receipts
 
     def _copies(self, lanes: Sequence[PeerSender]) -> list[_Copy]:
-        """Return what each of the `lanes` gets. A capture gets its own copy of a message that passes others."""
+        """Describe the copy for each of the `lanes`.
+
+        If an MQTT message overtakes a backlog, a capture gets a separate copy that stays in order.
+        """
         audience = self.audience
         of_readers, others = lanes[: len(audience.readers)], lanes[len(audience.readers) :]
         copies = [self._copy_for_reader(each) for each in of_readers]
@@ -188,7 +191,8 @@ class TopicEntry(LogEntry):
         return has_same_headers and self._parts.pubsub.logged.is_unobserved({each.topic for each in self.drafts})
 
     def _publish_run(self, has_jobs: bool) -> list[TopicRecord]:
-        """Do `_publish` for all messages of such a batch. `append_batch` has checked their sizes."""
+        """Number a batch that satisfies `_is_plain_run`, and return its records. `append_batch` has checked the
+        sizes."""
         parts, audience, drafts = self._parts, self.audience, self.drafts
         assert not self.is_gossiped and parts.own not in audience.readers
         seqnos, self.results = parts.pubsub.logged.publish_unobserved(self.items)
@@ -201,7 +205,7 @@ class TopicEntry(LogEntry):
         ]
 
     def _publish(self, draft: TopicDraft, lanes: Sequence[PeerSender], has_jobs: bool) -> TopicRecord:
-        """Number a message, and tell those that do not wait for its commit."""
+        """Give a message its seqno, and return its record. Gossip and local programs may get it before the commit."""
         parts, audience, topic = self._parts, self.audience, draft.topic
         headers, is_own_reader = self._signed_headers(draft, lanes), parts.own in audience.readers
         message, result = parts.pubsub.logged.publish(
@@ -236,7 +240,7 @@ class TopicEntry(LogEntry):
         )
 
     def published(self, awaited: Callable[[Audience, Sequence[Receipt]], list[Receipt]]) -> list[TopicPublish]:
-        """Return what the publisher gets for each message. ``awaited`` chooses among the receipts of one."""
+        """Return the publisher's result for each message. ``awaited`` selects the receipts that it includes."""
         results, audience = self.results, self.audience
         if not self.is_gossiped:
             workers = [each for each in audience.workers if each != self._parts.own and each not in audience.present]
