@@ -1,6 +1,6 @@
-"""Opens a lane's links, one after another, while it has unsettled messages.
+"""Connects a lane to its reader, and reconnects for as long as the lane has unacknowledged messages.
 
-Invariant: at most one task does so, because `is_running` is set in the step that starts it.
+Invariant: each lane has at most one dialing task, because `is_running` is set in the step that starts it.
 """
 
 import logging
@@ -25,7 +25,7 @@ _LAST_DIAL_S: Final = 0.25
 
 
 class LaneDialer:
-    """Retries with a backoff, and at once when the peer connects."""
+    """Opens one lane's links. It retries with a backoff, and at once when the peer connects."""
 
     def __init__(self, context: DeliveryContext, lane: SendingLane, writer: LaneWriter) -> None:
         self.is_running: bool = False
@@ -87,7 +87,7 @@ class LaneDialer:
             self.is_running = lane.receiver.is_unreachable = False
 
     async def _connect(self) -> Connection:
-        """Leave a dial that hangs once the peer has connected, so that all its lanes resume together."""
+        """Connect to the peer. If it connects first, abandon a hanging dial, so that all its lanes resume together."""
         gate = self._context.gate
         try:
             while True:
@@ -97,7 +97,7 @@ class LaneDialer:
             self._dialing = None
 
     async def _one_link(self) -> None:
-        """Open a link and stay until it is over."""
+        """Open a link, and run it until it ends."""
         lane = self._lane
         context = self._context
         connection = await self._connect()

@@ -1,7 +1,7 @@
-"""The end of a lane that is only on disk, and is read back in pages.
+"""Bounds the memory of a long backlog: a lane's newest messages stay only on disk, and are read back in pages.
 
-Invariant: every message in memory has a lower number than every message here. While the tail has any, new messages
-join it, so the lane keeps its order with a bounded window.
+Invariant: every message in memory has a lower number than every message here. While the tail has any, new messages join
+it, so the lane keeps its order with a bounded window.
 """
 
 import math
@@ -22,12 +22,12 @@ from dep2p.storage.delivery_store import SPARSE_NOTE, OutboxRow
 
 PAGE_ITEMS: Final = 512
 REACH: Final = WINDOW_MAX - 2 * SETTLED_STEP
-"""How far a sent number may be above the settled one, of which the receiver hears only now and then."""
+"""How far sending may run ahead of the ack floor. It leaves a margin, since the receiver learns that floor late."""
 _REVIEW_S: Final = 1.0
 
 
 def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow]) -> list[Receipt]:
-    """Return the messages of a lane's rows."""
+    """Rebuild the receipts of a lane's messages from their stored rows."""
     (peer, lane), now = split_key(key), trio.current_time()
     found: list[Receipt] = []
     context.ages.review()
@@ -40,7 +40,10 @@ def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow
 
 
 class DiskTail:
-    """Counts the messages from `SendWindow.paged_from` on. Only receipts that a program still holds stay in memory."""
+    """Tracks a lane's messages that are only on disk, from `SendWindow.paged_from` on.
+
+    Their receipts stay in memory, in ``held``, only while a program refers to them.
+    """
 
     def __init__(
         self, context: DeliveryContext, key: str, core: SendWindow[Receipt], on_ended: Callable[[Receipt], None]
@@ -51,15 +54,15 @@ class DiskTail:
         self._on_ended = on_ended
         self.items: int = 0
         self.size_bytes: int = 0
-        """An estimate for the messages of earlier runs."""
+        """The total size of the messages. It is estimated for those that were stored before this start."""
         self.held: WeakValueDictionary[int, Receipt] = WeakValueDictionary()
         self.expiry_s: float = math.inf
-        """When a held receipt may expire. Other messages expire when they are read."""
+        """When to check ``held`` for expired receipts. Other messages expire when they are read from disk."""
         self.unfilled: dict[int, int] = {}
-        """The next number of each backfill, by the end of its numbers. Nothing from the lowest one on is read."""
+        """Maps the end of each backfill's reserved range to its next unwritten number. Reading stops at the lowest."""
         self._last = 0
         self._gone: set[int] = set()
-        """Messages that have ended here. A page may be read before their removal is written."""
+        """The numbers of removed messages. Reads skip them, because their deletion may not be committed yet."""
 
     def restore(self, first: int, last: int, items: int, size_bytes: int) -> None:
         """Count the messages of earlier runs."""
@@ -82,13 +85,14 @@ class DiskTail:
         self.expiry_s = min(self.expiry_s, self._expiry_of(receipt))
 
     def set_aside(self, count: int) -> range:
-        """Return the lane's next numbers for a backfill. New messages follow them."""
+        """Reserve the lane's next ``count`` numbers for a backfill, so that new messages come after it."""
         numbers = range(self._core.next_number, self._core.next_number + count)
         self.await_filling(numbers)
         return numbers
 
     def await_filling(self, numbers: range) -> None:
-        """Read nothing from these numbers on before it is filled. Until `end_filling` they count as one message."""
+        """Block reading at these numbers until a backfill has written them. Until `end_filling` they count as one
+        item."""
         core = self._core
         self._last = max(self._last if self.items else 0, numbers.stop - 1)
         core.next_number, core.paged_from = max(core.next_number, numbers.stop), min(core.paged_from, numbers.start)
@@ -121,7 +125,10 @@ class DiskTail:
         return receipt.created_s + (receipt.ttl_s or self._context.limits.delivery_age_max_s)
 
     async def read(self, bytes_max: int) -> list[Receipt]:
-        """Take out the next messages. The caller must give them to the window in this step. Raises StoreError."""
+        """Take the next page out of the tail. The caller must add it to the send window before it awaits anything.
+
+        Raises StoreError.
+        """
         context, core = self._context, self._core
         numbers = range(core.paged_from, self._end)
         rows = await context.journal.read(context.realm_id, self._key, numbers, PAGE_ITEMS, bytes_max)
@@ -142,7 +149,7 @@ class DiskTail:
         return page
 
     async def peek(self, first: int, items_max: int, bytes_max: int) -> list[Receipt]:
-        """Return the messages from a number on, and keep them. Raises StoreError."""
+        """Return a page of messages from number ``first`` on, without taking them out. Raises StoreError."""
         context, page = self._context, list[Receipt]()
         numbers = range(max(first, self._core.paged_from), self._end)
         while numbers and not page:
@@ -153,11 +160,11 @@ class DiskTail:
         return page
 
     def _took(self, items: int, size_bytes: int) -> None:
-        """Until `read` has seen the end, the tail does not count as empty: damage can make a count wrong."""
+        """Reduce the counts, but keep one item until `read` has seen the end: a damaged store can make them wrong."""
         self.items, self.size_bytes = max(1, self.items - items), max(0, self.size_bytes - size_bytes)
 
     def take_out(self, receipt: Receipt) -> bool:
-        """Count a message no more that is `held` or was peeked. Returns False if it has left already."""
+        """Remove a message that is in `held` or came from `peek`. Returns False if it has already left the tail."""
         if not self._core.paged_from <= receipt.number <= self._last or receipt.number in self._gone:
             return False
         self.held.pop(receipt.number, None)
@@ -167,13 +174,13 @@ class DiskTail:
         return True
 
     def end(self, receipt: Receipt, state: DeliveryState, reason: str) -> None:
-        """End such a message."""
+        """Remove a message from the tail, give it a final state, and report that."""
         if self.take_out(receipt) or self.held.pop(receipt.number, None) is not None:
             receipt.state, receipt.reason = state, reason
             self._on_ended(receipt)
 
     def expire(self, now: float) -> None:
-        """End the held messages that are too old."""
+        """Expire the messages in ``held`` whose time to live has passed."""
         for receipt in [each for each in self.held.values() if now >= self._expiry_of(each)]:
             self.end(receipt, DeliveryState.EXPIRED, TOO_OLD)
         self.expiry_s = max(now + _REVIEW_S, min(map(self._expiry_of, self.held.values()), default=math.inf))

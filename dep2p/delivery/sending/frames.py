@@ -27,7 +27,7 @@ _RECORDS_BYTES: Final = 32_768
 
 
 class FrameWriter:
-    """The encoder of one link. Its methods return pieces of bytes."""
+    """The encoder of one link. Its methods return lists of byte strings, to be written in order."""
 
     def __init__(self, context: DeliveryContext, connection: Connection) -> None:
         zstd, bytes_min = context.zstd_for(connection), context.limits.compress_bytes_min
@@ -36,12 +36,12 @@ class FrameWriter:
         self._author = peer_id_bytes(context.gate.rights.own)
         self._sign = context.sign
         self._roomy_bytes = max(_RECORDS_BYTES, context.limits.message_bytes_max - _RECORDS_BYTES)
-        """A record up to this size leaves room for gaps in its frame."""
+        """A record up to this size leaves room in its frame for a report of lost messages."""
         self._gaps = context.gaps
         self._usual_ttl_s = context.limits.delivery_age_max_s
 
     def encode_direct(self, messages: list[Receipt]) -> list[bytes]:
-        """Encode messages that have a head."""
+        """Encode direct messages, whose headers are already encoded in ``head``."""
         pieces: list[bytes] = []
         for start in range(0, len(messages), _DIRECT_ITEMS):
             part = messages[start : start + _DIRECT_ITEMS]
@@ -51,7 +51,7 @@ class FrameWriter:
         return pieces
 
     def encode_mixed(self, messages: list[Receipt], now: float) -> list[bytes]:
-        """Encode messages of any kind."""
+        """Encode a mix of direct and published messages, in order."""
         pieces: list[bytes] = []
         for has_head, alike in groupby(messages, lambda each: bool(each.head)):
             if has_head:
@@ -62,7 +62,7 @@ class FrameWriter:
         return pieces
 
     def _together(self, messages: list[Receipt]) -> list[bytes] | None:
-        """Encode messages as one frame if they are alike and consecutive; otherwise return None."""
+        """Encode small, consecutive messages with equal headers as one frame. Returns None for any others."""
         first = messages[0]
         bodies = [message.body for message in messages]
         share_head = len({message.head for message in messages}) == 1

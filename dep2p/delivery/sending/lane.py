@@ -14,21 +14,22 @@ from dep2p.types import PeerId
 
 
 class HeldParcels(Protocol):
-    """A holder's store for other authors."""
+    """The parcels that this node keeps as a holder for other authors."""
 
     def topics_of(self, body: bytes) -> set[str]:
         """Return the topics in one message of the `PARCEL_LANES`."""
         ...
 
     def on_cursor(self, reader: PeerId, frame: Frame) -> None:
-        """Keep a reader's cursor for its leaf. Raises ProtocolError."""
+        """Store a reader's signed cursor, and pass it on to the parcels' author. Raises ProtocolError."""
 
     def on_failure(self, reader: PeerId) -> None:
-        """Give a reader's parcels back to the leaves: one has failed, and the others would overtake it."""
+        """Drop all parcels for a reader after one has failed, so that none overtakes it. Their authors send them
+        again."""
 
 
 class SendingLane(Protocol):
-    """The state that they share, and what they may ask of the lane."""
+    """The state and methods of a lane that its pager, dialer and writer use."""
 
     peer: PeerId
     lane: int

@@ -1,7 +1,7 @@
-"""Asks readers about the lost messages that had left without an answer, and takes back the loss of those that arrived.
+"""Corrects false losses: asks readers whether they handled messages that were sent but never acknowledged.
 
-A lane asks before it opens a link, so the gap that it then carries counts only what the reader lacks. If no
-message is left to carry that gap, it travels in place of a question.
+A lane asks before it opens a link, so the gap that it then reports counts only what the reader lacks. If no message is
+left to carry that gap, the gap is sent in a request of its own.
 """
 
 from collections import Counter
@@ -35,11 +35,12 @@ _SPANS_MAX: Final = 64
 _PAUSE: Final = Backoff(first_s=1.0, max_s=30.0)
 _ROUNDS_MAX: Final = 16
 _CARRIER_ROUNDS: Final = 3
-"""How long a gap waits for a message of a backlog to carry it. Those of a stuck program have all left already."""
+"""For this many retries a gap waits to travel with a pending message. It then goes alone, because all messages for a
+stuck program may have been sent already."""
 
 
 class _Span(Struct, array_like=True):
-    """Numbers of one lane and epoch, among which are such messages."""
+    """A range of numbers in one lane and epoch that includes lost messages which may have arrived."""
 
     lane: int
     epoch: bytes
@@ -48,7 +49,7 @@ class _Span(Struct, array_like=True):
 
 
 class LossKeeper(Protocol):
-    """The log."""
+    """The part of `MessageLog` that lists lost messages and withdraws false losses."""
 
     context: DeliveryContext
     lost: LostList
@@ -58,7 +59,7 @@ class LossKeeper(Protocol):
 
 
 class UnconfirmedLosses:
-    """A member has a note until it has given a final answer."""
+    """Stores for each member which lost messages may have arrived, until that member has given a final answer."""
 
     def __init__(self, log: LossKeeper) -> None:
         self._log = log
@@ -86,7 +87,7 @@ class UnconfirmedLosses:
         self.pursue(lane.peer)
 
     def pursue(self, peer: PeerId) -> None:
-        """Begin to ask a member that may be up, if there is a question or a gap for it."""
+        """Start a task that asks a member about uncertain losses and sends its gaps, if it has any and may be up."""
         if peer not in self._pursued and self._is_due(peer) and self._context.start(partial(self._pursue, peer)):
             self._pursued.add(peer)
 
@@ -122,9 +123,10 @@ class UnconfirmedLosses:
                 gaps.confirm(peer, report)
 
     async def ask(self, connection: Connection, *, is_last: bool = False, may_wait: bool = False) -> bool:
-        """Ask once, if there is a question. Returns False if some losses have got no answer: they stay listed.
+        """Ask a member once which lost messages it has handled. Returns False if some got no answer: they stay listed.
 
-        ``may_wait``: keep undecided messages out of the gap. A new link must not, since it ends the one that has them.
+        With ``may_wait``, messages that the member may still handle are left out of its gap. A lane that opens a new
+        link must not set it, because that link ends the one that has those messages.
         """
         peer, context = connection.peer, self._context
         if _NOTE + peer not in context.notes:

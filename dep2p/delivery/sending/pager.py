@@ -26,7 +26,7 @@ def window_items(context: DeliveryContext) -> int:
 
 
 class LanePager:
-    """Keeps the window of one lane filled."""
+    """Refills one lane's send window, the messages in memory, from disk."""
 
     def __init__(self, context: DeliveryContext, lane: SendingLane) -> None:
         self._context = context
@@ -36,11 +36,11 @@ class LanePager:
         self._reach = 0
 
     def renew(self) -> None:
-        """Note that the lane counts from 1 again."""
+        """Reset the pager after the lane has restarted its numbers at 1."""
         self._reach = 0
 
     def has_room(self, items: int, number: int) -> bool:
-        """Whether the window takes so many more messages, from this number on."""
+        """Whether the send window has room for ``items`` more messages, the first of which has ``number``."""
         lane = self._lane
         context, unsettled = self._context, lane.core.unsettled
         if number >= self._reach:
@@ -55,7 +55,7 @@ class LanePager:
         return has_own or context.resident_bytes <= context.limits.delivery_queue_bytes_max
 
     def _may_pass_program(self) -> bool:
-        """Whether the window may be full of one slow program's messages, while other readers wait for theirs."""
+        """Whether the window may grow, because one slow program's messages could fill it and block other readers."""
         lane = self._lane
         first = next(iter(lane.core.unsettled.values()), None)
         waits_for_programs = lane.lane in TOPIC_LANES or lane.lane in PROGRAM_LANES or lane.lane == PARCEL_LANES[0]

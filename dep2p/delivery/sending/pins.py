@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 
 class LanePins:
-    """Counts those backfills. It is true while there is one."""
+    """Counts the backfills that are copying from a lane. The object is truthy while there is one."""
 
     def __init__(self, on_free: Callable[[], object]) -> None:
         self._on_free = on_free

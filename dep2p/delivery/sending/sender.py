@@ -1,6 +1,6 @@
-"""The sending end of reliable delivery: one lane of the log, and the link that carries it.
+"""The sending end of reliable delivery: keeps one lane's messages in order, and resends them until they complete.
 
-Invariant: a new message joins the tail while that has any, so it overtakes none that is only on disk.
+Invariant: while any message is only on disk, new messages join the `DiskTail` too, so they overtake none.
 """
 
 from collections import deque
@@ -36,7 +36,7 @@ READ_BYTES: Final = 131_072
 
 
 class LaneUploads(Protocol):
-    """An author's ways to its readers besides each lane's own link: through a holder, or through the mesh."""
+    """An author's indirect routes to its readers: through a holder, or through the mesh."""
 
     def run_for(self, lanes: "Sequence[PeerSender]") -> bytes:
         """Return the `TopicRecord.run` of the message that enters these lanes now."""
@@ -46,7 +46,7 @@ class LaneUploads(Protocol):
         """Choose the routes of copies that were committed together, just before they enter their lanes."""
 
     def reaches(self, peer: PeerId) -> bool:
-        """Whether another way is expected to serve a member to which this node has never been connected."""
+        """Whether an indirect route is expected to reach a member to which this node has never been connected."""
         ...
 
     def added(self, lane: "PeerSender") -> None:
@@ -56,10 +56,10 @@ class LaneUploads(Protocol):
         """Have the holder forget a lane's parcels, and upload again what is left of it."""
 
     def paged_in(self, lane: "PeerSender") -> None:
-        """End the messages that were confirmed while they were only on disk."""
+        """Acknowledge the messages just read from disk that the reader's cursor has already confirmed."""
 
     def is_sending(self, lane: "PeerSender") -> bool | None:
-        """Whether this node, which stops, should wait for a lane. None: only if its own link is making progress."""
+        """Whether shutdown should wait for a lane. None means: only while its own link makes progress."""
         ...
 
     async def until_direct(self, lane: "PeerSender") -> None:
@@ -67,7 +67,7 @@ class LaneUploads(Protocol):
 
 
 class LaneOwner(Protocol):
-    """The log, which reports what becomes of messages."""
+    """The part of `MessageLog` that a lane uses, mainly to report its messages' changes of state."""
 
     policy: DeliveryPolicy
     uploads: LaneUploads | None
@@ -84,7 +84,7 @@ class LaneOwner(Protocol):
 
 
 class PeerSender:
-    """One lane: its first messages in memory, the rest on disk, and a link while some are unsettled."""
+    """One lane: its oldest messages in memory, the rest on disk, and a link while some are unacknowledged."""
 
     def __init__(
         self, context: DeliveryContext, owner: LaneOwner, peer: PeerId, lane: int, numbering: SendWindowRow
@@ -102,21 +102,21 @@ class PeerSender:
         )
         self.tail: DiskTail = DiskTail(context, self.key, self.core, lambda receipt: owner.changed(self, receipt))
         self.items: int = 0
-        """The messages in memory, with those that are being written."""
+        """The number of messages in memory, including those whose commit is pending."""
         self.size_bytes: int = 0
         self.last_topic_number: int = 0
         """No published message in the lane has a higher number."""
         self._owner = owner
         self._uploads = owner.uploads if peer != context.gate.rights.own and has_link(lane) else None
         self.numbering: int = 0
-        """How often it has begun to count from 1 again."""
+        """How often the lane has restarted its numbers at 1."""
         self._unexpired_until_s = -_NEVER
         self._is_durable = context.journal.is_durable
         self.came: WaitQueue = WaitQueue()
-        """Woken after each page, each commit of a message, and the last pin."""
+        """Woken when a page is read, a message's commit ends, or the last backfill from this lane finishes."""
         self._has_unreported_drops = False
         self.is_paused: bool = False
-        """Whether it opens no link until `resume`."""
+        """While this is true, the lane opens no link. Call `resume` after clearing it."""
         self.link: SessionLink | None = None
         self.last_error: str = ""
         self._context = context
@@ -130,11 +130,15 @@ class PeerSender:
 
     @property
     def backlog(self) -> int:
-        """The number of all its messages."""
+        """The number of pending messages, in memory and on disk."""
         return self.items + self.tail.items
 
     def held_for_neighbours(self, topic: str) -> int:
-        """Return how many messages waited only for a slow program, and not for the others, when its member left."""
+        """Return how many messages the member had received but not acknowledged when its link ended.
+
+        They waited for a slow program, and must not use up the other readers' room. It is 0 unless several share the
+        lane.
+        """
         count = self.receiver.left_with
         return count if count and self.lane in TOPIC_LANES and self.serves_several(topic) else 0
 
@@ -160,12 +164,12 @@ class PeerSender:
         self._context.admission.admit()
 
     def add(self, receipt: Receipt) -> None:
-        """Accept a message: it goes out with other waiting ones."""
+        """Queue a committed message for sending."""
         if self.put(receipt):
             self.added()
 
     def put(self, receipt: Receipt) -> bool:
-        """Do `add` for one of several messages. Returns whether it is in the core, so that `added` must follow."""
+        """Queue one committed message of a batch. Returns True if it entered the send window: then call `added`."""
         self._owner.created(receipt)
         if self.came.tasks:
             self.came.wake_all()
@@ -196,7 +200,7 @@ class PeerSender:
         return was_there
 
     def finish(self, receipts: list[Receipt]) -> None:
-        """Acknowledge messages without a link, unless they have ended."""
+        """Mark messages as acknowledged by another route than the lane's link. Completed ones are skipped."""
         receipts = [each for each in receipts if self.core.unsettled.pop(each.number, None) is not None]
         for each in receipts:
             each.state = DeliveryState.ACKNOWLEDGED
@@ -230,7 +234,7 @@ class PeerSender:
         return dropped
 
     async def flush(self, end: int | None = None) -> None:
-        """Wait until the messages so far, or those below a number, have ended, or the node stops."""
+        """Wait until all current messages, or those below ``end``, have reached a final state, or the node stops."""
         core, end = self.core, end or self.core.next_number
         while self._context.nursery is not None:
             first = next(iter(core.unsettled.values()), None)
@@ -265,7 +269,7 @@ class PeerSender:
         self._owner.acknowledged(self, receipts)
 
     def go_on(self) -> None:
-        """Act on messages that have ended, or that a backfill has stored."""
+        """Continue after messages have completed or were backfilled: refill the window, and admit blocked senders."""
         self.leave_old_epoch()
         self.pager.page_if_needed()
         self._context.admission.admit()
@@ -282,7 +286,7 @@ class PeerSender:
         return page or await self.tail.peek(after + 1, items_max, READ_BYTES)
 
     async def until_stored(self, end: int) -> None:
-        """Wait until `read` finds all messages with lower numbers."""
+        """Wait until all messages numbered below ``end`` are committed, so that `read` finds them."""
         while self.core.is_storing(end) or any(each < end for each in self.tail.unfilled.values()):
             await self.came.wait()
 
@@ -309,7 +313,7 @@ class PeerSender:
             self.go_on()
 
     def report_drops(self) -> None:
-        """Have the seats of the receiver's absent programs forget dropped messages, once the removal is on disk."""
+        """Send the new ack floor once a drop is committed, so that absent programs' seats discard the messages too."""
         self._has_unreported_drops = self.core.is_leaving
         if not self._has_unreported_drops:
             self.core.report_settled()
@@ -318,7 +322,7 @@ class PeerSender:
     # Sending
 
     def added(self) -> None:
-        """Act on a new message in the core."""
+        """Start sending the messages that have entered the send window, and schedule their expiry."""
         if self._uploads is not None:
             self._uploads.added(self)
         if self.link is not None:
@@ -330,7 +334,7 @@ class PeerSender:
             self._context.due.schedule(self)
 
     def resume(self) -> None:
-        """Send the messages of an earlier run."""
+        """Start sending the pending messages, as after a restart or a pause."""
         self.pager.page_if_needed()
         if not has_link(self.lane) or self.is_paused or self.is_orphaned:
             self.core.unsent.clear()
@@ -364,7 +368,7 @@ class PeerSender:
     # What its parts ask of the log
 
     def serves_several(self, topic: str) -> bool:
-        """Whether it brings a topic to a program and another reader."""
+        """Whether the member has both a program and another reader on the lane of this topic."""
         return self._owner.serves_several(self.peer, topic)
 
     def parcels(self) -> HeldParcels:
@@ -378,14 +382,14 @@ class PeerSender:
             self.resume_expiry()
 
     async def before_link(self, connection: Connection) -> None:
-        """Wait until it may open a link on a connection."""
+        """Prepare for a new link: resolve uncertain losses, and wait for older publishes that must go first."""
         await self._owner.before_link(connection)
         await self._owner.until_turn(self)
 
     # The epoch
 
     def leave_old_epoch(self) -> None:
-        """End the link when its epoch has done its work: the next link carries the held messages under a new one."""
+        """End the link once the old epoch has no pending message. The next link sends the rest under a new epoch."""
         if self.link is not None and self.core.is_epoch_over:
             self.dialer.skip_backoff()
             self.link.end(StreamClosedError("the sender begins a new epoch"))
@@ -403,7 +407,7 @@ class PeerSender:
     # Time
 
     def pause_expiry(self, pause_s: float) -> None:
-        """Let nothing expire for now: the hub may know that it has arrived. The lane must have no link."""
+        """Suspend expiry, because the hub may hold confirmations for these messages. The lane must have no link."""
         self._unexpired_until_s = trio.current_time() + pause_s
 
     def resume_expiry(self) -> None:
@@ -414,7 +418,7 @@ class PeerSender:
             self._context.due.schedule(self)
 
     def next_deadline(self) -> float | None:
-        """Return the earliest deadline of the messages, and of messages that are held back."""
+        """Return the time of the next retry, expiry or end of a batching delay."""
         at = self.core.next_deadline()
         first = min(_NEVER if at is None else at, self.writer.held_until or _NEVER, self.tail.expiry_s)
         return None if first == _NEVER else max(first, self._unexpired_until_s)

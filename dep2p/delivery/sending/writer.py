@@ -34,7 +34,7 @@ class LaneWriter:
         self.unsent_for_added: int = 0
         """`added` has work to do only when at least this many messages are unsent."""
         self.held_until: float = 0.0
-        """Until when the app is expected to fill its outbox again, and to write itself; 0 if it is not."""
+        """The end of the batching delay, during which the sender is expected to fill a batch; 0 if there is none."""
         self._context = context
         self._lane = lane
         self._pager = pager
@@ -46,7 +46,7 @@ class LaneWriter:
         self._freed = 0
 
     def start(self, connection: Connection, stream: ByteStream) -> SessionLink:
-        """Begin a link with all unsettled messages. The caller runs it."""
+        """Create a link that first sends all unacknowledged messages. The caller runs it."""
         context, lane = self._context, self._lane
         assert lane.link is None
         self._frames = FrameWriter(context, connection)
@@ -74,7 +74,7 @@ class LaneWriter:
         self._note_flow(now)
 
     def write_now(self) -> None:
-        """Send waiting messages before the app waits for room."""
+        """Send the unsent messages without a batching delay, because their sender is about to wait for room."""
         lane = self._lane
         self._hold(0.0)
         if lane.link is not None and lane.core.has_unsent:
