@@ -1,1 +1,1 @@
-"""The links of other members: each message is checked, taken once, and answered."""
+"""The receiving side of reliable delivery: checks, deduplicates and acknowledges incoming messages."""

@@ -1,4 +1,4 @@
-"""Checks that a parcel is its author's work."""
+"""Verifies a parcel's signature, so that no holder or mesh peer can forge or alter its messages."""
 
 from msgspec import Struct
 
@@ -12,20 +12,20 @@ from dep2p.types import PeerId, peer_id_bytes
 
 
 class CheckedParcel(Struct, eq=False):
-    """A parcel with its author's signature."""
+    """A decoded parcel whose signature has been verified."""
 
     parcel: Parcel
     signed: SignedRecords
     messages: list[RpcMessage]
 
     def address_of(self, reader: PeerId) -> ParcelAddress | None:
-        """Return a member's address, which has its whole id or its mark."""
+        """Return the parcel's entry for a reader, if any. An entry has the reader's whole id or only its last bytes."""
         key = peer_id_bytes(reader)
         return next((each for each in self.parcel.addresses if key.endswith(each.reader)), None)
 
 
 def check_parcel(pubsub: PubSub, realm_id: str, author: bytes, data: bytes, kind: type[Parcel]) -> CheckedParcel:
-    """Decode a parcel. Raises ProtocolError."""
+    """Decode a parcel, and verify its author's signature. Raises ProtocolError."""
     signature, encoded = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
     parcel = decoded(encoded, kind)
     signed = SignedRecords(author, signed_with(parcel.records, realm_id, encoded), signature)

@@ -1,4 +1,4 @@
-"""The reader's part: opens parcels, takes each message once whichever routes bring it, and signs its cursor."""
+"""Delivers a message once although several routes may bring it, and confirms it to the author by a signed cursor."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -44,7 +44,7 @@ class OpenedParcel(Struct, eq=False):
 
 
 class ForwardedMessages:
-    """Takes the messages that have a run, and confirms them once their outcomes are stored."""
+    """Deduplicates forwardable messages by run and number, and acknowledges them once their outcomes are stored."""
 
     def __init__(
         self,
@@ -62,12 +62,12 @@ class ForwardedMessages:
         self._deliver = deliver
         self._notes = DatedNotes(context, "outcomes ")
         self._changed: dict[str, RunOutcomes] = {}
-        """By the key of the author's lane, until they are written."""
+        """The outcomes that have yet to be saved, by the key of the author's lane."""
         self._due_cursors: dict[tuple[LaneSource, str], None] = {}
         self._due_verdicts: list[tuple[Arrival, str]] = []
         self._is_writing = False
         self._busy: set[str] = set()
-        """The lanes whose messages one link is delivering. Another link could deliver them a second time."""
+        """The lanes whose messages one link is delivering now. Other links wait, or they could deliver duplicates."""
         self._turns = WaitQueue()
         self._uncertified: set[tuple[LaneSource, PeerId]] = set()
 
@@ -149,7 +149,7 @@ class ForwardedMessages:
         return found
 
     def _open(self, outer: Arrival) -> OpenedParcel:
-        """Raises ProtocolError."""
+        """Verify a parcel, and find this node among its readers. Raises ProtocolError."""
         checked = check_parcel(self._pubsub, self._context.realm_id, outer.message.author, outer.message.data, Parcel)
         if (address := checked.address_of(self._rights.own)) is None:
             raise ProtocolError("its author has not signed the parcel for this node")
@@ -159,7 +159,7 @@ class ForwardedMessages:
         return self._rights.of(author) is not None or self._rights.is_shut_out(author)
 
     async def _await_certificate(self, source: LaneSource, author: PeerId) -> None:
-        """Have the hub repeat an author's parcels, in order, once their rights can be checked."""
+        """Wait for an author's certificate, then restart the link so that the holder resends its parcels in order."""
         while not source.is_over:
             await trio.sleep(_CERTIFICATE_S)
             await self._membership.admission.need([author])
@@ -206,7 +206,7 @@ class ForwardedMessages:
     # Outcomes
 
     def outcome_of(self, key: str, run: bytes, number: int) -> str | None:
-        """Return `RunOutcomes.of` for a message of an author's lane."""
+        """Return an empty string if a message was handled, the reason if it was rejected, and otherwise None."""
         is_known = key in self._changed or bool(self._notes.get(key))
         return self._outcomes(key).of(run, number) if is_known else None
 
@@ -232,7 +232,7 @@ class ForwardedMessages:
         self._is_writing = self._is_writing or self._context.start(self._write)
 
     def save(self) -> None:
-        """Give the changed outcomes to the next commit."""
+        """Store the changed outcomes with the next commit."""
         for key, outcomes in self._changed.items():
             outcomes.trim()
             self._notes.set(key, msgpack.encode(outcomes))

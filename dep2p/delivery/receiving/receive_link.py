@@ -57,7 +57,8 @@ _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 _ACK_ITEMS: Final = 32
 """After this many results, send an ACK while handling continues, so that the sender can keep sending."""
 _DURABLE_ACK_ITEMS: Final = 128
-"""The same for durable messages, where an ACK needs a commit at each end and costs as much as a hundred messages."""
+"""Replaces `_ACK_ITEMS` with a durable store, where an ACK needs a commit at each end and costs as much as a hundred
+messages."""
 _SIGN_OF_LIFE_S: Final = 2.0
 """The keepalive interval while a handler runs, which tells the sender that its messages have arrived. It is less than
 half the sender's ack timeout.
@@ -65,14 +66,12 @@ half the sender's ack timeout.
 _RESULTS_S: Final = 0.25
 """How long the results of slow handlers are delayed for batching."""
 _STEP_BYTES_SHIFT: Final = 13
-"""Within a handler step, a large message counts as one more message for each 8 KiB."""
+"""In deciding when to yield to other tasks, each 8 KiB of a message counts as one more message."""
 _STEP_BYTES: Final = 1 << 20
 _OVERHEAD_BYTES: Final = 64
 _NEVER: Final = float("inf")
 _WANTED_MAX: Final = 1_024
-"""The most unhandled names and unsubscribed topics that a link remembers. Beyond that, every new name is treated as one
-of them.
-"""
+"""The most missing handlers and subscriptions that a link remembers. From then on, any new one causes a resend."""
 _UNREPORTED_MAX: Final = 4_096
 """With this many results unread by the sender, handling of its messages pauses."""
 
@@ -80,7 +79,7 @@ _LEFT: Final = "the app behind the handler has disconnected"
 """Used instead of a rejection reason: the message stays unacknowledged, and its sender resends it."""
 
 Wanted = tuple[Literal["handler", "topic"], str]
-"""The app's part that a message waits for: a handler of this name, or a subscription to this topic."""
+"""What a message is waiting for: a handler of this name, or a subscription to this topic."""
 
 
 class ReceiveWindows(Protocol):
@@ -122,7 +121,7 @@ class ReceiveLink:
         self._counters = context.counts
         self._payloads = payloads
         self._inbox: deque[tuple[int, Frame | HeaderMap, bytes]] = deque()
-        """Number, headers and body; or a frame that is not decoded yet, and its payload."""
+        """The messages to handle, as number, headers and body, or as number, undecoded frame and payload."""
         self._inbox_bytes = 0
         self._handled: list[int] = []
         self._rejected: list[tuple[int, str]] = []
@@ -135,7 +134,7 @@ class ReceiveLink:
         self._has_stopped = trio.Event()
         self._waiting_for_turn = trio.CancelScope()
         self._kept: list[int] = []
-        """Results that need not wait for the window to be stored."""
+        """The messages that their readers have stored, which can be acknowledged before the window is committed."""
         self._wanted: dict[Wanted, None] = {}
         """The handlers and subscriptions that messages of this link wait for."""
         self._handled_count = 0
@@ -201,7 +200,8 @@ class ReceiveLink:
         self._sleeper.wake()
 
     def _answer(self, frame: Frame) -> None:
-        """Answer the question that a stream may have in place of HELLO. Raises ProtocolError."""
+        """Tell a sender which of its lost messages were handled here. It asks in place of HELLO. Raises
+        ProtocolError."""
         if frame.type != FrameType.REQUEST or frame.flags or self.window is not None:
             raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} on a delivery link")
         answer = self._windows.handled(self.peer, decoded(frame.payload, PlacesAsked))
@@ -209,7 +209,7 @@ class ReceiveLink:
         self.link.end(StreamClosedError("the question is answered"))
 
     def _on_hello(self, hello: Hello) -> bool:
-        """Return whether the link goes on."""
+        """Attach the link to its lane's receive window, and end earlier links. Returns False if this one is refused."""
         if self.window is None:
             if (window := self._windows.window(self.peer, hello.lane, hello.epoch)) is None:
                 self.link.end(StreamClosedError("the lane has too many links"), abort=True)
@@ -245,7 +245,7 @@ class ReceiveLink:
                 self._note_window()
 
     def _note_window(self, *, is_lazy: bool = False) -> None:
-        """Write the window, without waiting for that."""
+        """Store the receive window with the next commit, without waiting for it."""
         window = self.window
         if self._is_durable and window is not None and self._windows.is_current(self.peer, window):
             row = InboxRow(window.epoch, *window.dump(), window.dump_unhandled())
@@ -275,7 +275,7 @@ class ReceiveLink:
             # A running handler continues, so that its message is not handled again when the sender reconnects.
 
     async def _handle_in_turn(self) -> None:
-        """Begin when the lane's previous link has left its last message, which later ones must not overtake."""
+        """Start handling messages once the lane's earlier links have stopped, so that the order is kept."""
         try:
             while self.window is None and not self.is_over:
                 await self._sleep()
@@ -396,7 +396,8 @@ class ReceiveLink:
         return known == "handle"
 
     async def _take_records(self, frame: Frame) -> None:
-        """Take a frame of published messages, and those that wait behind it: they share their commits."""
+        """Deliver a frame of published messages together with the frames queued behind it, so that they share
+        commits."""
         arrivals, inbox, window = list[Arrival](), self._inbox, self.window
         assert window is not None
         try:
@@ -417,7 +418,7 @@ class ReceiveLink:
         self._report()
 
     def _read_records(self, window: ReceiveWindow, frame: Frame, arrivals: list[Arrival]) -> int:
-        """Add the new messages of a frame, and return the size of all. Raises ProtocolError."""
+        """Add a frame's new messages to ``arrivals``, and return its size with duplicates. Raises ProtocolError."""
         numbers, batch = decode_records(frame, self._context.zstd_for(self.link.connection))
         self._received = max(self._received, numbers[-1])
         signed, size = SignedRecords(peer_id_bytes(self.peer), batch.records, batch.signature), 0
@@ -473,7 +474,7 @@ class ReceiveLink:
         self.link.end(StreamClosedError(f"{reason}: send again what waits for it"))
 
     def _live_link(self) -> "ReceiveLink | None":
-        """Return this link, or the one on which the sender is back."""
+        """Return this link or, if it has ended, the one on which the sender has reconnected, if any."""
         if not self.is_over or self.window is None:
             return self
         return next((each for each in self._windows.links_of(self.peer, self.window) if not each.is_over), None)
@@ -515,7 +516,8 @@ class ReceiveLink:
     def _settle(
         self, number: int, reason: str | None, size: int, what: Frame | HeaderMap, state: str = "received"
     ) -> None:
-        """Settle a message: its handler has taken it, or it is rejected; one that is left to its sender stays open."""
+        """Record and report a result: handled if ``reason`` is None, still pending if `_LEFT`, and otherwise
+        rejected."""
         if reason is _LEFT:
             return
         window = self.window
@@ -592,8 +594,11 @@ class ReceiveLink:
         return "the handler failed"
 
     def wait_for(self, number: int, wanted: Wanted) -> None:
-        """No app here takes the message now. Its sender keeps it, and gets signs of life until an app comes or the
-        message is too old: an app that is not running is like a node that is not connected."""
+        """Leave a message unacknowledged because its handler or subscription is missing.
+
+        The sender keeps it, and gets keepalives until a program appears or the message expires. A program that is not
+        running is thus treated like a node that is not connected.
+        """
         window = self.window
         assert window is not None
         window.leave(number)
@@ -613,15 +618,15 @@ class ReceiveLink:
         )
 
     def _app_left(self, number: int) -> None:
-        """Leave a message to its sender: the app behind its handler has gone."""
+        """Leave a message unacknowledged, because the program behind its handler has disconnected."""
         if self._notifies.get(self._known_name) is None:
             self.wait_for(number, ("handler", self._known_name))
         elif self.window is not None:  # a new one has come, or it is there for other realms
             self.window.abandon(number)
 
     def app_came(self, wanted: Wanted) -> None:
-        """Make the sender resend what waits for this part of an app: the next link begins with all that is
-        unsettled, in its order."""
+        """End the link if messages wait for this new handler or subscription, so that the sender resends them in
+        order."""
         is_match = wanted[0] == "topic" and any(
             kind == "topic" and matches(wanted[1], name) for kind, name in self._wanted
         )
@@ -632,13 +637,13 @@ class ReceiveLink:
     # Reporting
 
     def report_handled(self, number: int) -> None:
-        """Report a handled message."""
+        """Queue an acknowledgement for the sender."""
         self._handled.append(number)
         if self._is_idle:
             self._report()
 
     def report_rejected(self, number: int, reason: str) -> None:
-        """Report a rejected message."""
+        """Queue a rejection for the sender."""
         self._rejected.append((number, reason))
         if self._is_idle:
             self._report()
@@ -662,7 +667,7 @@ class ReceiveLink:
             self.link.pulled.write_now()
 
     async def _write_results(self) -> None:
-        """Write results to disk before the sender gets them: it may forget a message then, and never send it again."""
+        """Commit results before they are acknowledged, because the sender then deletes the messages for good."""
         context = self._context
         while not self.is_over:
             if not self._handled and not self._rejected:
@@ -725,7 +730,7 @@ class ReceiveLink:
         return min(self._reported_s + _SIGN_OF_LIFE_S, self._looked_s + _RESULTS_S)
 
     def on_deadline(self, now: float) -> None:
-        """Report the results of slow handlers, or a sign of life."""
+        """Send the results of slow handlers, or a keepalive."""
         self._looked_s = now
         if self._handled or self._rejected or self._kept:
             self._report()

@@ -16,11 +16,11 @@ from dep2p.storage.delivery_store import InboxRow
 from dep2p.types import PeerId
 
 _LINKS_PER_LANE_MAX: Final = 2
-"""Two for a moment, when the sender reconnects."""
+"""The old and the new link overlap briefly when a sender reconnects."""
 
 
 class DeliveryInbound:
-    """The receiving end. A lane's window outlives its links."""
+    """Accepts inbound links. It keeps each lane's receive window across reconnects, to recognise duplicates."""
 
     topics: ArrivalReader
 
@@ -66,7 +66,8 @@ class DeliveryInbound:
     # Receive windows
 
     def window(self, peer: PeerId, lane: int, epoch: bytes) -> ReceiveWindow | None:
-        """Return the window of a lane's numbering, or None if it has too many links. Another epoch begins a new one."""
+        """Return a lane's receive window, which is new if the epoch has changed. None if the lane has too many
+        links."""
         if sum(each.key == lane_key(peer, lane) for each in self._receiving[peer]) >= _LINKS_PER_LANE_MAX:
             self._context.counts["links_refused_per_peer_max"] += 1
             return None
@@ -80,11 +81,11 @@ class DeliveryInbound:
         return windows[lane]
 
     def is_current(self, peer: PeerId, window: ReceiveWindow) -> bool:
-        """Whether the sender still uses this numbering."""
+        """Whether a receive window still belongs to its lane's current epoch."""
         return window in self._windows.get(peer, {}).values()
 
     def links_of(self, peer: PeerId, window: ReceiveWindow) -> list[ReceiveLink]:
-        """Return the links on which this numbering is used, the newest last. An ended one may still run a handler."""
+        """Return the links that use a receive window, the newest last. An ended one may still be running a handler."""
         return [each for each in self._receiving.get(peer, ()) if each.window is window]
 
     def handled(self, peer: PeerId, asked: PlacesAsked) -> PlacesHandled:
@@ -102,7 +103,7 @@ class DeliveryInbound:
         return window if window is not None and window.epoch == place.epoch else None
 
     def _report_left(self, peer: PeerId, asked: PlacesAsked) -> None:
-        """Turn the messages that have expired while they waited for a program into its gap."""
+        """Report a gap to programs for the messages that expired at their sender while no program was subscribed."""
         counts = Counter[str]()
         for place in asked.places:
             window = self._window_of(peer, place)
@@ -126,6 +127,6 @@ class DeliveryInbound:
         return bool(place.run) and self.topics.has_handled(lane_key(peer, place.lane), place.run, place.number)
 
     def app_came(self, wanted: Wanted) -> None:
-        """Note that a handler or a subscription is here now: messages that wait for it come again."""
+        """Make senders resend the messages that were waiting for this new handler or subscription."""
         for receiving in self._all():
             receiving.app_came(wanted)

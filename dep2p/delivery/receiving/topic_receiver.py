@@ -1,4 +1,4 @@
-"""Published messages that lanes bring: one transfer serves this node's MQTT broker, its captures and its programs.
+"""Distributes received publishes, so that one transfer serves this node's MQTT broker, captures and programs.
 
 A message is confirmed only when all of them have it. Until then its sender keeps it, and the lane waits.
 """
@@ -63,7 +63,7 @@ class BrokerReader(Protocol):
         """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
 
     def skip_unwanted(self, arrivals: Sequence[Arrival], topics: set[str]) -> bool:
-        """Do `take` for messages of one link if the broker has no use for any of their topics; return whether so."""
+        """Skip a batch from one link if the broker needs none of its topics. Returns whether it was skipped."""
         ...
 
     def note_unwanted(self, arrival: Arrival) -> None:
@@ -73,10 +73,10 @@ class BrokerReader(Protocol):
         """Give jobs to their shared subscriptions, once each, and set the ``refusal`` of those that are not taken."""
 
     def answer_for_jobs(self, questions: Sequence[Arrival]) -> None:
-        """Settle each copy of a job once the broker no longer has that job."""
+        """Acknowledge a sender's spare copy of each job once the broker no longer has that job."""
 
     async def stored(self) -> bool:
-        """Wait until the sessions have them on disk; return False if the broker has stopped before."""
+        """Wait until the sessions have committed the messages taken so far. Returns False if the broker stops first."""
         ...
 
 
@@ -99,7 +99,8 @@ class TopicReceiver:
         self._membership = membership
         self._router_trace = pubsub.router_trace
         self._traced_as: FIFOCache[bytes, bytes] = FIFOCache(_TRACED_MAX)
-        """The group for which each recent message came first. Its copy for other readers is no repeat."""
+        """The group for which each recent message was first traced, so that its other copies do not show as
+        duplicates."""
         self._captures = captures
         self._programs = programs
         self._jobs = jobs
@@ -144,7 +145,7 @@ class TopicReceiver:
 
     @cached_property
     def forwarded(self) -> "ForwardedMessages":
-        """The part for messages that several routes may bring."""
+        """Deduplicates the messages that several routes may bring. It is created on first use."""
         from dep2p.delivery.receiving.parcels import ForwardedMessages
 
         return ForwardedMessages(self._context, self._pubsub, self._membership, self, self._deliver)
@@ -200,7 +201,10 @@ class TopicReceiver:
         return self.broker.skip_unwanted(arrivals, topics)
 
     async def _capture_run(self, arrivals: list[Arrival], topics: set[str]) -> bool:
-        """Commit and confirm such messages. After False they go on one by one, and the captures recognise repeats."""
+        """Commit and acknowledge a batch that only captures read.
+
+        If it returns False, the caller delivers the messages one by one, and the captures ignore duplicates.
+        """
         source, author, messages = arrivals[0].source, arrivals[0].author, [each.message for each in arrivals]
         for each in arrivals:
             each.payload = each.message.data
@@ -281,7 +285,7 @@ class TopicReceiver:
         return arrival.is_shared_job or has_program or self.is_broker_expected(topic)
 
     async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
-        """Remove the seal and ask the validators; return the reason of a rejection."""
+        """Decrypt a message if needed, and run its validators. Returns why it is rejected, or an empty string."""
         message, payload = arrival.message, arrival.message.data
         try:
             if is_sealed(payload):
@@ -315,7 +319,10 @@ class TopicReceiver:
             await trio.sleep(STORE_RETRY_S)
 
     async def _ask_broker(self, questions: list[Arrival]) -> None:
-        """Without a broker there is no answer, so the asker moves the jobs in the end."""
+        """Pass a sender's queries about its stored jobs to the MQTT broker.
+
+        Without a broker they stay unanswered, so the sender eventually moves the jobs to another site.
+        """
         questions = [each for each in questions if not each.stored_at or await self._admitted([each])]
         if not questions:
             return
@@ -327,7 +334,7 @@ class TopicReceiver:
     # The broker and the captures
 
     async def _keep(self, arrivals: list[Arrival]) -> bool:
-        """Have both commit messages. Returns False if that must be repeated, which neither takes for new messages."""
+        """Commit messages to the MQTT broker and the captures. Returns False for a retry; both ignore duplicates."""
         broker = self.broker
         if broker is not None:
             for each in arrivals:
@@ -385,7 +392,10 @@ class TopicReceiver:
         return [each for each in arrivals if each.message.signature]
 
     async def _find_in_capture(self, arrival: Arrival) -> None:
-        """It was stored before release 0.5.0, in ignorance of the queue, so only pub/sub brings its signature."""
+        """Check whether the capture has got an unsigned message from pub/sub, which alone brings its signature.
+
+        Authors before release 0.5.0 stored a message unsigned if they did not know of the capture.
+        """
         message = arrival.message
         arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
         if not (arrival.is_kept or arrival.is_question):
@@ -394,7 +404,7 @@ class TopicReceiver:
     # Settling
 
     async def _settle(self, arrivals: list[Arrival]) -> None:
-        """Take the next step for each message, in order."""
+        """Offer, store, acknowledge or reject each message in order, as `next_step` decides."""
         topics: dict[tuple[str, bool], TopicFacts] = {}
         later: list[Arrival] = []
         for each in arrivals:
@@ -455,7 +465,7 @@ class TopicReceiver:
         return None if arrival.place is None else self.forwarded.outcome_of(*arrival.place)
 
     def _answer(self, arrival: Arrival, step: ReceiverStep) -> None:
-        """Take a step that waits for nothing."""
+        """Carry out a `ReceiverStep` that needs no waiting, and give the message's link the verdict."""
         settle = arrival.source.settle
         match step:
             case ReceiverStep.CONFIRM:
@@ -520,7 +530,10 @@ class TopicReceiver:
 
 
 def _may_pass(error: Dep2pError, arrival: Arrival) -> bool:
-    """Whether a capture's error means "not now". A program hears of a full queue by its receipt; a client cannot."""
+    """Whether a capture's error is temporary, so that storing is retried.
+
+    A full or rate-limited queue is retried only for an MQTT client, which has no receipt to report the failure.
+    """
     if isinstance(error, StreamClosedError | NotOwnerError):
         return True
     if isinstance(error, StoreError):
