@@ -1,4 +1,4 @@
-"""The holder's part: keeps the parcels of authors in its own log, and passes the readers' cursors back."""
+"""The holder's side of store and forward: keeps parcels until their readers have them, and returns their cursors."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ from dep2p.types import PeerId, peer_id_bytes
 
 _LINKS_MAX: Final = 16
 _CURSOR_S: Final = 0.1
-"""How long the answer to a single message waits for its cursors, which saves the author two packets."""
+"""How long the response to a one-message upload waits to include the readers' cursors, which saves two packets."""
 _SMALL_CURSOR_BYTES: Final = 512
 
 _Lane = tuple[PeerId, int]
@@ -51,7 +51,7 @@ class _AuthorLink:
         self.sleeper = Sleeper()
         self.answering: dict[_Lane, LaneReport] = {}
         self.due: dict[_Lane, LaneReport] = {}
-        """Only the latest report of a lane waits for a slow author."""
+        """The reports to send to the author. Only each lane's latest is kept, so a slow author builds no backlog."""
         calls = LinkCalls(self._collect, self._on_frames, lambda _link, _error: self.sleeper.wake())
         self.link: SessionLink = log.context.make_link(stream, calls)
 
@@ -76,7 +76,7 @@ class _AuthorLink:
 
 
 class ParcelKeeper:
-    """A `HeldParcels`. What it holds of a lane has no hole, so a reader gets it in order."""
+    """Stores other authors' parcels in this node's log. It skips no parcel of a lane, so readers get them in order."""
 
     def __init__(self, log: MessageLog, membership: Membership) -> None:
         self._log = log
@@ -143,7 +143,7 @@ class ParcelKeeper:
         inlet.answer()
 
     async def _forget(self, author: PeerId, reader: PeerId, number: int) -> bool:
-        """Remove the parcels of an author's lane, and return `LaneReport.is_forgotten`."""
+        """Delete the parcels of an author's lane. Returns whether that was committed while none could be in flight."""
         lane = self._log.lanes.get(lane_key(reader, PARCEL_LANES[number == CLIENT_LANE]))
         if lane is None:
             return True

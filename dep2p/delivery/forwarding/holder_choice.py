@@ -1,4 +1,4 @@
-"""A full member's use of a holder: for readers that are away, and for several that lie beyond its hub."""
+"""Chooses a full member's holder, which serves readers that are away, or several that are reached through its hub."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -19,7 +19,8 @@ _RETURN_S: Final = 3.0
 
 
 class Handover:
-    """The `HolderChoice` of its parcels. It keeps its holder, which may have cursors, while that is as good as any."""
+    """A full member's `HolderChoice`. It changes holders only for a better one, since the current one may have
+    cursors."""
 
     def __init__(self, log: MessageLog, known: SeenSubscribers, is_wanted: Callable[[PeerSender], bool]) -> None:
         self._is_wanted = is_wanted
@@ -39,7 +40,7 @@ class Handover:
                 self.parcels.review()
 
     async def until_delivered(self, lane: PeerSender) -> None:
-        """Wait while the holder gives a reader that has returned what it has kept."""
+        """Wait while the holder delivers its backlog to a reader that has returned, unless that stalls."""
         state = self.parcels.state(lane)
         state.progress_s = trio.current_time()
         while (first := state.first) is not None and first.number <= (state.held or 0):
@@ -64,7 +65,7 @@ class Handover:
         return self._is_wanted(lane)
 
     def review(self) -> None:
-        """Choose the member that may read the most of the waiting lanes."""
+        """Choose as holder the member that has the right to read the most topics of the waiting lanes."""
         self._topics = {lane: topic for lane, topic in self._topics.items() if lane.backlog}
         best, most, topics = None, 0, set(self._topics.values())
         for peer in self._candidates() if topics else ():
@@ -76,10 +77,10 @@ class Handover:
             self._context.note(HOLDER_NOTE, best.encode())
 
     def confirmed(self, reader: PeerId) -> None:
-        """See `HolderChoice`. A full member has all records already."""
+        """Do nothing: unlike a leaf, a full member already has every reader's member record."""
 
     def _candidates(self) -> Iterator[PeerId]:
-        """Yield the present holder, and then the lasting members that others can dial, the steadiest first."""
+        """Yield the current holder, then connected, dialable members with a lasting identity, the most stable first."""
         topology = self._gate.topology
         if (present := self.holder()) is not None:
             yield present.peer

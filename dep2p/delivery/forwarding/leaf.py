@@ -1,4 +1,4 @@
-"""A leaf's way to its readers: everything goes through its hub, unless the hub is the only reader."""
+"""Routes a leaf's publishes through its hub as their holder, unless the hub is the only reader."""
 
 import math
 from collections.abc import Sequence
@@ -22,12 +22,12 @@ from dep2p.types import PeerId
 _NOTE: Final = "hub"
 _STARTING_S: Final = 1.0
 _WAKING_S: Final = 4.0
-"""A leaf that stops within this time spends no bytes on learning about its readers."""
+"""Readers are looked up only this long after the start, so a leaf that wakes briefly spends no traffic on that."""
 _LOOKUPS_MAX: Final = QUERIES_MAX // 4
 
 
 class LeafUploads:
-    """A `LaneUploads`, and the `HolderChoice` of its parcels."""
+    """A leaf's `LaneUploads` and `HolderChoice`: its holder is always its hub."""
 
     def __init__(self, log: MessageLog, known: SeenSubscribers, membership: Membership) -> None:
         self.parcels: ParcelUploads = ParcelUploads(log, known, self)
@@ -57,7 +57,7 @@ class LeafUploads:
         return self._context.current_run() if self._is_forwarding else b""
 
     def stored(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
-        """See `LaneUploads`. A leaf has one route for all."""
+        """Do nothing: a leaf uses the same route for all copies."""
 
     def reaches(self, peer: PeerId) -> bool:
         """See `LaneUploads`."""

@@ -22,7 +22,11 @@ Pages = dict[UploadedLane, list[tuple[Receipt, TopicRecord]]]
 
 
 def first_to_go(pages: Pages) -> Pages:
-    """Leave out the large pages that have nothing in common with the first: an alarm must not wait for them."""
+    """Choose the lanes' pages for the next upload, so that a small message does not wait for an unrelated backlog.
+
+    Small pages always go. A large page goes only if it shares a message with the first page. If there are small pages
+    and none of them does, they go alone.
+    """
     seqnos = {record.seqno for _, record in next(iter(pages.values()), ())}
     small = {lane: page for lane, page in pages.items() if sum(len(each.body) for each, _ in page) <= _SMALL_BYTES}
     if small and not any(record.seqno in seqnos for page in small.values() for _, record in page):
@@ -31,7 +35,7 @@ def first_to_go(pages: Pages) -> Pages:
 
 
 def pack_parcels(log: MessageLog, pages: Pages) -> tuple[list[bytes], dict[UploadedLane, int]]:
-    """Return signed parcels that fit one frame, and the last number that they have of each lane."""
+    """Return signed parcels that fit one frame, and for each lane the number of the last message packed."""
     context, parcels, last = log.context, list[bytes](), dict[UploadedLane, int]()
     room = min(2 * READ_BYTES, context.limits.message_bytes_max)
     outlines = {
@@ -51,7 +55,7 @@ def pack_parcels(log: MessageLog, pages: Pages) -> tuple[list[bytes], dict[Uploa
 
 
 def _sharing_key(log: MessageLog, state: UploadedLane, record: TopicRecord) -> bytes:
-    """Return what is equal in the copies that share a parcel. Gaps name topics, so they are not shared."""
+    """Return a key that is equal for copies that may share a parcel. A reader's gaps name topics, so it shares none."""
     private = state.lane.key if log.context.gaps.has(state.lane.peer) else ""
     return record.seqno + msgpack.encode((record.run, record.purpose, record.group, private))
 
@@ -73,7 +77,7 @@ def _signed_parcel(log: MessageLog, parts: Pages) -> bytes:
 def make_parcel(
     log: MessageLog, addresses: Sequence[ParcelAddress], receipts: Sequence[Receipt], records: list[TopicRecord]
 ) -> Parcel:
-    """Return records with the ages that their messages have now."""
+    """Build an unsigned parcel, with each message's current age and remaining time to live."""
     now = trio.current_time()
     ages_s = [max(0, int(now - each.created_s)) for each in receipts]
     left_s = [seconds_left(each, now, log.policy.age_max_s) for each in receipts]
@@ -81,7 +85,7 @@ def make_parcel(
 
 
 def sign_parcel(log: MessageLog, parcel: Parcel) -> bytes:
-    """Return a parcel of this node as it travels."""
+    """Encode and sign a parcel. Returns the signature followed by the encoding."""
     context, encoded = log.context, msgpack.encode(parcel)
     covered = signed_with(parcel.records, context.realm_id, encoded)
     return sign_records(peer_id_bytes(context.gate.rights.own), covered, context.sign).signature + encoded

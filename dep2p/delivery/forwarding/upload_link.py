@@ -16,7 +16,7 @@ from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 
 
 class UploadLink:
-    """``on_report`` gets each report, whether it is part of an answer or comes later."""
+    """The author's end of an upload stream. ``on_report`` gets each of the holder's reports, in a response or later."""
 
     def __init__(
         self,

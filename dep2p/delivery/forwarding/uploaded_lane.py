@@ -1,4 +1,4 @@
-"""One of an author's lanes as its holder sees it: how much the holder holds, and what the reader has confirmed."""
+"""Tracks for an author how much of a lane its holder has, and what the reader has confirmed through that holder."""
 
 import math
 from itertools import takewhile
@@ -18,20 +18,20 @@ from dep2p.protocols.delivery.records import decode_topic_record
 
 
 def run_of(head: bytes, body: bytes) -> bytes:
-    """Return the run of a message; nothing for one that no holder forwards."""
+    """Return a message's run id, or empty bytes if the message cannot be forwarded."""
     return b"" if head else decode_topic_record(body).run
 
 
 class UploadedLane:
-    """The author's own record of a lane stays in ``lane``."""
+    """The upload state of one lane. The messages themselves stay in ``lane``."""
 
     def __init__(self, log: MessageLog, lane: PeerSender) -> None:
         self.lane = lane
         self.held: int | None = None
-        """The holder has all unsettled messages up to this number. None: the author has yet to ask."""
+        """The holder has all unacknowledged messages up to this number. None until the author has asked."""
         self.numbering: int = lane.numbering
         self.direct_until_s: float = -math.inf
-        """Until then the holder refuses the lane."""
+        """After a refusal, the lane uses its own link until this time."""
         self.refusals: int = 0
         self.stalled_s: float = -math.inf
         self.progress_s: float = -math.inf
@@ -43,16 +43,19 @@ class UploadedLane:
 
     @property
     def first(self) -> Receipt | None:
-        """The oldest message."""
+        """The lane's oldest unacknowledged message in memory."""
         return next(iter(self.lane.core.unsettled.values()), None)
 
     async def checked(self, run: bytes, number: int) -> int:
-        """Return how much a holder holds that names its last message. A restored author has reused that number."""
+        """Check the last message that a holder says it has: return ``number`` if this lane has that message, else 0.
+
+        The run must match too, because an author that was restored from a backup reuses numbers.
+        """
         found = await self.lane.read(number - 1, 1)
         return number if found and (run_of(found[0].head, found[0].body), found[0].number) == (run, number) else 0
 
     def take_cursor(self, signed: bytes) -> None:
-        """Act on a reader's cursor. Raises ProtocolError."""
+        """Verify a reader's signed cursor, and apply it to pending and lost messages. Raises ProtocolError."""
         log, lane, context = self._log, self.lane, self._log.context
         signature, cursor = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
         if not verify(lane.peer, cursor_text(context.realm_id, context.gate.rights.own, lane.lane, cursor), signature):
@@ -65,7 +68,7 @@ class UploadedLane:
                     log.take_back_loss(each)  # it arrived in time, while this author slept
 
     def confirm(self) -> None:
-        """End the messages in memory that the last cursor covers."""
+        """Acknowledge or reject the messages in memory according to the reader's last cursor."""
         outcomes, lane, handled, rejected = self._outcomes, self.lane, list[Receipt](), list[tuple[int, str]]()
         highest = max((spans[-1].high for spans in outcomes.spans.values() if spans), default=0)
         for each in takewhile(lambda each: each.number <= highest, lane.core.unsettled.values()):

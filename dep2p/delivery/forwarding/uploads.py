@@ -1,6 +1,6 @@
-"""The author's part: uploads lanes to a holder, and decides when one must reach its reader by a link of its own.
+"""The author's side of store and forward: uploads lanes to a holder, and decides when to fall back to direct links.
 
-Invariant: the holder has every unsettled message of a lane up to `UploadedLane.held`, so no upload leaves a hole.
+Invariant: the holder has every unacknowledged message of a lane up to `UploadedLane.held`, so no upload leaves a hole.
 That number is forgotten whenever a stream ends, and the author then asks before it uploads more.
 """
 
@@ -31,22 +31,22 @@ from dep2p.types import PeerId, peer_id_bytes
 STALL_S: Final = 15.0
 """A lane tries its own link when the holder has held its messages for so long without a result."""
 _DIRECT_S: Final = 60.0
-"""How long a lane at first avoids a holder that has refused it, and keeps the link that a stall has opened."""
+"""How long a lane stays on its own link after a stall, or after the holder's first refusal."""
 _RETRY_S: Final = 1.0
 _PATIENCE_S: Final = 0.3
-"""Lanes wait so long for another upload to end. They stay in step that way, and so share their messages."""
+"""How long an upload waits for a running one to end. That keeps lanes in step, so that they can share parcels."""
 _UPLOADS_MAX: Final = 4
 
 
 class HolderChoice(Protocol):
-    """Who holds an author's parcels."""
+    """Chooses the member that holds an author's parcels."""
 
     def holder(self) -> Connection | None:
-        """Return the connection to the holder of this moment."""
+        """Return the connection to the current holder, if there is one."""
         ...
 
     def is_holder_expected(self) -> bool:
-        """Whether, without one, a lane should wait instead of dialing its reader."""
+        """Whether a holder is expected to connect soon, so that lanes should wait instead of dialing their readers."""
         ...
 
     def needs_holder(self, lane: PeerSender) -> bool:
@@ -54,14 +54,14 @@ class HolderChoice(Protocol):
         ...
 
     def review(self) -> None:
-        """Act on a connection that has come or gone."""
+        """Reconsider the choice after a connection has opened or closed."""
 
     def confirmed(self, reader: PeerId) -> None:
-        """Act on a reader's cursor."""
+        """Called when a valid cursor of this reader has arrived through the holder."""
 
 
 class ParcelUploads:
-    """One holder at a time serves all lanes that are given to `offer` or `route`."""
+    """Uploads the lanes that are given to `offer` or `route`, all to the same holder."""
 
     def __init__(self, log: MessageLog, known: SeenSubscribers, choice: HolderChoice) -> None:
         context = self._context = log.context
@@ -90,7 +90,7 @@ class ParcelUploads:
         return state
 
     def has(self, lane: PeerSender) -> bool:
-        """Whether `state` was asked about a lane."""
+        """Whether a lane has an upload state, which `state` creates on first use."""
         return lane.key in self._lanes and self._lanes[lane.key].lane is lane
 
     @property
@@ -101,12 +101,12 @@ class ParcelUploads:
     # For the log
 
     def offer(self, lane: PeerSender) -> None:
-        """Upload what the holder lacks of a lane, unless that has a link."""
+        """Schedule an upload of a lane's messages that the holder lacks. A lane with its own link is skipped."""
         self._due[self.state(lane)] = None
         self._sleeper.wake()
 
     def route(self, lane: PeerSender) -> None:
-        """Do `offer`, and end the lane's own link if it no longer needs one."""
+        """Switch a lane to the holder: end its own link and schedule an upload, unless it still needs that link."""
         if lane.link is not None:
             state = self.state(lane)
             has_stalled = trio.current_time() < state.stalled_s + _DIRECT_S
@@ -182,7 +182,7 @@ class ParcelUploads:
                 end()
 
     def review(self, _cause: object = None) -> None:
-        """Act on another holder."""
+        """Choose the holder again, end the upload streams on other connections, and wake the waiting lanes."""
         self._choice.review()
         holder = self._choice.holder()
         for each in [each for each in self._links if each.link.connection is not holder]:
@@ -197,7 +197,7 @@ class ParcelUploads:
             each.sleeper.wake()
 
     def _start_upload(self) -> float:
-        """Start one if it is due, and return when to look again."""
+        """Start an upload if one is due, and return when to check again."""
         holder, now = self._choice.holder(), trio.current_time()
         if self._failures and now >= self._retry_s and not self._began:
             self._due |= dict.fromkeys(islice(self._lanes.values(), 1))  # its question shows whether the holder is back
@@ -230,7 +230,10 @@ class ParcelUploads:
             self._sleeper.wake()
 
     async def _exchange(self, holder: Connection, lanes: list[UploadedLane]) -> None:
-        """Make one request. Removes from ``lanes`` those that another upload may take meanwhile."""
+        """Send the holder pending recalls, and then either a query of what it has or the next parcels.
+
+        Lanes that are left for another upload are removed from ``lanes``.
+        """
         if recalled := [each for each in lanes if self._log.recalls.is_due(each.lane)]:
             await self._recall(holder, recalled)
         ready = [each for each in lanes if self._failures or self._may_upload(each)]
@@ -274,7 +277,7 @@ class ParcelUploads:
         return state.lane.link is None and not is_refused and self._choice.needs_holder(state.lane)
 
     def _must_ask(self, state: UploadedLane) -> bool:
-        """Whether the holder may hold some of a lane already, or a cursor for messages that count as lost."""
+        """Whether to query the holder first: it may have part of the lane, or a cursor for messages listed as lost."""
         first = state.first
         if state.held is None and not self._context.gaps.has(state.lane.peer):
             if not (state.lane.backlog if first is None else first.tries or first.is_restored):
@@ -332,7 +335,7 @@ class ParcelUploads:
                 self._choice.confirmed(lane.peer)
 
     def _on_end(self, link: UploadLink) -> None:
-        """The next holder, or the next run of this one, may hold less."""
+        """Forget what the holder has when a stream ends, because a new or restarted holder may have less."""
         self._links.remove(link)
         self._idle = [each for each in self._idle if each is not link]
         for each in self._lanes.values():
