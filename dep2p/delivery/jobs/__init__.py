@@ -1,1 +1,1 @@
-"""The messages of groups, each of which has one worker at a time."""
+"""Delivers jobs, the reliable messages of groups, so that each has one worker at a time."""

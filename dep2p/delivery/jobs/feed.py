@@ -31,11 +31,11 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 
 _ROOM_CHECK_S: Final = 1.0
-"""A worker also makes room by reading plain publishes, which nothing reports."""
+"""How often to poll for room in a worker's buffer: reading plain publishes frees room without an event."""
 _HELD_MAX: Final = 32
-"""The jobs that a quick worker holds."""
+"""The largest prefetch window: how many jobs a fast worker holds for each of its reading tasks."""
 _OFFER_S: Final = 1.0
-"""A job is offered back when it has waited so long, and again at this interval."""
+"""A job that has waited this long is offered back to its author, and again at this interval."""
 _TAKEN_BACK_MAX: Final = 16 * OFFERED_MAX
 
 
@@ -67,7 +67,7 @@ class _WorkerPace:
 class _Job(Struct, eq=False):
     message: TopicMessage
     arrivals: list[Arrival]
-    """One for each place in a lane at which it has come."""
+    """The deliveries to acknowledge when the job is done, one for each lane that has brought it."""
     came_at_s: float
     worker: _WorkerPace | None = None
     is_offered: bool = False
@@ -117,7 +117,10 @@ class _GroupJobs:
         return self._paces[worker].has_room(tasks) and worker.has_room(len(job.message.body))
 
     def spare_jobs(self) -> dict[LaneSource, list[_Job]]:
-        """Return the later half of the jobs, if the first has waited for long. The others keep the workers busy."""
+        """Return the jobs to offer back, by link: the newer half of those waiting, once the oldest is `_OFFER_S` old.
+
+        The older half keeps the local workers busy.
+        """
         spare: dict[LaneSource, list[_Job]] = {}
         if not self.waiting or trio.current_time() < self.waiting[0].came_at_s + _OFFER_S:
             return spare
@@ -166,7 +169,7 @@ class _GroupJobs:
 
 
 class JobFeed:
-    """``resend``: has the senders repeat what waits for a topic."""
+    """Queues received jobs by group. ``resend`` makes senders resend a topic's unacknowledged messages."""
 
     def __init__(self, context: DeliveryContext, pubsub: PubSub, resend: Callable[[str], None]) -> None:
         self._context = context
@@ -175,7 +178,7 @@ class JobFeed:
         self._groups: dict[bytes, _GroupJobs] = {}
         self._paces: WeakKeyDictionary[Subscription, _WorkerPace] = WeakKeyDictionary()
         self._taken_back: FIFOCache[tuple[LaneSource, int], None] = FIFOCache(_TAKEN_BACK_MAX)
-        """By link and number. A repetition may still be on its way."""
+        """The link and number of jobs that their authors took back, so that a retry still in flight is not run."""
 
     def _workers(self, topic: str, key: bytes) -> dict[Subscription, None]:
         for state in self._pubsub.joined.matching(topic):
@@ -189,7 +192,7 @@ class JobFeed:
             self._resend(topic)
 
     async def offer(self, arrival: Arrival, key: bytes) -> None:
-        """Take a job. It waits only while the group's jobs take too much memory."""
+        """Queue a job for the group with this key. Waits only while that group's jobs exceed the memory limit."""
         source, message = arrival.source, arrival.message
         while key in self._groups and self._groups[key].size_bytes > self._context.limits.delivery_queue_bytes_max:
             await self._groups[key].changed.wait()

@@ -1,9 +1,9 @@
-"""The copies of the jobs that MQTT sites have stored, and that no client has acknowledged yet.
+"""Keeps a spare copy of each job at an MQTT site until a client acknowledges it, in case that site is lost.
 
 A site confirms a job once it is on its disk, which is what a receipt promises. Whoever gave it the job then keeps a
 copy in one of the `HELD_JOB_LANES`, from which `JobMoves` takes it if the site is lost. Invariant: such a lane only
-asks about jobs and never brings one, so a copy that is repeated or dropped neither repeats nor loses a job.
-A node that stops offers its copies to another site of the same subscription, which then keeps them in its place.
+asks about jobs and never brings one, so a copy that is repeated or dropped neither repeats nor loses a job. A node that
+stops offers its copies to another site of the same subscription, which then keeps them in its place.
 """
 
 from collections.abc import Sequence
@@ -27,11 +27,11 @@ from dep2p.protocols.delivery.records import PASSED_ON, TopicRecord, decode_topi
 from dep2p.types import PeerId
 
 _TTL_S: Final = 1.5 * SITE_GONE_S
-"""A copy outlasts the wait for its site, so that a loss is reported."""
+"""A spare copy lives longer than it takes to declare its site gone, so that a loss is reported."""
 
 
 class HeldJobs:
-    """It keeps copies only while the log has spare room."""
+    """Keeps spare copies of jobs for shared subscriptions, as long as the log has spare room."""
 
     def __init__(self, log: MessageLog, known: KnownReaders, lanes: ReaderLanes) -> None:
         self._log = log
@@ -39,9 +39,9 @@ class HeldJobs:
         self._lanes = lanes
 
     def keep_confirmed(self, lane: PeerSender, jobs: Sequence[Receipt]) -> None:
-        """Keep those of a lane's confirmed jobs that were for shared subscriptions.
+        """Keep a spare copy of each confirmed job that was for a shared subscription.
 
-        Those of this node's own site never move, but they count when a worker is chosen.
+        Jobs at this node's own site never move, but their copies count as load when a worker is chosen.
         """
         for job in jobs:
             record = decode_topic_record(job.body)
@@ -49,7 +49,10 @@ class HeldJobs:
                 self.keep(lane.peer, record, trio.current_time() - job.created_s)
 
     def _is_worth_a_link(self, site: PeerId, record: TopicRecord) -> bool:
-        """A leaf does not dial the only site of a shared subscription, to which its hub has brought the job."""
+        """Whether a spare copy justifies a link to its site.
+
+        On a leaf, whose hub has delivered the job, that requires another site to which the job could move.
+        """
         if not self._log.context.gate.topology.is_leaf:
             return True
         directory = self._known.directory

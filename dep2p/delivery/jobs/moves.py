@@ -59,7 +59,7 @@ def _heirs_of_job(heirs: _Heirs, job: TopicRecord) -> list[PeerId]:
 
 
 def _offered_jobs(lane: PeerSender, offer: JobOffer) -> list[Receipt]:
-    """Return those that are unconfirmed jobs of subscription groups."""
+    """Return the jobs of an offer that are still unconfirmed, except those of MQTT shared subscriptions."""
     jobs: list[Receipt] = []
     for number, seqno in dict(offer.jobs).items():
         if (job := lane.core.unsettled.get(number)) is not None:
@@ -70,7 +70,7 @@ def _offered_jobs(lane: PeerSender, offer: JobOffer) -> list[Receipt]:
 
 
 class JobMoves:
-    """It looks at the first jobs of each lane, once a second while there are any."""
+    """Reassigns jobs to other workers. It checks each lane's oldest jobs once a second while there are any."""
 
     def __init__(self, log: MessageLog, known: KnownReaders, lanes: ReaderLanes) -> None:
         self._log = log
@@ -141,7 +141,7 @@ class JobMoves:
             self._log.release(lane, ended + await self._stored(entries.values()))
 
     async def _stored(self, entries: Iterable[MovedEntry | None]) -> list[Receipt]:
-        """Wait for the commits of copies, and return the originals that may go."""
+        """Wait for the commits of moved jobs, and return the originals that can now be removed."""
         copied: list[Receipt] = []
         for entry in filter(None, entries):
             with suppress(StoreError):
@@ -151,7 +151,7 @@ class JobMoves:
         return copied
 
     async def take_back(self, peer: PeerId, offer: JobOffer) -> list[int]:
-        """Give idle workers their share of the jobs that a member offers, and return the numbers of those."""
+        """Move a fair share of a busy member's offered jobs to idle workers, and return the moved jobs' numbers."""
         lane = self._log.lanes.get(lane_key(peer, offer.lane))
         if lane is None or lane.lane not in JOB_LANES or self._log.context.is_draining:
             return []

@@ -20,12 +20,12 @@ OFFER_REQUEST: Final = "$dep2p/jobs"
 _ANSWER_S: Final = 10.0
 _AFTER_FAILURE_S: Final = 30.0
 _AFTER_REFUSAL_S: Final = 3_600.0
-"""dep2p 0.6 does not know the request."""
+"""How long to send no offers to an author that denies the request or, like dep2p 0.6, does not know it."""
 _AUTHORS_MAX: Final = 1_024
 
 
 class JobOffers:
-    """Both ends of the request."""
+    """Sends this node's offers of waiting jobs to their authors, and answers the offers of other members."""
 
     def __init__(self, messaging: Messaging, log: MessageLog, known: KnownReaders, lanes: ReaderLanes) -> None:
         self._messaging = messaging
