@@ -1,7 +1,7 @@
-"""The author's part: gives the mesh each message once for all its readers, and takes back the lanes that stall.
+"""Sends a message with many readers into the mesh once, and falls back to direct links for the lanes that stall.
 
-A lane joins the mesh only while it is empty, and stays while its numbers follow each other. So the first parcel says
-that all before it is settled, and a reader needs nothing but the mesh to keep the order.
+A lane joins the mesh only while it is empty, and stays while its numbers are consecutive. So the first parcel says that
+no earlier message is pending, and a reader needs nothing but the mesh to keep the order.
 """
 
 import math
@@ -31,23 +31,23 @@ from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 
 _STALL_S: Final = 3.0
-"""A lane takes its own link when the mesh has brought no result for so long, besides the time of the transfer."""
+"""A lane falls back to its own link after this long without a result from the mesh, plus the transfer time."""
 _BYTES_PER_S: Final = 65_536
 _DIRECT: Final = Backoff(first_s=10.0, max_s=3_600.0)
 """How long a lane avoids the mesh after stalls in a row."""
 _IN_FLIGHT_MAX: Final = 4
-"""Parcels that no reader has confirmed. Further messages wait, and so share the next one."""
+"""With this many parcels that no reader has confirmed, further messages wait and are batched into the next one."""
 _GATHER_S: Final = 0.25
-"""They wait no longer than this, because their readers may not be the slow ones."""
+"""The longest batching delay. It is short because the waiting messages may be for other readers than the slow ones."""
 _UNCONFIRMED_MAX: Final = 64
-"""Beyond so many such parcels, or their bytes, the readers would have no room."""
+"""The hard limit on unconfirmed parcels, beyond which readers would have no room. A large parcel counts as several."""
 
 
 class _MeshLane(UploadedLane):
-    """``held`` is the last number that has left."""
+    """The state of a lane that uses the mesh. ``held`` is the number of the last message sent."""
 
     numbers: range = range(0)
-    """Those that the mesh carries."""
+    """The numbers of the lane's messages that the mesh carries."""
 
 
 class _Message(Struct, frozen=True):
@@ -66,7 +66,7 @@ class _Message(Struct, frozen=True):
 
 
 class MeshAuthor:
-    """Sets itself as `MeshRelay.on_cursor`."""
+    """Batches this node's messages into parcels for the mesh. It gets the readers' cursors as `MeshRelay.on_cursor`."""
 
     def __init__(self, log: MessageLog, relay: MeshRelay) -> None:
         self.reached: set[PeerId] = set()
@@ -78,7 +78,7 @@ class MeshAuthor:
         self._unsent: deque[_Message] = deque()
         self._unsent_bytes = 0
         self._in_flight: list[_Message] = []
-        """The last message of each such parcel."""
+        """The last message of each parcel that no reader has confirmed."""
         self._sent_s = -math.inf
         self._sleeper = Sleeper()
         relay.on_cursor = self._on_cursor
@@ -91,7 +91,7 @@ class MeshAuthor:
     # For the log
 
     def take(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
-        """Carry those of the stored copies whose lanes can use the mesh now."""
+        """Queue committed messages for the mesh, for those of their lanes that can use it now."""
         joining = {lane for lane, _ in copies if not (lane.core.unsettled or lane.tail.items)}
         for body, alike in groupby(copies, lambda copy: copy[1].body):
             message = _Message(decode_topic_record(body), len(body), trio.current_time(), {})
@@ -179,7 +179,7 @@ class MeshAuthor:
         return trio.current_time() + _STALL_S  # a message expires without an event
 
     def _next_batch(self) -> list[_Message]:
-        """Take out the next messages that follow each other in the same lanes."""
+        """Dequeue the messages for one parcel, which have consecutive numbers in the same lanes."""
         batch, size, expected = list[_Message](), 0, dict[_MeshLane, int]()
         while self._unsent and len(batch) < PARCEL_RECORDS_MAX:
             message = self._unsent[0]

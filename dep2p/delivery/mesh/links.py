@@ -24,13 +24,13 @@ from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.types import PeerId
 
 _UNSENT_BYTES_MAX: Final = 4 << 20
-"""A neighbour with a larger backlog gets nothing more."""
+"""New messages for a neighbour are dropped while its send queue is larger than this."""
 _INBOUND_MAX: Final = 3
 _IDLE_S: Final = 60.0
 
 
 class _Outlet:
-    """What waits for one neighbour."""
+    """The send queue and outgoing link for one neighbour."""
 
     def __init__(self) -> None:
         self.unsent: deque[bytes] = deque()
@@ -48,14 +48,14 @@ class _Outlet:
 
 
 class MeshLinks:
-    """It uses only connections that exist. ``on_message`` may raise ProtocolError."""
+    """Exchanges mesh messages over existing connections, and never dials. ``on_message`` may raise ProtocolError."""
 
     def __init__(self, context: DeliveryContext, on_message: Callable[[PeerId, MeshMessage], None]) -> None:
         self._context = context
         self._gate = context.gate
         self._on_message = on_message
         self._outlets: dict[int, _Outlet] = {}
-        """By the id of the connection."""
+        """The send queues, by connection id."""
         self._inbound: Counter[PeerId] = Counter()
         addresses_bytes = MESH_ADDRESSES_MAX * MESH_ADDRESS_BYTES
         self._frame_bytes_max = payload_bytes_max(context.limits) + 2 * PARCEL_BYTES + addresses_bytes

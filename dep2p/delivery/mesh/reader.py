@@ -1,4 +1,4 @@
-"""The reader's part: takes the mesh's parcels in the order of their lanes, as if a holder had sent them.
+"""Puts the parcels that arrive through the mesh back in lane order, and delivers them as if a holder had sent them.
 
 Invariant: each lane of an author has at most one task, so its parcels are never handled side by side. A task starts
 only with a new source, and only that task removes the source, as it ends.
@@ -23,7 +23,7 @@ from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.types import PeerId, peer_id_bytes
 
 _WAITING_BYTES_MAX: Final = 4 << 20
-"""For each author. It sends directly what a slow reader has had no room for."""
+"""The most bytes of one author's parcels to buffer. Further ones are dropped, and the author resends them directly."""
 _IDLE_S: Final = 60.0
 
 
@@ -35,7 +35,8 @@ class _Waiting(Struct, frozen=True):
 
 
 class _MeshSource:
-    """A `LaneSource` for one lane and run. Nobody repeats its messages, so it ends at one that must come again."""
+    """The `LaneSource` for one lane and run. The mesh never resends, so the source ends when a message needs a
+    retry."""
 
     def __init__(
         self, context: DeliveryContext, author: PeerId, lane: int, run: bytes, send: Callable[[ReturnedCursor], None]
@@ -68,7 +69,8 @@ class _MeshSource:
 
 
 class MeshReader:
-    """Each lane has its own task, so a stuck subscription holds up neither another lane nor the mesh."""
+    """Delivers the mesh's parcels with one task per lane, so a stuck subscription blocks no other lane, nor the
+    mesh."""
 
     def __init__(
         self, context: DeliveryContext, messages: ForwardedMessages, send: Callable[[ReturnedCursor], None]

@@ -1,4 +1,4 @@
-"""Every member's part: passes a parcel on as pub/sub would pass a message of its topic, and cursors back."""
+"""Forwards parcels along their topic's mesh, and returns the readers' cursors to the author along the same path."""
 
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -25,7 +25,7 @@ _REMEMBERED_MAX: Final = 16_384
 
 
 class MeshRelay:
-    """It passes on only what an author has signed and may publish, and only to members that may read all of it."""
+    """Forwards only parcels that their author has signed and may publish, to members that may read all their topics."""
 
     def __init__(
         self, context: DeliveryContext, pubsub: PubSub, membership: Membership, messages: ForwardedMessages
@@ -53,7 +53,10 @@ class MeshRelay:
             self._take(sender, message)
 
     def _take(self, sender: PeerId, passed: PassedParcel) -> None:
-        """Raises ProtocolError, because the sender has checked the signature too."""
+        """Verify and forward a new parcel, and deliver it if it names this node.
+
+        A bad signature raises ProtocolError, because the neighbour should have verified it too.
+        """
         checked = check_parcel(self._pubsub, self._context.realm_id, passed.author, passed.data, MeshParcel)
         author, topics = author_id(passed.author), list(dict.fromkeys(each.topic for each in checked.messages))
         if not all(self._rights.allows(author, RightKind.PUBLISH, topic) for topic in topics):
@@ -69,7 +72,7 @@ class MeshRelay:
             self._reader.take(author, passed, checked, address)
 
     def _pass_on(self, passed: PassedParcel, topics: list[str], sender: PeerId | None) -> int:
-        """All readers of a parcel read each of its topics, so the mesh of the first one leads to them."""
+        """Send a parcel to the mesh of its first topic, which all its readers read. Returns how many peers get it."""
         having, is_leaf = (sender, author_id(passed.author)), self._membership.topology.is_leaf_peer
         lacking = (peer for peer in self._pubsub.logged.next_hops(topics[0], sender) if peer not in having)
         targets = [peer for peer in lacking if not is_leaf(peer) and self._may_read(peer, topics)]
