@@ -1,4 +1,4 @@
-"""Makes unsigned rows of the subscribers that release 0.5.0 has stored. They last until their member signs a table."""
+"""Keeps the subscribers that release 0.5.0 has stored as readers, until their members declare their own readers."""
 
 from contextlib import suppress
 
@@ -12,7 +12,7 @@ from dep2p.types import PeerId
 
 
 class InferredReaders:
-    """Call `restore` after that of the other parts."""
+    """Adds those inferred readers to the directory as unsigned rows. Call `restore` after the other components'."""
 
     def __init__(
         self, known: KnownReaders, links: ReaderLinks, seen: SeenSubscribers, captures: Captures, hubs: PubSubHubs
@@ -26,18 +26,24 @@ class InferredReaders:
         self._is_loaded = False
 
     def restore(self) -> None:
-        """Find out whether the last run has stored no tables."""
+        """Detect the first start after the upgrade, at which no tables of declared readers are stored."""
         self._is_after_upgrade = not (self._links.scope or self._known.directory.members)
 
     def on_loaded(self) -> None:
-        """Make rows of what that run knew, also on an offline leaf. Call it when the members are loaded."""
+        """After an upgrade, infer readers from the stored subscribers and captures, even on an offline leaf.
+
+        Call it once the members are loaded.
+        """
         self._is_loaded = True
         if self._is_after_upgrade:
             self._is_after_upgrade = False
             self._infer(list(dict.fromkeys([*self._seen.stored, *self._captures.announced()])))
 
     def review(self) -> None:
-        """End the rows that pub/sub has forgotten: a member without readers signs no table. A leaf's hub does this."""
+        """Remove the inferred readers that pub/sub has forgotten, since a member without readers declares nothing.
+
+        A leaf leaves this to its hub.
+        """
         if self._is_loaded and not self._hubs.is_leaf:
             listings = self._known.directory.members.items()
             if unsigned := [peer for peer, each in listings if each.table.rows and not each.table.signature]:
