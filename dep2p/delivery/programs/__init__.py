@@ -1,1 +1,1 @@
-"""This node's subscriptions: what each is owed, and what its program makes of it."""
+"""Delivers reliable publishes to this node's subscriptions, and keeps each one's backlog across restarts."""

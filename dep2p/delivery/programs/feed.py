@@ -1,7 +1,8 @@
-"""Gives the messages of lanes to this node's subscriptions, and reports what their programs make of them.
+"""Delivers reliable publishes to this node's subscriptions, and acknowledges them as their programs finish.
 
-Invariant: a message leaves its sender only by a verdict, and only a program that has had it gives one. A message that
-its last program returns is left to its sender, which repeats it, with all after it, for the next subscription.
+Invariant: a sender keeps a message until it gets a verdict (handled or rejected), and only a program that has had the
+message gives one. If the last program returns it unhandled, it stays unacknowledged, and the sender resends it, with
+all later messages, for the next subscription.
 """
 
 import math
@@ -30,11 +31,11 @@ from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 
 _REMEMBERED_MAX: Final = 16_384
-"""Messages whose fate is remembered, for a lane that brings them after gossip did, or once more."""
+"""How many outcomes are remembered, to recognise a message that is resent, or that gossip has brought first."""
 _AWAITED_MAX: Final = 131_072
-"""Above this, the oldest message that waits for its program is left to its sender's retry."""
+"""The most messages that await a program's verdict. Beyond it the oldest are forgotten, and their senders retry."""
 _EARLY_MAX: Final = 512
-"""Messages reach programs before their commit while those hold fewer than this."""
+"""Programs get a message before its commit only while fewer than this many messages are pending with them."""
 _STUCK_S: Final = 10.0
 _ROOM_CHECK_S: Final = 1.0
 _OVERFLOWED: Final = "plain publishes pushed it out of the subscription's full buffer"
@@ -45,7 +46,10 @@ class _Verdict(NamedTuple):
     reason: str = ""
 
     def settle(self, arrival: Arrival) -> None:
-        """Tell the sender. Another reader's refusal has waited for this, since it makes the sender let go."""
+        """Report the verdict to the sender, or instead the refusal by another reader on this node.
+
+        That refusal was held back until now, because it makes the sender delete the message.
+        """
         if arrival.refusal:
             arrival.source.settle(arrival, "rejected", arrival.refusal)
         else:
@@ -84,10 +88,13 @@ class _Verdicts:
 
 
 class ProgramFeed:
-    """Sets itself as `JoinedTopics.outcomes`. A message is settled by the first subscription that is done with it."""
+    """Delivers messages to subscriptions, and collects their results as `JoinedTopics.outcomes`.
+
+    The first subscription that finishes a message settles it.
+    """
 
     def __init__(self, log: MessageLog, pubsub: PubSub, resend: Callable[[str], None]) -> None:
-        """``resend``: has the senders repeat what waits for a topic or pattern."""
+        """``resend`` makes senders resend their unacknowledged messages for a topic or pattern."""
         self._log, context = log, log.context
         self.filters: ProgramFilters = ProgramFilters(context, resend)
         self.room: WaitQueue = WaitQueue()
@@ -96,7 +103,7 @@ class ProgramFeed:
         self.checks: LateChecks = LateChecks(context, self._table, pubsub.validators)
         self.gaps: ProgramGaps = ProgramGaps(self._seats, self.filters, pubsub.logged)
         self._origins: dict[bytes, object] = {}
-        """The handles that have published own messages, and must not hear them."""
+        """By message id, the local topic handle that published the message and must not receive it back."""
         self._context = context
         self._pubsub = pubsub
         self._logged = pubsub.logged
@@ -105,17 +112,18 @@ class ProgramFeed:
         self._verdicts = _Verdicts()
         self._awaited: dict[bytes, list[Arrival]] = {}
         self._with_workers: dict[bytes, int] = {}
-        """How many workers have each unsettled message for which no author has chosen one. They have no seats."""
+        """For each unsettled message that its author did not assign as a job, how many workers have it. Workers have no
+        seats to track that."""
         self._unread: dict[bytes, None] = {}
-        """Messages that came, and that no program has handled or holds."""
+        """The ids of received messages that no program has handled or holds, so that a resent copy is delivered."""
         self._stalled: dict[LaneSource, set[Subscription]] = {}
-        """The stuck subscriptions that each link passes by. Its sender keeps their messages."""
+        """For each link, the stuck subscriptions that it skips. Their messages stay unacknowledged at the sender."""
         self._is_behind = True
-        """Whether a message may wait in a lane to this node, and not be with the programs."""
+        """Whether a lane to this node may have a message that the programs lack, which `offer_early` would overtake."""
         pubsub.joined.outcomes = self
 
     def restore(self) -> None:
-        """Expect the programs of the last run."""
+        """Load the subscriptions and seats of the last run, so that messages wait for their programs."""
         self.filters.restore()
         self._seats.restore()
 
@@ -148,11 +156,11 @@ class ProgramFeed:
         return [log.filter for log in logs if any(each.state is SeatState.RETURNING for each in log.seats)]
 
     def is_awaited(self, topic: str) -> bool:
-        """Whether a topic has such a seat."""
+        """Whether a topic has a seat from the last run that no program has taken yet."""
         return any(each.state is SeatState.RETURNING for log in self._table.logs_of(topic) for each in log.seats)
 
     def left_filters(self) -> list[tuple[str, float]]:
-        """Return the filter and the end of each seat that waits for the next process of its script."""
+        """Return the filter and expiry time of each seat that is kept for a program that may restart."""
         seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.outlasts_subscription)
         return [(each.log.filter, each.until_s) for each in seats if each.state in (SeatState.CLOSING, SeatState.LEFT)]
 
@@ -192,11 +200,11 @@ class ProgramFeed:
         return self._awaited.keys().isdisjoint(ids) and not self._verdicts.has_any(ids)
 
     def was_returned(self, arrival: Arrival) -> bool:
-        """Whether a message that no program takes now still lacks the verdict of one that had it."""
+        """Whether a program had this message, and gave it back without a verdict. Ask only if none takes it now."""
         return arrival.message.id in self._awaited
 
     def wait_for_program(self, arrival: Arrival) -> None:
-        """Leave a message that no program takes now to its sender. Empty seats keep its place in their order."""
+        """Leave a message unacknowledged until a program subscribes. Absent programs' seats keep its place in order."""
         if (content := self._for_empty_seats(arrival)) is not None:
             self._seats.add_for_absent(content, arrival.left_s, stays_with_author=True)
             content.left = arrival
@@ -206,7 +214,7 @@ class ProgramFeed:
         arrival.let_go()
 
     def settle_without_program(self, arrival: Arrival) -> None:
-        """Let the sender forget a message that no program has taken. Empty seats keep it."""
+        """Acknowledge a message that no program has taken. The seats of absent programs store it."""
         message_id, verdict = arrival.message.id, _Verdict("kept")
         if not arrival.refusal and self.may_come_by_gossip(arrival):
             self._logged.mark_seen(arrival.message)
@@ -226,7 +234,7 @@ class ProgramFeed:
         return SeatedMessage(message, arrival.author, arrival.payload, self._origins.get(message.id))
 
     async def offer(self, arrival: Arrival) -> bool:
-        """Give a message to the programs, when one has room. Returns False if it has no reader among them now."""
+        """Deliver a message to the subscribed programs once one has room. Returns False if none can receive it now."""
         message, source = arrival.message, arrival.source
         stuck_s = 0.0
         while not source.is_over:
@@ -267,7 +275,7 @@ class ProgramFeed:
         return True
 
     def _repeat_verdict(self, arrival: Arrival) -> bool:
-        """Settle a message with which a program is done already, and return whether it is one."""
+        """If a program has already finished this message, report the same verdict again and return True."""
         known = self._verdict_of(arrival.message.id)
         if known is None:
             return False
@@ -279,7 +287,7 @@ class ProgramFeed:
         return True
 
     def _await_other_copy(self, arrival: Arrival, *, has_come: bool) -> bool:
-        """Do `offer` for a message that reaches the programs by gossip, or has come on an earlier link."""
+        """Await the verdict on the copy from gossip or an earlier link. Returns False if nothing subscribes."""
         message = arrival.message
         if not self._pubsub.joined.has_subscription(message.topic):
             return False
@@ -290,7 +298,7 @@ class ProgramFeed:
         return True
 
     def _may_wait_in_seats(self, arrival: Arrival, programs: list[Subscription]) -> bool:
-        """Whether a message for full buffers can leave its link, on which other readers' messages may follow."""
+        """Whether a message may wait in seats while the buffers are full, so that it blocks no other reader's link."""
         has_others = arrival.is_kept or self._log.serves_several(self._own, arrival.message.topic)
         return has_others and self._seats.has_memory and all(one.group is None for one in programs)
 
@@ -303,9 +311,9 @@ class ProgramFeed:
         self._stalled.pop(source, None)
 
     def offer_early(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, is_caught_up: bool) -> None:
-        """Give the programs a message that is about to enter a lane to this node, if that keeps the order.
+        """Deliver a message to local programs before it is committed to their lane, if that keeps the order.
 
-        Its lane then only waits for their verdict. ``is_caught_up``: the lanes to this node are empty.
+        The lane then only waits for their verdict. ``is_caught_up`` says that the lanes to this node are empty.
         """
         message, origin = content.message, content.origin
         subscribed = self._logged.programs(message.topic, with_groups=groups.is_open)
@@ -373,7 +381,7 @@ class ProgramFeed:
     # Copies that gossip brings before their lanes
 
     def put_gossiped(self, chosen: Sequence[Subscription], signed: RpcMessage, message: TopicMessage) -> None:
-        """Give subscriptions a message. As in `_give`, it counts for programs that are slower, or not back yet."""
+        """Deliver a reliable publish that gossip has brought first. It also enters slow and absent programs' seats."""
         if not self._logged.programs(message.topic):  # only the MQTT broker gets it
             self.gossip_ignored(message.id)
         elif message.sender is not None and self._verdict_of(message.id) is None:
@@ -384,14 +392,16 @@ class ProgramFeed:
                 one.put(message)
 
     def gossip_ignored(self, message_id: bytes) -> None:
-        """Leave a message to its lane, although this node has seen it."""
+        """Record that no program got gossip's copy of a message, so that the lane's copy is not taken for a
+        duplicate."""
         if not self._is_held(message_id):
             self._mark_unread(message_id)
 
     # What subscriptions report
 
     def subscriptions_changed(self, name: str, subscription: Subscription, *, has_new: bool) -> None:
-        """Act on a subscription that has begun or ended."""
+        """Update the seats and filters when a subscription opens or closes, and ask for the messages that wait for
+        it."""
         self._pubsub.joined.readers_changed()
         if subscription.is_program and subscription.group is None:
             if has_new:
@@ -421,7 +431,7 @@ class ProgramFeed:
             self._allow_replay(message_id)
 
     def _allow_replay(self, message_id: bytes) -> None:
-        """Forget a reported rejection. The lane answers a repetition itself, so what comes again is a replay."""
+        """Forget a reported rejection, so that a replay is delivered. The receive window still answers mere retries."""
         self._verdicts.remove(message_id)
         self._mark_unread(message_id)
 
@@ -440,7 +450,7 @@ class ProgramFeed:
             self.room.wake_all()
 
     def _take_from_worker(self, message_id: bytes) -> bool:
-        """Return whether a worker had the message."""
+        """Count one worker fewer as holding a message, and return whether any held it."""
         count = self._with_workers.pop(message_id, 0)
         if count > 1:
             self._with_workers[message_id] = count - 1
@@ -457,18 +467,18 @@ class ProgramFeed:
             self.failed(message_id, _OVERFLOWED)
 
     def unread(self, message_id: bytes) -> None:
-        """Leave a message to its sender: no program got it, or a worker has ended without handling it."""
+        """Leave a message unacknowledged, because no program got it or a worker has ended without handling it."""
         if self._take_from_worker(message_id):
             self.leave_to_authors([message_id])
         else:
             self.gossip_ignored(message_id)
 
     def resend(self, name: str) -> None:
-        """Have the senders repeat what waits for a topic or pattern."""
+        """Make senders resend their unacknowledged messages for a topic or pattern."""
         self._resend(name)
 
     def leave_to_authors(self, message_ids: Iterable[bytes]) -> None:
-        """Have messages repeated that a program has let go, unless another one has them."""
+        """Make authors resend the messages that a program has returned unhandled, unless another program holds them."""
         for message_id in message_ids:
             if not self._is_held(message_id):
                 self._is_behind = True

@@ -22,7 +22,7 @@ _NOTE: Final = "programs"
 
 
 class ProgramFilters:
-    """What this node's programs subscribe to, and did lately. After a start they are expected back for a while."""
+    """The topics and patterns that local programs read now, read recently, or are expected to read after a restart."""
 
     def __init__(self, context: DeliveryContext, on_gone: Callable[[str], None]) -> None:
         self.armed_at: float = math.inf
@@ -31,9 +31,9 @@ class ProgramFilters:
         self.on_opened: Callable[[], None] = lambda: None
         self._open: dict[str, None] = {}
         self._unkept: dict[str, None] = {}
-        """The open ones with ``keep_seat=False``. No message waits for their return."""
+        """The filters of open subscriptions with ``keep_seat=False``. No message waits for their return."""
         self._ended: dict[str, float] = {}
-        """When each one's last subscription ended, the earliest first."""
+        """When the last subscription of each filter ended, the earliest first."""
         self._ended_patterns: set[str] = set()
         self._returning: dict[str, None] = {}
         self._overdue: dict[str, None] = {}
@@ -42,7 +42,7 @@ class ProgramFilters:
         self._prefixes: LanePrefixes | None = None
 
     def restore(self) -> None:
-        """Expect the subscriptions of the last run."""
+        """Load the filters of the last run, and expect their programs back within `RETURN_S`."""
         now = trio.current_time()
         if names := msgpack.decode(self._context.notes.get(_NOTE, b"\x90"), type=list[str]):
             self._returning, self._ended = dict.fromkeys(names), dict.fromkeys(names, now)
@@ -78,7 +78,7 @@ class ProgramFilters:
         self._context.due.schedule(self)
 
     def set_unkept(self, name: str, *, is_open: bool) -> None:
-        """Do `set` for the subscriptions with ``keep_seat=False``."""
+        """Record whether a topic or pattern has a subscription with ``keep_seat=False``."""
         if is_open == (name in self._unkept):
             return
         self._prefixes = None
@@ -95,14 +95,14 @@ class ProgramFilters:
         return [*self._open, *self._unkept, *self._returning, *recent]
 
     def prefixes(self) -> LanePrefixes:
-        """Return what separates the subscriptions into lanes."""
+        """Return the topic prefixes by which messages for these subscriptions are divided into lanes."""
         if self._prefixes is None:
             self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._unkept, *self._returning]))
         return self._prefixes
 
     @property
     def is_empty(self) -> bool:
-        """Whether it knows of no subscription."""
+        """Whether no subscription is open, recently ended, expected back or overdue."""
         return not (self._open or self._unkept or self._ended or self._returning or self._overdue)
 
     def known(self) -> list[str]:
@@ -114,11 +114,11 @@ class ProgramFilters:
         return bool(self._returning) and any(matches(name, topic) for name in self._returning)
 
     def is_overdue(self, topic: str) -> bool:
-        """Whether such a program is late, or will not come back."""
+        """Whether a program read the topic until this node restarted, and has not subscribed again in time."""
         return bool(self._overdue) and any(matches(name, topic) for name in self._overdue)
 
     def was_read(self, topic: str) -> bool:
-        """Whether a program read the topic within the usual life of a message."""
+        """Whether a subscription to the topic ended within the default time to live of a message."""
         return topic in self._ended or any(matches(name, topic) for name in self._ended_patterns)
 
     def next_deadline(self) -> float | None:

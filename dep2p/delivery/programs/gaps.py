@@ -1,6 +1,6 @@
-"""Tells this node's programs of the messages that their authors have given up.
+"""Tells this node's programs how many messages they have missed because the authors gave up on them.
 
-Invariant: an author hears that its report has come only when the seats have it on disk, with its id. So a crash
+Invariant: an author's report of losses is acknowledged only when the seats have it on disk, with its id. So a crash
 neither loses a gap nor counts it twice.
 """
 
@@ -22,13 +22,13 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.types import PeerId
 
 _RETURNING: Final = PeerId("programs")
-"""In place of a member, for the gaps that wait for a program without a seat."""
+"""A placeholder peer id, under which gaps are stored for absent programs that have no seat."""
 _REPORTS_MAX: Final = 16
-"""The ids that are kept for each author. It has one open report, but a holder may bring earlier ones."""
+"""How many report ids are remembered per author. Only one is pending, but a holder may bring earlier ones again."""
 
 
 class ProgramGaps:
-    """A worker has no seat, so its gap waits in its buffer."""
+    """Adds reported losses to the gaps of seats. A group's worker has no seat, so its gap goes into its buffer."""
 
     def __init__(self, seats: ProgramSeats, filters: ProgramFilters, logged: LoggedTopics) -> None:
         self._context = seats.context
@@ -40,7 +40,7 @@ class ProgramGaps:
         self._storing: list[trio.Event] = []
 
     def take_report(self, author: PeerId, counts: Mapping[str, int], report_id: int) -> bool:
-        """Count a report once, and return whether its author may forget it."""
+        """Apply an author's report of losses unless it is a duplicate. Returns whether the author may forget it."""
         subjects = list(map(GapSubject.parse, counts))
         if all(self._rights.lacks(author, RightKind.PUBLISH, each.topic) for each in subjects):
             return False  # they come again, perhaps when their sender has the right again
@@ -63,7 +63,7 @@ class ProgramGaps:
         self._storing.pop(0).set()
 
     async def until_stored(self) -> None:
-        """Wait before a message is confirmed that may have carried a report."""
+        """Wait until the received reports are committed. Call it before acknowledging a message that may carry one."""
         if self._storing:
             await self._storing[-1].wait()
 
@@ -86,7 +86,7 @@ class ProgramGaps:
             worker.put_missed(count)
 
     def tell_new_program(self) -> None:
-        """Pass on the stored counts that concern a subscription now."""
+        """Deliver the gaps that were stored for absent programs, if a matching subscription is open now."""
         gaps = self._context.gaps
         for key, count in gaps.counts(_RETURNING).items():
             if self._concerned_by(subject := GapSubject.parse(key)):

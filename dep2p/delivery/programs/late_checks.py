@@ -1,4 +1,4 @@
-"""Checks the messages that have waited in empty seats, when a program is about to get them.
+"""Checks messages again that have waited in an absent program's seat, just before the program gets them.
 
 A program adds its validators only when it is back, and an author may have dropped the message or lost its right.
 """
@@ -21,14 +21,14 @@ _STALE_MAX: Final = 1_024
 
 
 class LateChecks:
-    """A refused message is left to its author, whose repetition is then rejected."""
+    """Rechecks waiting messages. One that fails stays unacknowledged, and is rejected when its author resends it."""
 
     def __init__(self, context: DeliveryContext, table: SeatTable[SeatedMessage], validators: Validation) -> None:
         self._rights = context.gate.rights
         self._table = table
         self._validators = validators
         self._is_validated: dict[bytes, bool] = {}
-        """By the id of each message that has waited."""
+        """By id, whether each waiting message has passed its topic's validators."""
         self._judging = trio.Lock()
 
     def add(self, message: RpcMessage) -> None:
@@ -39,7 +39,7 @@ class LateChecks:
         self._is_validated[message.id] = message.topic in self._validators.by_topic
 
     async def refuses(self, content: SeatedMessage) -> bool:
-        """Whether no program may get a message. One that a program has finished is owed to the others too."""
+        """Whether a message must be withheld from programs. Once any program has finished it, the others get it too."""
         message = content.message
         seated = self._table.open.get(message.id)
         if seated is None or seated.outcome is not None:
@@ -57,7 +57,10 @@ class LateChecks:
         return is_removed or self._rights.lacks(content.author, RightKind.PUBLISH, message.topic)
 
     async def validate(self, message: RpcMessage, author: PeerId, payload: bytes) -> None:
-        """Ask the validators. One acceptance serves all seats and the repetition. Raises PublishRefusedError."""
+        """Run the topic's validators. Raises PublishRefusedError.
+
+        A waiting message needs to pass only once, for all seats and for its resent copy.
+        """
         if message.id not in self._is_validated:
             await self._validators.judge_own(message.topic, payload, author, message.headers)
             return

@@ -1,7 +1,7 @@
-"""Stores the seats with the log: their messages as rows of the outbox, and the rest as notes.
+"""Stores seats so that they survive restarts: their messages as outbox rows, and the rest as key-value notes.
 
-Invariant: the changes are taken when a commit begins, so the one that lets an author forget a message has them. If its
-rows fail, its notes are still written, and the missing numbers become gaps.
+Invariant: changes are collected when a commit begins, so the commit that precedes an acknowledgement includes them. If
+its rows fail, its notes are still written, and the missing messages become gaps.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,7 +38,7 @@ from dep2p.types import PeerId, peer_id_bytes
 _LOG_NOTE: Final = "seats "
 _OPEN_NOTE: Final = "seated message "
 _VACANCIES_NOTE: Final = "vacancies "
-"""Release 0.6.0 has stored only how many subscriptions a filter had, and their largest gap."""
+"""The key prefix of release 0.6.0, which stored only how many subscriptions a filter had, and their largest gap."""
 
 
 class SeatedMessage(Struct, eq=False):
@@ -48,9 +48,9 @@ class SeatedMessage(Struct, eq=False):
     author: PeerId
     payload: bytes
     origin: object | None = None
-    """The handle that has published it."""
+    """The local topic handle that published the message, if any."""
     left: Arrival | None = None
-    """Its place in its lane, if no program was there when it came."""
+    """The unacknowledged delivery, if no program was subscribed when the message arrived."""
 
     @property
     def size_bytes(self) -> int:
@@ -62,7 +62,7 @@ _Added = list[tuple[FilterLog[SeatedMessage], int, SeatEntry[SeatedMessage]]]
 
 
 class _SeatRows(Struct):
-    """An `Addition`."""
+    """New messages of seats, as an `Addition` for the journal to commit."""
 
     rows: Sequence[OutboxRow]
     on_stored: Callable[[], None]
@@ -81,11 +81,11 @@ class _SeatRows(Struct):
         self.on_refused()
 
     def doubt(self, error: Exception) -> None:
-        """Wait on for the outcome."""
+        """Ignore a commit timeout: `accept` or `refuse` still follows."""
 
 
 class SeatStore:
-    """Call `save` after each change of the table."""
+    """Loads and stores a `SeatTable`. Call `save` after each change of the table."""
 
     def __init__(self, log: MessageLog, table: SeatTable[SeatedMessage]) -> None:
         self._bounds = log.bounds
@@ -94,7 +94,7 @@ class SeatStore:
         self._table = table
         self._realm = f"{log.context.realm_id}/seats"
         self._spare_bytes = log.context.limits.delivery_queue_bytes_max // 2
-        """The memory for settled messages. The other half is for those that wait for their first program."""
+        """The memory limit for settled messages. The other half is for messages that no program has finished yet."""
 
     def restore(self) -> list[Seat[SeatedMessage]]:
         """Load the seats of the last run."""
@@ -158,14 +158,18 @@ class SeatStore:
             self._keep_in_memory(added)
 
     def _row(self, log: FilterLog[SeatedMessage], number: int, entry: SeatEntry[SeatedMessage]) -> OutboxRow:
-        """Its time is the deadline."""
+        """Encode a seat's message as an outbox row, whose ``created_us`` holds the expiry time instead."""
         message, author = entry.content.message, entry.content.author
         record = TopicRecord(message.topic, message.seqno, message.headers.encoded, message.data, author=author)
         deadline_us = round(entry.deadline_s * 1e6)
         return OutboxRow(self._realm, log.key, number, deadline_us, "", "", b"", 0, encode_topic_record(record))
 
     def _stored(self, added: _Added) -> None:
-        """Only memory knows the handle that has published a message, which may yet take a seat of the last run."""
+        """Free the memory of committed messages.
+
+        Local publishes stay, within the limit, while their publisher may yet take a seat of the last run. Only the copy
+        in memory names the handle that must not receive them.
+        """
         logs = {log for log, _number, entry in added if entry.content.origin is not None}
         if any(seat.state is SeatState.RETURNING for log in logs for seat in log.seats):
             self._table.unload(added, self._spare_bytes)
@@ -180,7 +184,7 @@ class SeatStore:
     # Reading
 
     async def read(self, log: FilterLog[SeatedMessage], first: int) -> tuple[dict[int, SeatEntry[SeatedMessage]], int]:
-        """Return a page from a number on that is not in memory, and the page's end. Raises StoreError."""
+        """Read a page of messages from disk, from ``first`` on. Returns it and the next number. Raises StoreError."""
         assert first < log.stored_end
         # What is in memory may not be on disk yet.
         end = min(log.stored_end, next((each for each in log.memory if each > first), log.end))
