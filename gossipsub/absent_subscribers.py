@@ -1,4 +1,5 @@
-"""Subscribers that have disconnected, and are expected back. Pure."""
+"""Remembers the subscriptions of disconnected peers, so that a rebooting subscriber is still expected to come back.
+Pure."""
 
 import math
 from collections import OrderedDict
@@ -16,11 +17,13 @@ SHUTDOWN_S: Final = 15.0
 RETURN_S: Final = 60.0
 """The time that a node has after its return for its programs to subscribe again."""
 _LONGEST_S: Final = 30 * 86_400.0
-"""The rows that are made from the data of 0.5.0 last so long, as their messages may."""
+"""How long an absent peer is remembered. Readers migrated from the data of release 0.5.0 rely on this, and their
+messages may live that long."""
 _CACHED_MAX: Final = 1_024
 _PEERS_MAX: Final = 4_096
 _NAMES_MAX: Final = 1_048_576
-"""Subscriptions of all absent peers together. Above it, or above `_PEERS_MAX`, the longest absent peer is forgotten."""
+"""The most subscriptions of all absent peers together. Above it, or above `_PEERS_MAX`, the peer that has been absent
+longest is forgotten."""
 
 
 class _Absent(Struct):
@@ -55,7 +58,7 @@ class AbsentSubscribers:
         self.forget(peer, name)
 
     def forget(self, peer: PeerId, name: str) -> None:
-        """Expect one subscription back no longer."""
+        """Stop waiting for an absent peer to subscribe to this topic or pattern again."""
         if (absent := self._absent.get(peer)) is not None and name in absent.names:
             del absent.names[name]
             self._names -= 1
@@ -92,12 +95,14 @@ class AbsentSubscribers:
         self._by_topic.clear()
 
     def left_again(self, peer: PeerId, now: float) -> None:
-        """Undo `peer_up` for a peer that has gone before its programs had time to subscribe."""
+        """Cancel the deadline that `peer_up` has set, because the peer has disconnected before its programs could
+        subscribe."""
         if (absent := self._absent.get(peer)) is not None and absent.until >= now:
             absent.until = now + max(self._keep_s, _LONGEST_S)
 
     def peer_up(self, peer: PeerId, now: float) -> None:
-        """Note that a peer is back."""
+        """Give a peer that has reconnected `RETURN_S` to subscribe again, after which its old subscriptions are
+        forgotten."""
         if (absent := self._absent.get(peer)) is not None:
             absent.until = min(absent.until, now + RETURN_S)
 
@@ -108,7 +113,7 @@ class AbsentSubscribers:
         return peer in self._absent
 
     def of(self, topic: str, now: float) -> list[PeerId]:
-        """Return the remembered subscribers of a topic, by name or pattern."""
+        """Return the peers that are expected back, and had subscribed to this topic or to a pattern that matches it."""
         if not self._absent:
             return []
         if (found := self._by_topic.get(topic)) is None:

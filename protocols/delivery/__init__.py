@@ -1,6 +1,5 @@
-"""Reliable delivery, pure: each receiver handles a message once, or the sender knows why not.
+"""The rules of reliable delivery, without I/O: each receiver handles a message once, or the sender knows why not.
 
-`sender`: the messages of one lane, their tries and ends. `receiver`: the handled messages of one sender.
-`wire` and `records`: the frames between them. `lanes`: which messages share an order.
-Specification: docs/spec/delivery.md.
+`sender` numbers, retries and expires the messages of one lane. `receiver` detects duplicates. `wire` and `records`
+encode the frames between them. `lanes` decides which messages share an order. Specification: docs/spec/delivery.md.
 """

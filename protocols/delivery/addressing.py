@@ -1,4 +1,4 @@
-"""Chooses the members that get a new message, from the rows that read its topic. Pure."""
+"""Decides which members get a new reliable publish, from the readers that they have declared for its topic. Pure."""
 
 from collections.abc import Container, Iterable
 
@@ -9,7 +9,7 @@ from dep2p.types import PeerId
 
 
 class TopicMember(Struct, frozen=True):
-    """A member with rows that read the topic."""
+    """A member, its declared readers of one topic, and whether it is online."""
 
     peer: PeerId
     rows: list[ReaderRow]
@@ -18,13 +18,13 @@ class TopicMember(Struct, frozen=True):
 
 
 class TopicGroupWorkers(Struct):
-    """The members that work in one group."""
+    """The members that have a worker in one group, by availability."""
 
     running: list[PeerId] = []
     expected: list[PeerId] = []
-    """They get jobs only while no other runs."""
+    """The members that are offline, or whose worker is not running. They get jobs only while ``running`` is empty."""
     standing_by: list[PeerId] = []
-    """Those of the expected that are sites and are up. They store jobs for clients that are away."""
+    """The MQTT sites among ``expected`` that are online. They store jobs for their disconnected clients."""
 
     @property
     def preferred(self) -> list[PeerId]:
@@ -33,26 +33,27 @@ class TopicGroupWorkers(Struct):
 
 
 class Addressees(Struct):
-    """Who gets the message."""
+    """The members that get a new message, and the subscribers that will miss it."""
 
     readers: list[PeerId] = []
-    """Each of them does."""
+    """The members that each get a copy."""
     plain: list[PeerId] = []
-    """Those of the readers that have only programs' subscriptions, without a group."""
+    """The ``readers`` that have only ordinary subscriptions: no capture, MQTT session or group relies on their copy."""
     capturing: list[PeerId] = []
     patterns: list[str] = []
-    """Of the captures."""
+    """The patterns with which the ``capturing`` members capture the topic."""
     groups: dict[bytes, TopicGroupWorkers] = {}
-    """One member of each does."""
+    """The workers of each group, by group key. One worker of each group gets the message."""
     viewers: list[PeerId] = []
     lapsed: list[PeerId] = []
     """Subscribers that have been away for too long. They get a gap instead."""
     unserved: list[PeerId] = []
-    """The same for one worker of each group that has no other."""
+    """One worker of each group whose workers have all been away for too long. That worker gets the group's gap."""
     closing: list[PeerId] = []
     """Members that are up, and whose subscription has just ended."""
     has_undeclared: bool = False
-    """Whether the workers are among the readers, and choose among themselves."""
+    """Whether some subscriber's kind is unknown. The workers are then in ``readers``, and agree among themselves who
+    takes the message."""
 
     @property
     def workers(self) -> dict[bytes, list[PeerId]]:
@@ -61,12 +62,13 @@ class Addressees(Struct):
 
 
 def with_kinds(members: Iterable[TopicMember], kinds: Container[ReaderKind]) -> list[TopicMember]:
-    """Return the members with only some of their rows."""
+    """Return the members with only their readers of the given ``kinds``."""
     return [structs.replace(each, rows=[row for row in each.rows if row.kind in kinds]) for each in members]
 
 
 def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
-    """Return the addressees of a message that waits for subscribers which have been away for less than that time."""
+    """Decide which members get a message. An offline subscriber does if it has been away for less than
+    ``patience_s``."""
     found, lapsed_workers = Addressees(), dict[bytes, PeerId]()
     for member in members:
         rows = [each for each in member.rows if _counts(each, is_up=member.is_up)]
@@ -107,7 +109,7 @@ def _counts(row: ReaderRow, *, is_up: bool) -> bool:
 
 
 def _leave_choice_to_workers(found: Addressees) -> None:
-    """An undeclared reader may be a worker. So all workers get the message, and agree who takes it."""
+    """Address the message to all workers, who then agree which one takes it: an undeclared reader may be one too."""
     workers = {peer: None for each in found.workers.values() for peer in each}
     workers |= {peer: None for each in found.groups.values() for peer in each.standing_by}
     found.readers = list(dict.fromkeys(found.readers) | workers)

@@ -1,6 +1,6 @@
-"""Decides when the unconfirmed jobs in a member's lane go to another worker. Pure.
+"""Decides when an author reassigns unconfirmed jobs (the messages of a group) to another member's worker. Pure.
 
-Invariant: no job leaves a member that can be reached and may still do it. So only an outage repeats a job.
+Invariant: no job is taken from a member that can be reached and may still do it. So only an outage repeats a job.
 """
 
 from collections.abc import Sequence
@@ -13,16 +13,18 @@ from dep2p.types import PeerId
 
 SITE_GONE_S: Final = 30 * 86_400.0
 _WITHDRAWN_S: Final = 660.0
-"""Longer than a broker keeps jobs without a worker. A site that still has not answered for them runs no broker."""
+"""How long jobs stay with a site that no longer declares a worker. An MQTT broker gives such jobs up sooner, so a site
+that still has not answered runs no broker."""
 OFFERED_MAX: Final = 256
 
 
 class JobOffer(Struct, frozen=True, array_like=True):
-    """Jobs that wait at a member, which begins none of them until their author has said which it takes back."""
+    """A busy member's offer to return waiting jobs. It starts none of them until their author has said which it takes
+    back."""
 
     lane: int
     jobs: Annotated[list[tuple[int, int]], Meta(max_length=OFFERED_MAX)]
-    """The number in the lane and the seqno of each."""
+    """Each job as (its number in the lane, its seqno)."""
 
 
 def surplus(backlog: int, other_backlogs: Sequence[int]) -> int:
@@ -43,19 +45,21 @@ class IdleMember(Struct, frozen=True, kw_only=True):
     down_s: float | None
     is_gone: bool
     has_reported: bool
-    """Whether it has said, since its worker ended, that it has reported every result."""
+    """Whether the member has confirmed, since its worker ended, that it has no more results to report."""
 
 
 def heirs_of_program(member: IdleMember, workers: TopicGroupWorkers) -> list[PeerId]:
-    """Return the members among which a job of a subscription group finds its next worker; none if it stays."""
+    """Return the members that may take over a group's job from ``member``; an empty list if the job must stay."""
     is_free = member.has_reported or member.down_s is not None
     return workers.running if is_free and member.peer not in workers.running else []
 
 
 def heirs_of_site(site: IdleMember, workers: TopicGroupWorkers, timeout_s: float, *, is_stored: bool) -> list[PeerId]:
-    """The same for a shared subscription. A site that is up passes its jobs on by itself.
+    """Return the members that may take over a job of an MQTT shared subscription from ``site``; an empty list if the
+    job must stay. A site that is online passes its jobs on by itself.
 
-    ``is_stored``: whether the site has confirmed the job. If not, it may expire, so a session that is away will do.
+    ``is_stored``: whether the site has confirmed the job. An unconfirmed job may expire, so it may also go to a site
+    whose clients are disconnected.
     """
     if site.is_gone:
         return [peer for peer in workers.preferred if peer != site.peer]

@@ -1,7 +1,6 @@
-"""Lanes: the independent, ordered parts of what a node keeps for one member. Pure.
+"""Divides the outbox for one member into lanes, so that a stuck reader does not block that member's others. Pure.
 
-Each lane has its own numbers, cursor and stream, so a reader that is stuck holds up only its own. Messages that must
-stay in order share a lane.
+Each lane has its own message numbers, cursor and stream. Messages that must stay in order share a lane.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,28 +14,32 @@ from dep2p.types import PeerId
 MAIN_LANE: Final = 0
 """Messages to handlers and queues."""
 CLIENT_LANE: Final = 1
-"""What MQTT clients have published."""
+"""Messages that this node's MQTT clients have published."""
 UNASKED_LANE: Final = 2
-"""Without a link: what a node has accepted while it could not know the readers."""
+"""Spare copies of the messages that were accepted while the node could not know their readers. This lane is never
+sent."""
 TOPIC_LANES: Final = range(3, 19)
-"""What programs have published, by the member's subscriptions."""
+"""Messages that this node's programs have published. The receiver's subscriptions determine the lane of a topic."""
 PROGRAM_LANES: Final = range(19, 35)
 """From a node to itself: received messages that wait for its programs, by their subscriptions."""
 PARCEL_LANES: Final = range(35, 37)
-"""From a hub: what the programs of leaves have published, and what their MQTT clients have."""
+"""Parcels that a holder forwards: one lane for the messages of programs, and one for those of MQTT clients."""
 RETIRED_LANES: Final = range(37, 101)
-"""Releases up to 0.6.0 have kept messages there that ended with their run."""
+"""No longer used. Releases up to 0.6.0 used these lanes for messages that did not survive a restart."""
 PRECAUTION_LANE: Final = RETIRED_LANES.stop
-"""As `UNASKED_LANE`, where the node knew the readers until it lost touch. Nobody waits for it or is told of it."""
+"""Spare copies as in `UNASKED_LANE`, of a node that knew its readers until it was cut off. No receipt waits for these
+copies, and their loss is not reported."""
 UNCAPTURED_LANE: Final = PRECAUTION_LANE + 1
-"""Without a link: what a member has refused because it no longer captures it."""
+"""Messages that the member has rejected because it no longer captures their topic. They wait for another capture, and
+this lane is never sent."""
 PASSING_LANES: Final = range(112, 120)
-"""The messages of MQTT clients that pass the backlog of other clients in `CLIENT_LANE`."""
+"""Messages of MQTT clients that overtake the backlog of other clients in `CLIENT_LANE`."""
 CLIENT_LANES: Final = (CLIENT_LANE, *PASSING_LANES)
 JOB_LANES: Final = range(128, 144)
-"""The jobs of groups for which this node has chosen the member."""
+"""Jobs (the messages of groups) that this node has assigned to a worker at the member."""
 HELD_JOB_LANES: Final = range(144, 160)
-"""For each of those: copies of the jobs that a site has stored, until a client has acknowledged them."""
+"""One lane for each of `JOB_LANES`. It keeps copies of the jobs that a site has stored, until an MQTT client has
+acknowledged them."""
 ALL_JOB_LANES: Final = range(JOB_LANES.start, HELD_JOB_LANES.stop)
 LINKS_MAX: Final = PARCEL_LANES.stop + len(PASSING_LANES) + len(ALL_JOB_LANES)
 LANE_SPAN: Final = 10**10
@@ -49,13 +52,14 @@ def lane_key(peer: PeerId, lane: int) -> str:
 
 
 def split_key(key: str) -> tuple[PeerId, int]:
-    """Undo `lane_key`."""
+    """Return the member and the lane number of a `lane_key`."""
     peer, slash, lane = key.rpartition("/")
     return (PeerId(peer), int(lane)) if slash and lane.isdecimal() else (PeerId(key), MAIN_LANE)
 
 
 def prefixes_of(filters: Iterable[str]) -> frozenset[str]:
-    """Return the part of each filter before its first wildcard. Of two filters that overlap, one's begins the other's.
+    """Return the part of each filter before its first wildcard. If two filters overlap, the prefix of one starts with
+    the prefix of the other.
 
     >>> sorted(prefixes_of(["sensors.*.temp", "alarm", ">"]))
     ['', 'alarm.', 'sensors.']
@@ -65,12 +69,12 @@ def prefixes_of(filters: Iterable[str]) -> frozenset[str]:
 
 
 def has_link(lane: int) -> bool:
-    """Whether a lane's messages are sent."""
+    """Whether a lane's messages are sent to its member. The other lanes only store messages."""
     return (lane < PARCEL_LANES.stop and lane != UNASKED_LANE) or lane in PASSING_LANES or lane in ALL_JOB_LANES
 
 
 def is_of_author(lane: int) -> bool:
-    """Whether a lane has messages that this node has accepted for the member, and not those of others."""
+    """Whether a lane holds messages that this node has accepted itself, as opposed to received or forwarded ones."""
     return lane < PROGRAM_LANES.start or lane in PASSING_LANES or lane in JOB_LANES
 
 
@@ -80,11 +84,12 @@ def is_of_subscribers(lane: int) -> bool:
 
 
 class LanePrefixes(Struct, frozen=True):
-    """What separates a member's readers into lanes."""
+    """The `prefixes_of` a member's subscriptions, which determine the topics that must share a lane."""
 
     subscribed: frozenset[str]
     shared: frozenset[str] = frozenset()
-    """Those of them that expect one order together, as the filters of MQTT sessions do."""
+    """The subscribed prefixes that must all use one lane, because MQTT sessions expect one order across their
+    filters."""
 
     def root_of(self, topic: str) -> str:
         """Return the shortest subscribed prefix of a topic, which all topics of one subscription have in common."""
@@ -99,12 +104,13 @@ def _prefixes_of_topic(topic: str) -> list[str]:
 
 
 def free_lane(lanes: range, busy: Mapping[str, int]) -> int:
-    """Return a lane without messages. The first lane takes whatever has no other."""
+    """Return a lane that is not in ``busy``. The first of ``lanes`` is reserved as the fallback when all others are."""
     return next((lane for lane in lanes[1:] if lane not in busy.values()), lanes[0])
 
 
 def follow_lane(topics: Iterable[str], lane: int, busy: Mapping[str, int]) -> bool:
-    """Return True only if `choose_lane` has all these topics follow their earlier messages in one lane.
+    """Return True only if `choose_lane` would put all these topics into ``lane``, behind the messages that wait
+    there.
 
     >>> busy = {"sensors.": 4, "sensors.hall.": 5}
     >>> follow_lane(["sensors", "sensors.barn"], 4, busy), follow_lane(["sensors.barn", "sensors.hall"], 4, busy)
@@ -117,9 +123,10 @@ def follow_lane(topics: Iterable[str], lane: int, busy: Mapping[str, int]) -> bo
 
 
 def choose_lane(topic: str, lanes: range, busy: Mapping[str, int], prefixes: LanePrefixes) -> tuple[list[str], int]:
-    """Return the prefixes that a topic's lane takes on, and that lane.
+    """Choose the lane for a topic. Returns the prefixes to add to ``busy`` for that lane, and the lane.
 
-    ``busy`` has the lanes with waiting messages, by prefix: a topic follows its earlier messages.
+    ``busy`` maps topic prefixes to the lanes in which their messages wait. A topic stays in such a lane to keep its
+    order.
 
     >>> readers = LanePrefixes(prefixes_of(["sensors.>", "sensors.hall.*", "a", "b"]), prefixes_of(["a", "b"]))
     >>> choose_lane("sensors.hall.temp", range(3, 6), {"alarm.": 4}, readers)

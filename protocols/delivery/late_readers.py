@@ -1,7 +1,7 @@
-"""Which of the messages that wait in the log a newly learnt reader gets. Pure.
+"""The rules of a backfill: which messages in the outbox are copied to a reader that the author learns of late. Pure.
 
-Each rule's ``copy`` returns the record for a member, or None if it needs none. Invariant: no program or session gets a
-message by two copies. A member that has one gets another only for a capture, which drops repeats.
+Each rule's ``copy`` returns the record to send to a member, or None if the member needs none. Invariant: no program or
+MQTT session gets two copies of a message. A member gets a second copy only for a capture, which drops duplicates.
 """
 
 from collections.abc import Mapping
@@ -19,43 +19,44 @@ _BLOCK_BITS: Final = 1_024
 
 
 class WaitingRecord(Struct, frozen=True):
-    """A message in the log."""
+    """A published message in the outbox, with the facts that determined its original receivers."""
 
     record: TopicRecord
     accepted_s: float
-    """On the `AgeClock`."""
+    """When the message was accepted, on the `AgeClock`."""
     patience_s: float
-    """It was addressed to the subscribers that had been away for less than this."""
+    """The message was addressed to the subscribers that had been offline for less than this time."""
     captured_by: bytes
-    """The marks of the members that were known to capture it when it was accepted."""
+    """The concatenated short ids (`mark_of`) of the members that were known to capture the message when it was
+    accepted."""
 
     def is_due_at_capture(self, mark: bytes) -> bool:
-        """Whether this copy is in a member's lane for the sake of a capture."""
+        """Whether a capture at the member with the short id ``mark`` must store this copy."""
         if self.record.group or self.record.purpose is CopyPurpose.NO_CAPTURES:
             return False
         return mark in self.captured_by or self.record.purpose is not CopyPurpose.READERS
 
 
 class RowSelection(Struct, array_like=True, frozen=True):
-    """The rows of a member that one of its lanes serves."""
+    """The readers of a member whose backfill goes into one lane."""
 
     rows: tuple[ReaderRow, ...]
     elsewhere: tuple[ReaderRow, ...] = ()
-    """A topic that these read too goes to another lane."""
+    """The readers that other lanes serve. A topic that also matches one of them is left to those lanes."""
 
     def of(self, topic: str) -> list[ReaderRow]:
-        """Return the rows for which the lane gets a topic."""
+        """Return the readers that get a topic through this lane."""
         return [] if rows_of_topic(self.elsewhere, topic) else rows_of_topic(self.rows, topic)
 
 
 class LateReaders(Struct, frozen=True, tag="readers"):
-    """For what the node accepted while it was out of touch."""
+    """Selects, for a member's newly learnt readers, the messages that this node accepted while it was cut off."""
 
     selection: RowSelection
     served: tuple[ReaderRow, ...]
-    """The member's rows that were addressed, or had an earlier rule."""
+    """The member's readers that need no backfill: they were known in time, or have already had one."""
     away_since_s: float | None
-    """When those went down."""
+    """When the member with the ``served`` readers went offline; None if it was online."""
 
     def had_lapsed(self, waiting: WaitingRecord) -> bool:
         """Whether the member had been away for too long to be sent a message."""
@@ -76,11 +77,12 @@ class LateReaders(Struct, frozen=True, tag="readers"):
 
 
 class LateGroup(Struct, frozen=True, tag="group"):
-    """The same for the first worker that is learnt of a group."""
+    """Selects, for the first known worker of a group, the messages that this node accepted while it was cut off."""
 
     row: ReaderRow
     is_for_named: bool = False
-    """Whether it selects the messages of `UnnamedReaders`, instead of the others."""
+    """If True, select only the messages that list who already has them (`TopicRecord.served`); otherwise only the
+    rest."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
@@ -99,7 +101,7 @@ class LateGroup(Struct, frozen=True, tag="group"):
 
 
 class UnnamedReaders(Struct, frozen=True, tag="unnamed"):
-    """The same for the messages that name the members which have them."""
+    """Selects the messages that list who already has them (`TopicRecord.served`), for a member that is not listed."""
 
     selection: RowSelection
 
@@ -112,12 +114,12 @@ class UnnamedReaders(Struct, frozen=True, tag="unnamed"):
 
 
 class LateCaptures(Struct, frozen=True, tag="captures"):
-    """For what is due at another capture."""
+    """Selects, for a new capture, the messages that still wait for another capture."""
 
     selection: RowSelection
     other_mark: bytes
     before_s: float
-    """Later messages come by `LateReaders`."""
+    """Only messages accepted before this time are selected. `LateReaders` copies the later ones."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         if not (waiting.is_due_at_capture(self.other_mark) and self.selection.of(waiting.record.topic)):
@@ -128,15 +130,16 @@ class LateCaptures(Struct, frozen=True, tag="captures"):
 
 
 class InheritingReaders(Struct, frozen=True, tag="inheriting"):
-    """For what waits for the programs and sessions of the member that a successor has replaced."""
+    """Selects, for a replaced member's successor, the messages that wait for the old member's programs and MQTT
+    sessions."""
 
     selection: RowSelection
     awaiting: tuple[ReaderRow, ...]
-    """The rows of the replaced member."""
+    """The readers that the replaced member had declared."""
     served: tuple[ReaderRow, ...]
-    """The successor's rows that had an earlier rule."""
+    """The successor's readers that have already had a backfill."""
     before_seqno: bytes | None
-    """From this one on, messages come by `LateReaders`."""
+    """Only lower seqnos are selected, because `LateReaders` copies the rest. None means no limit."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record, topic = waiting.record, waiting.record.topic
@@ -149,7 +152,8 @@ class InheritingReaders(Struct, frozen=True, tag="inheriting"):
 
 
 class MisplacedPublishes(Struct, frozen=True, tag="misplaced"):
-    """For the publishes that release 0.5.0 left among reliable sends, unless a hub may hold them by those numbers."""
+    """Selects the publishes that release 0.5.0 stored in the lane of reliable sends, so that they can be moved. One
+    that a hub may hold under its present number stays."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         return None if waiting.record.run else waiting.record
@@ -171,7 +175,7 @@ def _for_captures(record: TopicRecord) -> TopicRecord:
 
 
 class SeqnoSet:
-    """Seqnos of one author. They lie close together, so each takes about a bit.
+    """A compact set of one author's seqnos. They lie close together, so each takes about a bit.
 
     >>> seen = SeqnoSet()
     >>> seen.add(b"\\x07")
@@ -183,7 +187,6 @@ class SeqnoSet:
         self._blocks: dict[int, int] = {}
 
     def add(self, seqno: bytes) -> None:
-        """Add one."""
         block, bit = divmod(int.from_bytes(seqno), _BLOCK_BITS)
         self._blocks[block] = self._blocks.get(block, 0) | 1 << bit
 
@@ -193,7 +196,8 @@ class SeqnoSet:
 
 
 class BackfillPlan(Struct, frozen=True):
-    """What is left of copying between two lanes, each given by its key, its next number and the end of its numbers."""
+    """The stored progress of a backfill. For the source and the target lane it has the lane's key, the next message
+    number, and the end of the range of numbers."""
 
     source: str
     source_next: int
@@ -205,10 +209,10 @@ class BackfillPlan(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """It stays the same while the plan advances."""
+        """A key for the plan that stays the same while the plan advances."""
         return f"{self.target} {self.target_end}"
 
 
 def stored_plans(notes: Mapping[str, bytes]) -> list[BackfillPlan]:
-    """Return the plans among the notes of a log."""
+    """Return the unfinished backfills from the key-value notes that are stored with an outbox."""
     return [msgpack.decode(value, type=BackfillPlan) for key, value in notes.items() if key.startswith(PLAN_NOTE)]

@@ -1,4 +1,5 @@
-"""Reliable messages that were lost: they failed or expired. Kept within bounds, to look at and to send again. Pure."""
+"""A bounded list of the reliable messages that have failed or expired, so that operators can list and replay them.
+Pure."""
 
 import math
 from collections.abc import Iterable
@@ -7,15 +8,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LostMessage:
-    """A message at the end of a try to deliver it that failed."""
+    """A reliable message that has failed or expired for one receiver."""
 
     peer: str
     number: int
-    """Its number for that receiver."""
+    """The number in the message's id, which counts for each receiver."""
     created_us: int
-    """Unix microseconds of its acceptance."""
+    """When the message was accepted, in Unix microseconds."""
     ended_us: int
-    """Unix microseconds of its end."""
+    """When the message failed or expired, in Unix microseconds."""
     name: str
     topic: str
     """The topic of a reliable publish; empty for a message to one peer."""
@@ -23,7 +24,7 @@ class LostMessage:
     flags: int
     body: bytes
     ttl_ms: int
-    """Its own time to live; 0: that of the node."""
+    """The message's time to live; 0 means the node's default."""
     state: str
     """``failed`` or ``expired``."""
     reason: str
@@ -32,12 +33,12 @@ class LostMessage:
 
     @property
     def id(self) -> str:
-        """The name of the message, as it had in the outbox: the receiver's id and the message's number."""
+        """The id that the message had in the outbox: the receiver's id and the message's number."""
         return f"{self.peer}:{self.number}"
 
     @property
     def size_bytes(self) -> int:
-        """The bytes that it takes of the bound."""
+        """The size that counts against the list's byte limit."""
         return len(self.head) + len(self.body) + len(self.reason)
 
 
@@ -60,7 +61,8 @@ class LostMessages:
         return len(self._messages)
 
     def add(self, message: LostMessage, room_bytes: float = math.inf) -> list[LostMessage]:
-        """Keep a message; return those that are forgotten for it. One that is larger than the bound is among them."""
+        """Add a message, and return those that are evicted to stay within the limits. An oversized message is evicted
+        too."""
         bytes_max = min(self._bytes_max, room_bytes)
         self.take(message.id)
         self._messages[message.id] = message
@@ -73,7 +75,7 @@ class LostMessages:
         return forgotten
 
     def restore(self, messages: Iterable[LostMessage]) -> list[LostMessage]:
-        """Take the messages of an earlier run; return those that the bounds of this one leave no room for."""
+        """Load the messages stored before a restart, and return those that exceed the current limits."""
         forgotten: list[LostMessage] = []
         for message in sorted(messages, key=lambda each: each.ended_us):
             forgotten += self.add(message)
@@ -87,5 +89,5 @@ class LostMessages:
         return message
 
     def all(self) -> list[LostMessage]:
-        """Return all of them, in the order of their ends."""
+        """Return the messages in the order in which they were lost."""
         return list(self._messages.values())

@@ -1,4 +1,7 @@
-"""Parcels that a topic's mesh carries, and the cursors that return through it (docs/spec/delivery.md §9). Pure."""
+"""Lets an author with many readers send each message only once (docs/spec/delivery.md §9). Pure.
+
+The topic's mesh carries the parcels, and brings back each reader's cursor: its signed acknowledgement.
+"""
 
 from collections.abc import Sequence
 from hashlib import sha256
@@ -10,7 +13,7 @@ from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, LaneReport, Parcel
 
 MESH_ADDRESSES_MAX: Final = 4_096
 MESH_ADDRESS_BYTES: Final = 24
-"""More than one takes on the wire."""
+"""An upper bound on the size of an encoded `MeshAddress`."""
 HOPS_MAX: Final = 32
 PARCEL_ID_BYTES: Final = 16
 _EARLY_MAX: Final = 256
@@ -20,13 +23,13 @@ T = TypeVar("T")
 
 
 class MeshAddress(ParcelAddress, array_like=True, frozen=True):
-    """It names its reader by a mark, because every member gets all addresses."""
+    """An address that names its reader by a 6-byte short id, to save space: every member gets all addresses."""
 
     reader: Annotated[bytes, Meta(min_length=6, max_length=6)]
 
 
 class MeshParcel(Parcel, array_like=True, omit_defaults=True, frozen=True):
-    """A parcel with such addresses."""
+    """A parcel for the mesh, which has shorter addresses and may have many more."""
 
     addresses: Annotated[Sequence[MeshAddress], Meta(min_length=1, max_length=MESH_ADDRESSES_MAX)]
 
@@ -37,16 +40,17 @@ class PassedParcel(Struct, array_like=True, frozen=True, tag=0):
     hops: _Hops
     author: Annotated[bytes, Meta(min_length=38, max_length=38)]
     data: bytes
-    """Its signature and the `MeshParcel`."""
+    """The author's signature, followed by the encoded `MeshParcel`."""
 
     @property
     def parcel_id(self) -> bytes:
-        """What a member remembers of it, once the signature is checked."""
+        """The id by which a member remembers the parcel, once the signature is checked."""
         return sha256(self.author + self.data[:SIGNATURE_BYTES]).digest()[:PARCEL_ID_BYTES]
 
 
 class ReturnedCursor(Struct, array_like=True, frozen=True, tag=1):
-    """A reader's cursor on the way back by which a parcel first came. Those ways form a tree."""
+    """A reader's acknowledgement on its way to the author. Each member passes it to the peer from which it first got
+    the parcel, so the paths form a tree."""
 
     hops: _Hops
     parcel_id: Annotated[bytes, Meta(max_length=PARCEL_ID_BYTES)]
@@ -57,7 +61,7 @@ MeshMessage = PassedParcel | ReturnedCursor
 
 
 class ParcelLine(Generic[T]):
-    """Puts the parcels of one lane and run into their order.
+    """A reordering buffer for the parcels of one author's lane and run.
 
     Invariant: `take` returns a parcel only if every lower number was returned before, or its author has signed that it
     is settled. So a mesh that drops or reorders parcels can stall a reader, but cannot make it skip a message.
@@ -66,22 +70,23 @@ class ParcelLine(Generic[T]):
     def __init__(self) -> None:
         self._passed = 0
         self._early: dict[int, tuple[int, T]] = {}
-        """The last number and the parcel, by the first number."""
+        """The buffered parcels, as first message number -> (last message number, parcel)."""
 
     def pass_until(self, settled: int) -> None:
-        """Wait no longer for the numbers that the author has settled."""
+        """Stop waiting for the messages up to ``settled``, which the author will not send again."""
         if settled > self._passed:
             self._passed = settled
             self._early = {first: each for first, each in self._early.items() if each[0] > settled}
 
     def put(self, first: int, count: int, parcel: T) -> None:
-        """Keep a parcel of so many records, unless it is a repeat or too many are waiting."""
+        """Buffer a parcel of ``count`` messages from the number ``first`` on, unless it is a duplicate or the buffer is
+        full."""
         last = first + count - 1
         if last > self._passed and len(self._early) < _EARLY_MAX:
             self._early[first] = last, parcel
 
     def take(self) -> list[T]:
-        """Return the parcels whose turn has come."""
+        """Remove and return, in order, the parcels before which no message is missing."""
         ready: list[T] = []
         for first in sorted(self._early):
             if first > self._passed + 1:
@@ -92,5 +97,5 @@ class ParcelLine(Generic[T]):
         return ready
 
     def waiting(self) -> list[T]:
-        """Return the parcels that it keeps."""
+        """Return the buffered parcels."""
         return [parcel for _, parcel in self._early.values()]

@@ -1,7 +1,7 @@
-"""What a reader has made of one lane of an author, whichever holder or link brought the messages. Pure.
+"""Lets a reader detect duplicates when an author's messages can come both directly and through holders. Pure.
 
-A run and a number identify a message. A run is new at each start, so an author that was restored from a backup
-reuses no such pair.
+The reader records which messages of a lane it has handled or rejected, by the author's run and the message's number. A
+run has a new id at each start, so an author that was restored from a backup never reuses such a pair.
 """
 
 from bisect import bisect_right
@@ -13,16 +13,16 @@ from msgspec import Struct, msgpack
 from dep2p.protocols.delivery.parcels import CURSOR_BYTES_MAX, SIGNATURE_BYTES
 
 _SETTLED_SPANS: Final = 16
-"""Spans that are kept although the leaf has settled them, for the late copies of another hub."""
+"""How many spans are kept after the author has settled them, to recognise late duplicates from another holder."""
 _SPANS_MAX: Final = 65_536
-"""More than a leaf leaves open that wakes every minute for 30 days."""
+"""The most spans kept. An author that restarts every minute for 30 days leaves fewer unsettled."""
 _SPAN_BYTES: Final = 32
 _REASON_CHARS: Final = 255
 _LOW: Final = itemgetter(0)
 
 
 class OutcomeSpan(NamedTuple):
-    """Consecutive numbers with one outcome. The reason is empty if they were handled."""
+    """An inclusive range of message numbers that were rejected for one reason, or handled if ``reason`` is empty."""
 
     low: int
     high: int
@@ -30,14 +30,15 @@ class OutcomeSpan(NamedTuple):
 
 
 class RunNumber(NamedTuple):
-    """One message."""
+    """Identifies a message within a lane, by its author's run and its number."""
 
     run: bytes
     number: int
 
 
 class RunOutcomes(Struct, array_like=True, omit_defaults=True):
-    """The outcomes that the leaf has yet to settle, and a few before them."""
+    """A reader's results for one lane: those of the messages that the author has not settled yet, and a few older
+    ones."""
 
     spans: dict[bytes, list[OutcomeSpan]] = {}
     """For each run, in rising order, without overlaps."""
@@ -46,7 +47,7 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
     """The highest number whose outcome is no longer known."""
     doubted_run: bytes = b""
     passed: RunNumber = RunNumber(b"", 0)
-    """The run of the latest new message, and the highest number that the leaf has settled in that run."""
+    """The run of the latest new message, and the highest number that the author has settled in that run."""
 
     def of(self, run: bytes, number: int) -> str | None:
         """Return "" for a handled message, the reason for a rejected one, and None for any other."""
@@ -55,7 +56,7 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
         return spans[at - 1].reason if at and number <= spans[at - 1].high else None
 
     def add(self, run: bytes, number: int, reason: str) -> None:
-        """Note the first outcome of a message."""
+        """Record a message's outcome, unless it already has one. An empty ``reason`` means handled."""
         spans, reason = self.spans.setdefault(run, []), reason[:_REASON_CHARS]
         start = end = bisect_right(spans, number, key=_LOW)
         low = high = number
@@ -68,9 +69,11 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
         spans[start:end] = [OutcomeSpan(low, high, reason)]
 
     def may_be_stale(self, run: bytes, number: int) -> bool:
-        """Whether a hub's message without an outcome may have come long ago. It is left to a link from the leaf.
+        """Whether a holder's message without a recorded outcome may be an old duplicate, or one that its author has
+        given up.
 
-        So is the rest of its run if that is unknown: the leaf may have been restored, and then the order matters.
+        The reader then takes it only directly from the author. If its run is unknown, that also goes for the rest of
+        the run: the author may have been restored from a backup, and its messages must stay in order.
         """
         if run not in self.spans and number <= self.forgotten:
             self.doubted_run = run
@@ -78,11 +81,13 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
         return is_given_up or number <= self.forgotten or run == self.doubted_run
 
     def note_new(self, run: bytes) -> None:
-        """Note that a message is delivered. An upload that was held up must not bring expired ones after it."""
+        """Record that a new message is delivered, so that a delayed upload cannot deliver older, expired ones after
+        it."""
         self.passed = RunNumber(run, max(self.settled, self.passed.number if run == self.passed.run else 0))
 
     def note_current(self, run: bytes, number: int) -> None:
-        """Note a message without an outcome that the leaf has sent itself, and so still keeps."""
+        """Record that the author has directly sent a message without an outcome. The author still keeps that message,
+        so neither it nor later ones are stale."""
         self.passed = RunNumber(run, min(self.settled, number - 1))
         self.forgotten = min(self.forgotten, number - 1)
         if run == self.doubted_run:
@@ -99,7 +104,7 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
                 del self.spans[run]
 
     def cursor(self) -> bytes:
-        """Encode the oldest outcomes that the leaf has not settled."""
+        """Encode the reader's acknowledgement: the oldest outcomes that the author has not settled, as many as fit."""
         found, room = RunOutcomes(), CURSOR_BYTES_MAX - SIGNATURE_BYTES - _SPAN_BYTES
         for run, spans in self.spans.items():
             for span in spans:

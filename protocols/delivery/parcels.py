@@ -1,4 +1,8 @@
-"""What an author gives a holder to store and forward, and what comes back (docs/spec/delivery.md §7). Pure."""
+"""The wire format of store and forward, with which author and reader need not be online together. Pure.
+
+The author uploads parcels to a holder, and gets back each reader's cursor: its signed acknowledgement
+(docs/spec/delivery.md §7).
+"""
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,10 +20,10 @@ from dep2p.protocols.wire.payload import compressed_body
 
 SIGNATURE_BYTES: Final = 64
 ADDRESSES_MAX: Final = 64
-"""The lanes of one parcel, and of one upload."""
+"""The most lanes that one parcel or one upload may address."""
 CURSOR_BYTES_MAX: Final = 49_152
 PARCEL_RECORDS_MAX: Final = RECORDS_MAX - 1
-"""The parcel itself takes the last place under the signature."""
+"""One less than a signature can cover, because the parcel as a whole is signed as a further record."""
 PARCEL_BYTES: Final = 32_768
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
@@ -31,14 +35,14 @@ T = TypeVar("T")
 
 
 class ParcelAddress(Struct, array_like=True, frozen=True):
-    """The place of a parcel's records in one of their author's lanes."""
+    """One reader of a parcel, and the numbers that the parcel's messages have in the author's lane for that reader."""
 
     reader: _Member
     lane: _Lane
     first: _Count
     """The number of the first record. The others follow without gaps."""
     settled: _Count
-    """As in HELLO."""
+    """The author will not send any message up to this number again, as in `Hello.settled`."""
 
 
 class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
@@ -50,7 +54,8 @@ class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
     left_s: list[_Count]
     """The rest of each record's time to live."""
     gaps: Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)] = {}
-    """As in `RecordBatch`. Such a parcel has one address."""
+    """Counts of the messages that the reader has lost, as in `RecordBatch.gaps`. A parcel with gaps has only one
+    address."""
     gaps_id: _Count = 0
 
     def __post_init__(self) -> None:
@@ -64,32 +69,36 @@ class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
 
 
 class ParcelUpload(Struct, array_like=True, omit_defaults=True):
-    """A leaf's request. The answer has a report for each lane that it names."""
+    """An author's request to a holder to store parcels. The response has a `LaneReport` for each lane that it names."""
 
     parcels: list[bytes]
     asked: Annotated[list[tuple[_Member, _Lane]], Meta(max_length=ADDRESSES_MAX)] = []
     is_recall: bool = False
-    """Whether the holder must first forget its parcels of the asked lanes."""
+    """Whether the holder must first delete the parcels that it has for the lanes in ``asked``."""
 
 
 class LaneReport(Struct, array_like=True, omit_defaults=True):
-    """What a hub knows about one lane of a leaf. From a reader it has only the cursor, and ``member`` is the leaf."""
+    """A holder's report to an author on the progress of one lane.
+
+    A reader sends its acknowledgement in the same form. It sets only the cursor, and ``member`` is then the author.
+    """
 
     member: _Member
     lane: _Lane
     cursor: _Cursor = b""
     """The reader's signature, and its `RunOutcomes.cursor`."""
     held: tuple[bytes, _Count] | None = None
-    """If the leaf has asked: the run and the number of the last record that the hub has stored."""
+    """If the author has asked about this lane: the run and the number of the last message that the holder has
+    stored."""
     is_absent: bool = False
     is_refused: bool = False
-    """Whether the leaf must serve this lane itself for now."""
+    """Whether the holder refuses this lane for now, so that the author must send its messages directly."""
     is_forgotten: bool = False
-    """Whether a recall has come before any of the parcels was on its way to the reader."""
+    """Whether a recall has succeeded: the holder deleted the parcels before it had sent any to the reader."""
 
 
 def decoded(data: bytes, kind: type[T]) -> T:
-    """Decode one of these structures. Raises :class:`ProtocolError`."""
+    """Decode MessagePack as the type ``kind``. Raises :class:`ProtocolError` if it is malformed."""
     try:
         return msgpack.decode(data, type=kind)
     except (DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -116,12 +125,13 @@ def decode_upload(frame: Frame, zstd: Zstd | None) -> tuple[ParcelUpload, list[P
 
 
 def signed_with(records: Sequence[TopicRecord], realm_id: str, encoded: bytes) -> list[TopicRecord]:
-    """Return what the signature of a parcel covers: each record, which a capture keeps on its own, and the whole."""
+    """Return the items that a parcel's signature covers: each record, since a capture stores them separately, and the
+    whole parcel."""
     return [*records, TopicRecord("", bytes(8), b"", realm_id.encode() + encoded)]
 
 
 def cursor_text(realm_id: str, author: str, lane: int, cursor: bytes) -> bytes:
-    """Return what a reader signs."""
+    """Return the bytes that a reader signs to acknowledge messages of an author's lane."""
     return f"dep2p cursor {realm_id} {author} {lane} ".encode() + cursor
 
 

@@ -1,4 +1,7 @@
-"""What a lane's sender knows of whether its receiver, and the programs there, take messages now."""
+"""Tracks at a lane's sender whether the receiver is online and has programs for its messages. Pure.
+
+The sender uses this to tell a slow or restarting receiver from an absent one.
+"""
 
 import math
 from collections import Counter
@@ -8,41 +11,43 @@ from typing import Final
 RESTART_S: Final = 10.0
 """A receiver that has just left is expected back for this many seconds; meanwhile it does not count as gone."""
 WAITING_ITEMS_MAX: Final = 16_384
-"""How many messages that wait for a program the others of their lane can pass."""
+"""The most messages that may wait for an absent program while later messages of their lane overtake them."""
 
 
 class ReceiverPresence:
-    """What the receiver said of its programs holds only as long as the link on which it said so."""
+    """The sender's view of one receiver. What it knows of the receiver's programs is reset with each link."""
 
     def __init__(self) -> None:
         self.has_answered: bool = False
-        """Whether it has sent anything on the current link."""
+        """Whether the receiver has sent anything on the current link."""
         self.has_results: bool = False
-        """Whether it has ever handled a message."""
+        """Whether the receiver has ever handled a message."""
         self.is_forwarded: bool = False
-        """Whether a holder or the mesh serves it now."""
+        """Whether the lane's messages now go through a holder or the mesh."""
         self.is_unreachable: bool = False
         """Whether an attempt to open a link has failed after `RESTART_S`."""
         self.expected_until_s: float = -math.inf
         self.idle_at_s: float = -math.inf
-        """When it last said that it has reported all results."""
+        """When the receiver last sent an idle ACK, which says that it has reported all results."""
         self.waiting_for_programs: int = 0
-        """How many messages it last reported as waiting for a program."""
+        """How many messages the receiver last reported as waiting for a program."""
         self.left_with: int = 0
-        """While it is away: how many messages it had received, and not yet settled, when it left."""
+        """While the receiver is disconnected: how many messages it had received, and not yet settled, when its link
+        ended."""
         self._unserved: dict[str, float] = {}
-        """The names and topics that none of its programs takes, each with the end of `RESTART_S`."""
+        """The handler names and topics that no program of the receiver takes, each with the time until which a
+        restarting program is expected back."""
 
     def is_waiting_for_program(self, name: str) -> bool:
-        """Whether it has said that no program takes this name or topic now."""
+        """Whether the receiver has reported that no program takes this handler name or topic now."""
         return name in self._unserved
 
     def is_present(self, name: str) -> bool:
-        """Whether it answers, and takes messages of this name or topic."""
+        """Whether the receiver answers or gets forwarded messages, and is not known to lack a program for ``name``."""
         return (self.has_answered or self.is_forwarded) and name not in self._unserved
 
     def is_gone(self, handler: str, now: float, *, is_known_down: bool) -> bool:
-        """Whether it, or its handler of this name, is absent and not expected within moments.
+        """Whether the receiver, or its handler of this name, is absent and not just restarting.
 
         ``is_known_down``: the host knows that a dial in progress is likely to fail.
         """
@@ -53,7 +58,7 @@ class ReceiverPresence:
         return now >= self._unserved.get(handler, math.inf)
 
     def on_idle(self, waiting: Counter[str], now: float) -> None:
-        """Handle an idle ACK. ``waiting``: the names of the messages that it has received and not settled."""
+        """Handle an idle ACK. ``waiting`` counts, by name, the messages that the receiver has got and not settled."""
         until_s = now + RESTART_S if self.has_results else now
         self._unserved = {name: self._unserved.get(name, until_s) for name in waiting}
         self.idle_at_s = now
@@ -73,7 +78,8 @@ class ReceiverPresence:
         self.left_with = 0
 
     def on_left(self, now: float, unsettled: int) -> None:
-        """Note the end of a link on which it has answered. ``unsettled``: see `left_with`."""
+        """Record the end of a link on which the receiver had answered. It still had ``unsettled`` messages without a
+        result."""
         assert self.has_answered
         self.has_answered, self._unserved, self.waiting_for_programs = False, {}, 0
         self.expected_until_s, self.left_with = now + RESTART_S, unsettled

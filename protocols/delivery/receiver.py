@@ -1,7 +1,7 @@
-"""The handled messages of one sender, so that a message sent again is not handled again. Pure.
+"""Detects duplicates at a receiver, so that a message which is sent again is not handled again. Pure.
 
-Exact and bounded: a floor and the numbers above it, within the window; no time runs out. `dump` and `restore` carry it
-over a restart of the receiver.
+The state is exact and bounded: an ack floor, and the message numbers above it within the window. Nothing in it expires.
+`dump` and `dump_unhandled` return what the constructor needs after a restart of the receiver.
 """
 
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ REASON_UNKNOWN: Final = "rejected; the reason is no longer known"
 
 
 class ReceiveWindow:
-    """Numbers of one sender's epoch."""
+    """The state of each message in one sender's lane, for one numbering (``epoch``)."""
 
     def __init__(
         self,
@@ -36,10 +36,12 @@ class ReceiveWindow:
             self._done.update(dict.fromkeys(range(low, high + 1)))
         self._working: dict[int, None] = {}
         self._waiting: dict[int, bool] = {}
-        """True for a message that no program holds."""
+        """The received messages that await a result outside a handler. The value is True if no program has the
+        message."""
         self._rejected: dict[int, str] = {}
         self._skipped: list[tuple[int, int]] = []
-        """Rising ranges from 0 on, which cover every number up to the floor that no handler has taken."""
+        """Sorted ranges, from 0 on, that cover every unhandled number up to the floor. Old ranges are merged, and may
+        then cover handled numbers too."""
         for low, high in rejected:
             if high <= floor:
                 self._skipped.append((low, high))
@@ -48,7 +50,7 @@ class ReceiveWindow:
         if not self._skipped or self._skipped[0][0]:  # release 0.5.0 stored none
             self._skipped = [(0, floor)]
         self.repeated: int = 0
-        """Messages that had come before."""
+        """How many duplicates have arrived."""
 
     def on_hello(self, hello: Hello) -> None:
         """Take a HELLO: the sender has settled everything up to a number. Raises :class:`ProtocolError` for another
@@ -93,21 +95,24 @@ class ReceiveWindow:
         return not any(low <= number <= high for low, high in self._skipped)
 
     def is_undecided(self, number: int) -> bool:
-        """Whether a message awaits its result, or may still come. A link brings none after a later one."""
+        """Whether a message awaits its result, or may still arrive. Links keep order, so it cannot arrive after a later
+        one."""
         if number in self._working or number in self._waiting:
             return not self._waiting.get(number)
         last_handled = next(reversed(self._done), self.floor)
         return number > last_handled and number not in self._rejected
 
     def begin_next(self, number: int) -> bool:
-        """Do as `begin` for a message that has just the next number, the usual case. Returns False for others."""
+        """The fast path of `begin`: start the message just above the floor if no other is pending. Otherwise return
+        False."""
         if number != self.floor + 1 or self._working or self._rejected or self._waiting or self._done:
             return False
         self._working[number] = None
         return True
 
     def begin(self, number: int) -> Verdict:
-        """Take a message. The verdict: ``handle`` it, or it is being handled, was handled, or was rejected before.
+        """Register an arriving message. Returns ``handle`` if it must be handled now; for a duplicate, ``working``,
+        ``handled`` or ``rejected``.
 
         Raises :class:`ProtocolError` for a number outside the window.
         """
@@ -130,7 +135,7 @@ class ReceiveWindow:
         return "handle"
 
     def finish(self, number: int) -> None:
-        """Note that the handler took a message."""
+        """Mark a message as handled, and raise the floor if possible."""
         self._working.pop(number, None)
         if self._waiting:
             self._waiting.pop(number, None)
@@ -156,18 +161,18 @@ class ReceiveWindow:
         self._working.pop(number, None)
 
     def wait(self, number: int) -> None:
-        """Note that a message is here and that another part handles it: `finish` follows. Sent again, it is checked
-        again."""
+        """Mark a message as passed to another component, which calls `finish` later. If it is resent meanwhile, `begin`
+        returns ``handle`` again."""
         self._working.pop(number, None)
         self._waiting[number] = False
 
     def leave(self, number: int) -> None:
-        """Do as `wait` for a message that no program holds, so that only its sender has it."""
+        """Like `wait`, for a message that no program has taken, so that only its sender still has it."""
         self._working.pop(number, None)
         self._waiting[number] = True
 
     def forget_left(self, number: int) -> bool:
-        """Note that the sender has given up a message. Returns True, once, if `leave` had left it there."""
+        """Forget a message that its sender has given up, if it was marked by `leave`. Returns whether it was."""
         return self._waiting.get(number, False) and self._waiting.pop(number)
 
     @property
@@ -193,13 +198,14 @@ class ReceiveWindow:
         self.floor = floor
 
     def dump(self) -> tuple[int, list[tuple[int, int]]]:
-        """Return the floor, and the ranges above it that handlers took; `dump_rejected` has the rest."""
+        """Return the floor, and the ranges of handled numbers above it, for storage."""
         return self.floor, as_ranges(self._done)
 
     def dump_rejected(self) -> list[tuple[int, int]]:
-        """Return the ranges that were rejected; their reasons end with the run."""
+        """Return the ranges of rejected numbers. Their reasons do not survive a restart."""
         return as_ranges(self._rejected)
 
     def dump_unhandled(self) -> list[tuple[int, int]]:
-        """Return the ``rejected`` of the next run: those ranges, after the ones that were skipped below the floor."""
+        """Return the skipped ranges up to the floor and then the rejected ones, to pass as ``rejected`` after a
+        restart."""
         return [*self._skipped, *self.dump_rejected()]

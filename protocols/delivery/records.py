@@ -21,7 +21,7 @@ RECORDS_MAX: Final = 256
 """Records in one frame: as many as share a signature."""
 GAPS_MAX: Final = 16
 RECORD_OVERHEAD_BYTES: Final = 16_384
-"""More than a frame and a parcel add to the data and headers of their only record."""
+"""An upper bound on the bytes that a frame and a parcel add to the data and headers of a single record."""
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 GapCounts = Annotated[dict[str, _Count], Meta(max_length=GAPS_MAX)]
@@ -30,25 +30,28 @@ _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 
 PASSED_ON: Final = "another member has taken it over"
 NO_GROUP: Final = b""
-"""As `TopicRecord.group`: each group gets a copy of its own."""
+"""The `TopicRecord.group` of a copy that is for no group, because each group gets a separate copy."""
 _BEFORE_GROUP: Final = ".*."
-"""No topic contains it."""
+"""Separates the topic from the group in `GapSubject.key`. No topic can contain it."""
 NOT_CAPTURED: Final = "no queue there captures the topic now"
-"""The rejection of a message that is due at a capture which has ended. Its author keeps it for another."""
+"""The reason with which a member rejects a message for a capture that it no longer has. The author then keeps the
+message for another capture."""
 
 
 class CopyPurpose(IntEnum):
-    """For which of a member's readers a record is."""
+    """Which readers at the receiving member a copy of a message is meant for."""
 
     READERS = 0
-    """All. It is due at a capture if its headers say so."""
+    """All readers. A capture must store the copy if its headers name the member as capturing."""
     ALSO_CAPTURES = 1
-    """All. It is due at a capture that its author learnt of later."""
+    """All readers, including a capture that the author learnt of after it had written the headers."""
     ONLY_CAPTURES = 2
     NO_CAPTURES = 3
-    """A capture gets a copy of its own, because this one is out of its author's order, or is inherited."""
+    """All readers but captures, which get a separate copy: this one overtakes earlier messages, or is inherited from a
+    replaced member."""
     ONLY_SEATS = 4
-    """From a node to itself: it came while no program ran, so it waits for none that lacks a seat."""
+    """Only subscriptions that already have a seat. A node stores such a copy for itself when a message arrives while no
+    program runs."""
 
 
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
@@ -63,24 +66,31 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     is_from_client: bool = False
     """Whether an MQTT client published it. Nobody holds a receipt then."""
     author: str = ""
-    """Set when a node keeps a received message for its own programs, and when the data is a leaf's parcel."""
+    """The original author, if that is not the sender: in a received message that a node keeps for its own programs, and
+    when ``data`` is a forwarded parcel."""
     served: tuple[str, ...] | None = None
-    """The members that have it, in a message that was lost before its author knew all readers. It is never sent."""
+    """In a spare copy that was lost before its author knew all readers: the members that got their own copy, which a
+    replay skips. This field is never sent."""
     sent_to: bytes | None = None
-    """The marks of the members that get it, among which a group chooses. Empty for a single one; None if not known."""
+    """The short ids (`mark_of`) of the members that get the message, among which a group chooses its worker. Empty if
+    there is only one; None if they are not known."""
     run: Annotated[bytes, Meta(max_length=8)] = b""
-    """Set if a hub may forward the message: see `RunOutcomes`."""
+    """The id of the author's run, set if a holder may forward the message. Readers detect duplicates by it
+    (`RunOutcomes`)."""
     purpose: CopyPurpose = CopyPurpose.READERS
     group: Annotated[bytes, Meta(max_length=8)] | None = None
-    """The key of the group whose job it is, and of no other reader. None: the groups choose by ``sent_to``."""
+    """The key of the group for which alone this copy is meant, or `NO_GROUP`. With None, each group chooses its worker
+    among ``sent_to``."""
     served_groups: tuple[bytes, ...] | None = None
-    """In a copy for unknown readers, the keys of groups that have the job; None if not recorded. It is never sent."""
+    """In a spare copy for unknown readers: the keys of the groups that already have the message; None if not recorded.
+    This field is never sent."""
     stored_at: str = ""
-    """In one of the `HELD_JOB_LANES`: another site that has the job. The receiver is offered its copy."""
+    """Only in `HELD_JOB_LANES`: the other site that has stored this job. The receiver is asked to keep the spare
+    copy."""
 
 
 class GapSubject(Struct, frozen=True):
-    """Whose messages a count of losses is about.
+    """The topic, and optionally the group, under which lost messages are counted.
 
     >>> GapSubject.parse(GapSubject("a.b", "0f").key)
     GapSubject(topic='a.b', group_hex='0f')
@@ -88,7 +98,7 @@ class GapSubject(Struct, frozen=True):
 
     topic: str
     group_hex: str | None = None
-    """Their `TopicRecord.group`."""
+    """The `TopicRecord.group` of the lost messages, in hex. None means all readers of the topic."""
 
     @staticmethod
     def parse(key: str) -> "GapSubject":
@@ -98,11 +108,11 @@ class GapSubject(Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """Its form on the wire and on disk."""
+        """The subject as a string, for the wire and the disk."""
         return self.topic if self.group_hex is None else self.topic + _BEFORE_GROUP + self.group_hex
 
     def concerns(self, group: bytes) -> bool:
-        """Whether the topic's readers in a group, or in `NO_GROUP`, lack the messages."""
+        """Whether the loss affects the topic's readers in ``group``. Pass `NO_GROUP` for ordinary subscriptions."""
         return self.group_hex in (None, group.hex())
 
 
@@ -112,22 +122,23 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
     records: Annotated[list[TopicRecord], Meta(min_length=1, max_length=RECORDS_MAX)]
     skipped: list[_Count] = []
-    """The unused numbers after each record but the last; empty if there are none."""
+    """How many message numbers are skipped after each record but the last; empty if the numbers are consecutive."""
     ages_s: list[_Count] = []
     """How long each record has waited at its sender; empty if none has waited a second."""
     gaps: GapCounts = {}
     """How many messages of each `GapSubject` the sender has given up for this receiver."""
     gaps_id: _Count = 0
-    """The same in each repetition of these gaps."""
+    """Stays the same when ``gaps`` is sent again, so that the receiver counts them once."""
     left_s: list[_Count] = []
-    """The rest of each record's time to live; one number if it is the same for all, and none if it is not told."""
+    """Each record's remaining time to live. It has one entry if all are equal, and none if the sender does not state
+    it."""
 
 
 _encode: Final = msgpack.Encoder().encode
 _decode_batch: Final = msgpack.Decoder(RecordBatch).decode
 encode_topic_record: Final = _encode
 decode_topic_record: Final = msgpack.Decoder(TopicRecord).decode
-"""For this node's own records, which a checksum protects."""
+"""Decodes a record from this node's own store, where a checksum protects it."""
 
 
 def encode_records(numbers: Sequence[int], batch: RecordBatch, compression: Compression | None) -> list[bytes]:

@@ -1,12 +1,13 @@
-"""The sender's state for one receiver: numbers, tries, ages and ends of its messages. Pure.
+"""The send window of one lane: it numbers messages, and retries them until they are acknowledged, fail or expire. Pure.
 
-Numbers count per receiver from 1 and are contiguous, so that what the receiver has to remember is a floor and a few
-ranges. The sender repeats messages that were unsettled when a link ended, that the receiver did not mention for the ack
-timeout, and that the receiver has passed over: a message behind them is settled.
+Numbers are contiguous from 1, so the receiver has to remember only an ack floor and a few ranges. A message is resent
+if it was unsettled when a link ended, if the receiver did not mention it for the ack timeout, or if the receiver has
+passed it over by settling a later one.
 
-An epoch and a number identify a message. A run never sends a new message under an epoch that it read from disk: the
-disk may hold a backup, and the receiver may know the next numbers already. So the messages of earlier runs finish under
-their epoch, while new ones are held until `begin_epoch`. The numbers go on counting across that change.
+An *epoch* here is the id of one numbering, and with a number it identifies a message. A new message is never sent under
+an epoch that was read from disk: the disk may hold a backup, and the receiver may know the next numbers already. So
+restored messages finish under their epoch, while new ones are held back until `begin_epoch`. The numbers go on counting
+across that change.
 """
 
 from collections import deque
@@ -20,10 +21,10 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX, WINDOW_MAX, Ack, Hello
 
 SETTLED_STEP: Final = 1_024
-"""Newly settled numbers after which HELLO is sent again."""
+"""HELLO is sent again after this many more messages are settled, so that the receiver can forget them."""
 SLOWEST_BYTES_PER_S: Final = 2_048
-"""Bytes that have left the node may still be in the kernel or a relay. A receiver gets this long to receive those of
-published or long-lived messages."""
+"""The slowest transfer rate that is allowed for. Written bytes may still be in the kernel or a relay, so the ack
+timeout of published and long-lived messages grows by the time that those bytes take at this rate."""
 _IN_TRANSIT_BYTES_MAX: Final = 1 << 20
 _SUSPENDED_S: Final = 1.0
 """A timeout that is noticed this late shows that the sender was suspended, and could not have heard an answer."""
@@ -50,7 +51,7 @@ class DeliveryPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outgoing(msgspec.Struct, eq=False, weakref=True):
-    """A message on its way to one receiver. A Struct: it is made in a third of the time."""
+    """A message on its way to one receiver. It is a Struct because that is three times as fast to create."""
 
     head: bytes
     """Encoded headers, in front of the body in the payload. Empty if the body is a `TopicRecord`."""
@@ -115,7 +116,7 @@ class SendWindow(Generic[M]):
         self.unsettled: dict[int, M] = {}
         """Unsettled messages by number, in rising order."""
         self.reports_all = True
-        """Whether `on_state` is called for SENDING and DELIVERED too: a third of the cost of a message."""
+        """Whether `on_state` is also called for SENDING and DELIVERED. Those calls are a third of a message's cost."""
         self._held_from = _NONE_HELD
         """The first number that must not be sent under this epoch."""
         self.paged_from: int = NONE_PAGED
@@ -126,13 +127,13 @@ class SendWindow(Generic[M]):
         self._reserved: dict[int, None] = {}
         self._leaving: dict[int, None] = {}
         self.free_until: int = 0
-        """The number below which numbers can be given; for others `is_full` has to check."""
+        """A cached limit: numbers below it fit into the window. From there on, `is_full` must check again."""
         self._policy = policy
         self._age_max_s = policy.age_max_s
         self._on_state = on_state
         self._on_acknowledged = on_acknowledged or self._each
         self.unsent: deque[M] = deque()
-        """Messages that `take` returns next. Some of them may have ended."""
+        """The queue from which `take` sends. It may still contain settled messages, which `take` skips."""
         self._highest_sent = next_number - 1  # an earlier run may have sent all that it numbered
         self._linked = False
         self._reported_settled = -1
@@ -140,9 +141,11 @@ class SendWindow(Generic[M]):
         self._received = 0
         self._answered_s = float("-inf")  # the send time of the latest message that the receiver has settled
         self.expiry_s: float = _NEVER
-        """Never later than the first message expires; earlier after its end, and then a check finds nothing."""
+        """A lower bound on the time of the next expiry. It is too early if that message was settled since, which costs
+        only a needless check."""
         self._noted_from_s: float = _NEVER
-        """A message with the usual age that was accepted earlier than this expires before `expiry_s`."""
+        """`expiry_s` minus the default time to live. Adding a message that was accepted before this time must lower
+        `expiry_s`."""
         self._passed: dict[int, int] = {}  # number -> how often it was sent again because it was passed over
 
     # The app's side
@@ -163,7 +166,7 @@ class SendWindow(Generic[M]):
 
     @property
     def is_settled(self) -> bool:
-        """Whether every given number is settled."""
+        """Whether every message that has got a number is settled."""
         return not self.unsettled and not self._reserved and not self._leaving and self.paged_from == NONE_PAGED
 
     def renew(self, epoch: bytes) -> None:
@@ -178,13 +181,14 @@ class SendWindow(Generic[M]):
 
     @property
     def epoch_end(self) -> int:
-        """The first number that does not belong to the epoch: that of a held message, or the next one."""
+        """The first number outside the current epoch: that of the first message held back for the next, or
+        `next_number`."""
         return min(self._held_from, self.next_number)
 
     @property
     def is_epoch_over(self) -> bool:
-        """Whether messages are held, and the stored epoch has done its work: each of its messages is settled, or is
-        known to wait for an app. A receiver forgets an epoch when it meets the next one."""
+        """Whether it is time for `begin_epoch`: new messages are held back, and each restored one is settled or known
+        to wait for a program. Sooner is unsafe, because a receiver forgets an epoch when it sees the next."""
         if self._held_from == _NONE_HELD or next(reversed(self.unsettled), 0) < self._held_from:
             return False
         return self._is_receiver_idle or next(iter(self.unsettled)) >= self._held_from
@@ -203,13 +207,14 @@ class SendWindow(Generic[M]):
         return number
 
     def is_storing(self, end: int) -> bool:
-        """Whether a message with a lower number is on its way to the disk."""
+        """Whether a message with a number below ``end`` is still being written to disk."""
         return next(iter(self._reserved), end) < end
 
     def leave(self, number: int) -> None:
-        """Leave a message that has failed or expired. A crash brings it back until its removal is on disk: see `left`.
+        """Keep the number of a failed or expired message unsettled until `left` reports that its deletion is committed.
 
-        Until then it is unsettled, since the receiver takes a settled number for handled.
+        Before that, a crash would bring the message back, and the receiver would acknowledge a settled number as
+        handled.
         """
         self._leaving[number] = None
 
@@ -219,7 +224,7 @@ class SendWindow(Generic[M]):
         return bool(self._leaving)
 
     def left(self, number: int) -> None:
-        """Note that the removal is on disk."""
+        """Settle a number that was passed to `leave`, now that its message is deleted from the disk."""
         self._leaving.pop(number, None)
 
     def release(self, number: int) -> None:
@@ -227,19 +232,19 @@ class SendWindow(Generic[M]):
         del self._reserved[number]
 
     def add(self, message: M) -> None:
-        """Take a message with the number reserved for it; in the order of reserving."""
+        """Queue a message under its reserved number. Messages must be added in the order of their numbers."""
         del self._reserved[message.number]
         self.add_stored(message)
 
     def add_stored(self, message: M) -> None:
-        """Take the next message from the disk."""
+        """Queue the next message that is already on disk and has its number."""
         self.unsettled[message.number] = message
         if message.number < self._held_from:
             self.unsent.append(message)
         self._note_expiry(message)
 
     def add_now(self, message: M) -> None:
-        """Take a message that need not go to a disk first."""
+        """Number and queue a message that need not be stored first."""
         number = message.number = self.next_number
         self.next_number = number + 1
         self.unsettled[number] = message
@@ -278,8 +283,8 @@ class SendWindow(Generic[M]):
         self._noted_from_s = expiry_s - self._age_max_s
 
     def drop(self, number: int, reason: str, *, is_refused: bool = False) -> bool:
-        """Give a message up by request; False when it is settled already. ``is_refused``: the receiver does not take
-        it."""
+        """Fail a message on request; False if it is already settled. ``is_refused``: the receiver has refused it, so it
+        was certainly not handled."""
         message = self.unsettled.get(number)
         if message is None:
             return False
@@ -299,7 +304,8 @@ class SendWindow(Generic[M]):
         self._reported_settled = -1
 
     def report_settled(self) -> None:
-        """Have the next write tell the receiver up to which number nothing will come again."""
+        """Make the next `take` include a HELLO, which tells the receiver up to which number all messages are
+        settled."""
         self._reported_settled = -1
 
     def link_down(self) -> None:
@@ -377,7 +383,8 @@ class SendWindow(Generic[M]):
             self._note_idle(ack)
 
     def _note_idle(self, ack: Ack) -> None:
-        """Note whether held messages may stop waiting for those of the stored epoch."""
+        """Record whether the receiver has all restored messages and runs no handler, so that the next epoch may
+        begin."""
         # Only an ACK that finds held messages counts: by the time one is added, a handler may run again.
         self._is_receiver_idle = (
             ack.is_idle
@@ -416,7 +423,7 @@ class SendWindow(Generic[M]):
     # Time
 
     def note_flow(self, now: float) -> None:
-        """Note that what was written before still flows: the receiver is not silent, it has not got everything yet."""
+        """Restart the ack timeout, because written bytes are still flowing to the receiver."""
         self._heard_s = now
 
     def next_deadline(self) -> float | None:
@@ -436,7 +443,8 @@ class SendWindow(Generic[M]):
         return oldest
 
     def on_deadline(self, now: float) -> None:
-        """End messages that are too old; queue again those without an answer. Check `has_unsent` afterwards."""
+        """Expire old messages, and retry or fail those whose acknowledgement is overdue. Check `has_unsent`
+        afterwards."""
         if now >= self.expiry_s:
             self._end_aged(now)
         late: list[M] = []

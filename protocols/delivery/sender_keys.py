@@ -1,6 +1,6 @@
-"""Which MQTT clients and topics have messages waiting in a lane. Pure.
+"""Tracks which MQTT clients and topics have messages waiting in a lane, so that their later ones do not overtake. Pure.
 
-Names are reduced to keys. Two that share a key only wait for each other, so every error is on the side of order.
+Names are hashed to small keys. A collision only makes two clients wait for each other, and never breaks their order.
 """
 
 from typing import Final
@@ -12,12 +12,13 @@ KEYS: Final = 1 << 15
 
 
 def key_of(name: str) -> int:
-    """Return the key of a client or a topic."""
+    """Hash a client id or a topic to a key below `KEYS`."""
     return crc32(name.encode()) % KEYS
 
 
 def will_id_for(client: str, unique: int) -> int:
-    """Return an id whose remainder is its client's key, so that a will keeps its place among that client's messages.
+    """Return an id for an MQTT will that equals its client's key modulo `KEYS`, so that the will stays in order with
+    that client's messages.
 
     >>> will_id_for("door", 123_456_789) % KEYS == key_of("door")
     True
@@ -26,14 +27,14 @@ def will_id_for(client: str, unique: int) -> int:
 
 
 class SenderKeys(Struct, frozen=True, gc=False):
-    """What a message must not overtake."""
+    """The hashes of a message's MQTT client and topic. It should stay behind waiting messages with either hash."""
 
     client: int
     topic: int
 
 
 class StoredSenders(Struct, array_like=True):
-    """`LaneSenders` without the numbers, so that it changes only with a new key."""
+    """The stored form of `LaneSenders`: bitmaps of the keys. Without message numbers, only a new key needs a write."""
 
     clients: bytearray
     topics: bytearray
@@ -41,23 +42,24 @@ class StoredSenders(Struct, array_like=True):
 
 
 class LaneSenders(Struct):
-    """The number of the last message with each key."""
+    """For each hash of a client or topic, the number of its last message in one lane."""
 
     clients: dict[int, int] = {}
     topics: dict[int, int] = {}
     unknown_until: int = 0
-    """The messages up to this number may be anybody's."""
+    """The clients of the messages up to this number are unknown, so no client may overtake those messages."""
     stored: StoredSenders | None = None
-    """Set while it is kept on disk."""
+    """The form on disk; None while this lane's keys are not stored."""
 
     @classmethod
     def restored(cls, stored: StoredSenders, last: int) -> "LaneSenders":
-        """Take the lane's last message for that of every key."""
+        """Rebuild the state from disk. Numbers are not stored, so every key gets ``last``, that of the lane's last
+        message."""
         clients, topics = (dict.fromkeys(_keys_in(bits), last) for bits in (stored.clients, stored.topics))
         return cls(clients, topics, stored.unknown_until, stored)
 
     def add(self, keys: SenderKeys, number: int) -> None:
-        """Note a message."""
+        """Record ``number`` as the last message of its client and its topic."""
         self.clients[keys.client] = self.topics[keys.topic] = number
 
     def store(self, keys: SenderKeys) -> bool:

@@ -1,4 +1,7 @@
-"""Decides what becomes of a published message at its receiver, after the captures and the MQTT broker have had it."""
+"""Decides whether a receiver delivers, stores, confirms or rejects a reliable publish, or waits for a program. Pure.
+
+The node's captures and its MQTT broker have already been offered the message.
+"""
 
 from enum import Enum, auto
 
@@ -11,67 +14,68 @@ class ReceiverStep(Enum):
     """What the receiver does next with a message."""
 
     REPEAT_OUTCOME = auto()
-    """Give the verdict that the copy from another route has got."""
+    """Answer with the result of the duplicate that came by another route."""
     OFFER_TO_GROUP = auto()
     OFFER_TO_PROGRAMS = auto()
-    """If none takes it, decide again with ``was_offered``."""
+    """Offer the message to the subscriptions. If none takes it, call `next_step` again with ``was_offered``."""
     STORE_FOR_PROGRAMS = auto()
-    """Move it to this node's own log, where slow programs delay no session and no capture."""
+    """Move the message to this node's own outbox, so that slow programs delay no MQTT session and no capture."""
     CONFIRM = auto()
     REJECT = auto()
     REJECT_FOR_DEPARTURE = auto()
     RELEASE = auto()
-    """Put it into the empty seats, and let the sender forget it."""
+    """Add the message to the seats whose programs are absent, and let the sender delete it."""
     RELEASE_AS_LOST = auto()
-    """The same, and report that a program which has not come back will miss it."""
+    """Like `RELEASE`, and also report a loss for a program that has not come back."""
     WAIT_FOR_PROGRAM = auto()
-    """Leave it to the sender, which repeats it when a program subscribes."""
+    """Leave the message unacknowledged. The sender resends it when a program subscribes."""
     ASK_AGAIN = auto()
 
 
 class MessageFacts(Struct, kw_only=True):
-    """What is known of one message."""
+    """The inputs of `next_step` that describe the message."""
 
     purpose: CopyPurpose = CopyPurpose.READERS
     is_job: bool = False
     is_from_client: bool = False
     """An MQTT client published it, so no receipt says that a program has handled it."""
     is_for_programs: bool = False
-    """It comes from this node's own log, after `ReceiverStep.STORE_FOR_PROGRAMS`."""
+    """The message comes from this node's own outbox, after `ReceiverStep.STORE_FOR_PROGRAMS`."""
     has_outcome: bool = False
-    """A program has finished the copy from another route."""
+    """A program has finished a duplicate that came by another route."""
     is_kept: bool = False
-    """A capture or the MQTT broker has it."""
+    """A capture or the MQTT broker has taken the message."""
     is_refused: bool = False
-    """One of its readers here will never get it."""
+    """One of the readers at this node will never get the message."""
     is_unreadable: bool = False
     has_reader_departed: bool = False
     may_come_by_gossip: bool = False
     has_reached_programs: bool = False
-    """They have finished it, or hold the copy from an earlier link."""
+    """This node's programs have finished the message, or still have the duplicate from an earlier link."""
     was_offered: bool = False
-    """No program has taken it just now."""
+    """The message has just been offered to the programs, and none took it."""
     was_returned: bool = False
-    """A program had it, and has ended without a verdict."""
+    """A program got the message, but ended without acknowledging or rejecting it."""
 
 
 class TopicFacts(Struct, frozen=True, kw_only=True):
-    """What is known of this node and its readers of one topic. It holds for a whole batch."""
+    """The inputs of `next_step` that describe this node and its readers of one topic. They hold for a whole batch."""
 
     knows_programs: bool = False
     """Some program subscribes to any topic, did so lately, or is expected to."""
     is_subscribed: bool = False
     has_seat: bool = False
     was_read: bool = False
-    """A program read it within the usual life of a message."""
+    """A program has read the topic within the default time to live of a message."""
     is_returning: bool = False
-    """A program read it until this node restarted, and may still come back."""
+    """A program read the topic until this node restarted, and may still come back."""
     is_overdue: bool = False
-    """Such a program is late, or will not come back."""
+    """A program that read the topic before this node restarted is late, or will not come back."""
     is_captured: bool = False
     is_stopping: bool = False
     can_store: bool = False
-    """This node has a disk, or sessions that must not wait for its programs."""
+    """Whether messages may move to this node's own outbox: it is on disk, or MQTT sessions must not wait for
+    programs."""
 
     @property
     def has_program(self) -> bool:

@@ -51,7 +51,7 @@ class DeliveryStatus:
 
 
 def raise_unless_acknowledged(state: DeliveryState, peer: str, reason: str, *, may_have_been_taken: bool) -> None:
-    """Raise the error of an end that is not ACKNOWLEDGED."""
+    """Raise the error that corresponds to a message's state, unless that is ACKNOWLEDGED."""
     but = "; its handler may still have handled it" if may_have_been_taken else ""
     if state is DeliveryState.EXPIRED:
         raise DeliveryExpiredError(f"{peer} did not acknowledge the message: {reason}{but}")

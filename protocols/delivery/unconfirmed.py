@@ -1,4 +1,7 @@
-"""The question whether a reader has messages that their author has given up (docs/spec/delivery.md §5). Pure."""
+"""Lets an author ask whether a reader has handled messages that failed or expired without an acknowledgement. Pure.
+
+Those that it has handled are no losses (docs/spec/delivery.md §5).
+"""
 
 from typing import Annotated, Final
 
@@ -12,32 +15,34 @@ _Name = Annotated[bytes, Meta(max_length=EPOCH_BYTES)]
 
 
 class SentPlace(Struct, array_like=True, frozen=True):
-    """Where a message was sent. The reader knows it by its epoch from a link, and by its run from a parcel."""
+    """Identifies a sent message. The reader looks it up by ``epoch`` if it came directly, and by ``run`` if in a
+    parcel."""
 
     lane: Annotated[int, Meta(ge=0, le=255)]
     number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
     epoch: _Name
     run: _Name
     gap_key: str | None = None
-    """An author of release 0.6.0 sets it if its gaps leave the message out. The reader may then count it."""
+    """Set by an author of release 0.6.0 that has not counted the message in its gaps. The reader may then count the
+    loss under this key."""
 
 
 class PlacesAsked(Struct, array_like=True, frozen=True):
-    """The author's request."""
+    """The author's request: which of these messages has the reader handled?"""
 
     places: Annotated[list[SentPlace], Meta(max_length=ASKED_MAX)]
     gaps: GapCounts = {}
-    """As in a `RecordBatch`, when no message is there to carry them."""
+    """Counts of lost messages as in `RecordBatch.gaps`, sent here when there is no batch to carry them."""
     gaps_id: Annotated[int, Meta(ge=0, le=NUMBER_MAX)] = 0
 
 
 class PlacesHandled(Struct, array_like=True, frozen=True):
-    """The reader's answer."""
+    """The reader's response, with the indexes in `PlacesAsked.places` of the messages that it has handled."""
 
     indexes: Annotated[list[int], Meta(max_length=ASKED_MAX)]
     is_final: bool
-    """False while one of those lanes has a link, whose handlers may still finish."""
+    """False while a lane in the request has an open link, whose handlers may still finish."""
     has_read_gaps: bool = False
-    """Whether they have come before, and have left the buffers of their programs."""
+    """Whether the request's gaps had arrived before, and have since left the buffers of their subscriptions."""
     undecided: Annotated[list[int], Meta(max_length=ASKED_MAX)] = []
-    """The indexes of those that an open link may still bring, or has brought without a result so far."""
+    """The indexes of the messages that may still arrive on an open link, or have arrived and have no result yet."""

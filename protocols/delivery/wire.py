@@ -20,7 +20,7 @@ from dep2p.protocols.wire.headers import HeaderMap
 EPOCH_BYTES: Final = 8
 NUMBER_MAX: Final = 0xFFFF_FFFF
 WINDOW_MAX: Final = 65_536
-"""The distance of a message's number from the lowest unsettled one: it bounds the memory of a receiver."""
+"""How far a message's number may be above the lowest unsettled one. This bounds the memory of a receiver."""
 REASON_BYTES_MAX: Final = 256
 RANGES_MAX: Final = 4_096
 """Ranges in one ACK."""
@@ -40,7 +40,7 @@ _ACK: Final = int(FrameType.ACK)
 _ACK_REQUEST: Final = int(FrameType.ACK_REQUEST)
 _ACK_REQUESTS: Final = int(FrameType.ACK_REQUESTS)
 _ONE_RANGE: Final = struct.Struct(">BBHIIIHHII")
-"""A whole ACK of one range, which nearly all are."""
+"""The layout of a whole ACK frame with a single range, which is by far the most common."""
 
 
 def delivery_protocol(realm_id: str) -> str:
@@ -57,7 +57,7 @@ class Hello(Struct, frozen=True):
     """The first frame of a link, and again whenever ``settled`` has moved far."""
 
     epoch: bytes
-    """The name of a numbering of the sender for this receiver."""
+    """The id of the sender's current sequence of message numbers for this receiver."""
     settled: int
     """Everything up to this number is settled: it will not be sent again, so the receiver may forget it."""
     lane: int = 0
@@ -74,7 +74,8 @@ class Ack:
     rejected: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
     """Numbers that will not be handled, and why."""
     is_idle: bool = False
-    """Whether the receiver has reported all results and runs no handler: what else it has received waits for an app."""
+    """Whether the receiver has reported all results and runs no handler. Its other received messages wait for a
+    program."""
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -104,7 +105,7 @@ def encode_batch(number: int, head: bytes, bodies: Sequence[bytes]) -> list[byte
 
 
 def fits_batch(head: bytes, bodies: Sequence[bytes]) -> bool:
-    """Whether these are few and small enough to travel together."""
+    """Whether there are several messages, and they fit into one ACK_REQUESTS frame."""
     count = len(bodies)
     return (
         1 < count <= BATCH_ITEMS_MAX and _COUNT.size + 4 * count + len(head) + sum(map(len, bodies)) <= BATCH_BYTES_MAX
@@ -112,10 +113,9 @@ def fits_batch(head: bytes, bodies: Sequence[bytes]) -> bool:
 
 
 def decode_batch(frame: Frame, split: Callable[[bytes], tuple[HeaderMap, bytes]]) -> tuple[HeaderMap, list[bytes]]:
-    """Decode the headers of all, and the bodies of the messages from ``req_id`` on. ``split`` takes headers off a
-    payload.
+    """Decode an ACK_REQUESTS frame into the shared headers and the bodies, which are numbered from ``req_id`` on.
 
-    Raises :class:`ProtocolError`.
+    ``split`` separates the headers from the rest of a payload. Raises :class:`ProtocolError`.
     """
     payload = frame.payload
     if frame.flags != HEADERS or not frame.req_id or not _COUNT.size <= len(payload) <= BATCH_BYTES_MAX:
@@ -207,7 +207,7 @@ def as_ranges(numbers: Iterable[int]) -> list[tuple[int, int]]:
 
 
 def split_ack(received: int, numbers: Sequence[int], rejected: Sequence[tuple[int, str]]) -> list[bytes]:
-    """Encode as many ACK frames as these need, none larger than a receiver takes."""
+    """Encode handled ``numbers`` and rejections as one or more ACK frames, each within the size limit."""
     ranges = as_ranges(numbers)
     if len(ranges) == 1 and not rejected:
         return [_ONE_RANGE.pack(VERSION, _ACK, 0, 0, _COUNTS.size + _RANGE.size, received, 1, 0, *ranges[0])]

@@ -1,6 +1,7 @@
-"""Who reads which topics. Each member declares its readers in a signed table, and the others store it. Pure.
+"""Lets a publisher know who reads a topic, even while either of them is offline. Pure.
 
-`rows`: the table. `own_rows`: when a member's rows begin and end. `directory`: what one node knows of all members.
-`exchange` and `wire`: how neighbours keep each other up to date. `scope`: the part that a leaf holds.
-Specification: docs/spec/delivery.md.
+Each member declares its readers as the rows of a signed table, and the others store it. `rows` defines the table,
+`own_rows` decides when a row is added and removed, and `directory` holds the tables of all members. `exchange` and
+`wire` synchronise them between neighbours. `scope` limits the part that a leaf holds. Specification:
+docs/spec/delivery.md.
 """

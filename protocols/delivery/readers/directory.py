@@ -1,7 +1,7 @@
-"""What one node knows of the readers of all members, also its own: the answer to "who wants this message". Pure.
+"""An index of the readers that all members, including this node, have declared. It tells who wants a message. Pure.
 
-Invariant: `on_change` has been called for a row before `of_topic` returns it, because `set` is the only way in. The log
-relies on that to give a new reader the messages that wait for it before any later one.
+Invariant: `on_change` has been called for a reader before `of_topic` returns it, because only `set` adds readers. The
+outbox relies on that to give a new reader its backfill before any later message.
 """
 
 from collections import Counter
@@ -27,21 +27,21 @@ from dep2p.types import PeerId
 
 
 class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
-    """The listing of one member. The default is that of a member of which nothing is known."""
+    """A member's entry (*listing*) in the directory: its readers and its presence. The default is an unknown member."""
 
     table: ReaderTable = ReaderTable()
-    """As it came. It lacks the signature if it is a hub's excerpt."""
+    """The table as it was received. A hub's excerpt for a leaf has no signature."""
     rows: tuple[ReaderRow, ...] = ()
-    """Those that count: within the member's rights, and none once it is gone."""
+    """The readers in effect: those of the table that the member's rights allow, and none once the member is gone."""
     away_since_s: float | None = None
-    """On the `AgeClock`; None while it is up."""
+    """When the member went offline, on the `AgeClock`; None while it is online."""
     is_gone: bool = False
-    """Whether it is not expected back: it has left, was removed or forgotten, or has no lasting identity."""
+    """Whether the member is not expected back: it has left, was removed or forgotten, or has no lasting identity."""
     lineage: Lineage = NO_LINEAGE
 
     @cached_property
     def by_filter(self) -> dict[str, list[ReaderRow]]:
-        """The rows of each filter."""
+        """The member's readers, grouped by their topic or pattern."""
         found: dict[str, list[ReaderRow]] = {}
         for row in self.rows:
             found.setdefault(row.filter, []).append(row)
@@ -49,17 +49,17 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
 
     @cached_property
     def group_keys(self) -> list[bytes]:
-        """The groups in which it works."""
+        """The keys of the groups in which the member has a worker."""
         return [each.group_key for each in self.rows if each.is_worker]
 
     @cached_property
     def captures(self) -> tuple[ReaderRow, ...]:
-        """The rows of its capturing queues."""
+        """The member's readers that are captures."""
         return tuple(each for each in self.rows if each.is_capture)
 
     @cached_property
     def lane_prefixes(self) -> LanePrefixes:
-        """What separates its readers into lanes."""
+        """The topic prefixes by which messages for this member are divided into lanes."""
         return LanePrefixes(
             prefixes_of(each.filter for each in self.rows if each.kind in ORDERED_KINDS),
             prefixes_of(each.filter for each in self.rows if each.kind is ReaderKind.SESSIONS),
@@ -73,7 +73,8 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
         return frozenset(root for root in of_programs if readers[root] > 1)
 
     def programs_of(self, subject: GapSubject) -> list[ReaderRow]:
-        """Return the rows of the programs that a gap concerns; none for a member that declares nothing."""
+        """Return the subscriptions and workers that must be told of a gap; none if the member has never declared a
+        table."""
         rows = rows_of_topic(self.rows, subject.topic) if self.table.version else []
         programs = [each for each in rows if each.kind in (ReaderKind.PROGRAM, ReaderKind.WORKER)]
         return [each for each in programs if subject.concerns(each.group_key if each.is_worker else NO_GROUP)]
@@ -83,7 +84,7 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
         return bool(self._shared_roots) and self.lane_prefixes.root_of(topic) in self._shared_roots
 
     def within(self, scope: Sequence[str]) -> tuple[ReaderRow, ...]:
-        """Return the rows that a leaf with this scope holds."""
+        """Return the readers whose filters overlap ``scope``, such as the topics to which a leaf publishes."""
         return tuple(row for row in self.rows if any(filters_overlap(row.filter, each) for each in scope))
 
 
@@ -91,7 +92,7 @@ UNLISTED = MemberReaders()
 
 
 class ReaderDirectory:
-    """``on_change`` gets a member, and its listing before and after."""
+    """The readers of all members, indexed by topic. Each change calls ``on_change(member, old, new)``."""
 
     def __init__(self) -> None:
         self.on_change: Callable[[PeerId, MemberReaders, MemberReaders], None] = lambda _member, _old, _new: None
@@ -104,11 +105,11 @@ class ReaderDirectory:
         self._index: FilterIndex[PeerId] = FilterIndex()
 
     def get(self, member: PeerId) -> MemberReaders:
-        """Return a member's listing."""
+        """Return a member's readers and presence, or `UNLISTED` if the member is unknown."""
         return self.members.get(member, UNLISTED)
 
     def set(self, member: PeerId, new: MemberReaders) -> None:
-        """Replace a member's listing. `UNLISTED` removes it."""
+        """Replace a member's entry, and call ``on_change`` if it differs. `UNLISTED` removes the entry."""
         assert not (new.is_gone and new.rows)
         old = self.get(member)
         if new == old:
@@ -131,12 +132,12 @@ class ReaderDirectory:
         self.on_change(member, old, new)
 
     def of_topic(self, topic: str) -> dict[PeerId, list[ReaderRow]]:
-        """Return the rows that read a topic, by member."""
+        """Return the readers whose filters match a topic, by member."""
         return {
             member: [row for name in names for row in self.members[member].by_filter[name]]
             for member, names in self._index.overlapping([topic]).items()
         }
 
     def within(self, scope: Sequence[str]) -> list[PeerId]:
-        """Return the members that have a row in a leaf's scope."""
+        """Return the members that have a reader whose filter overlaps one in ``scope``."""
         return list(self._index.overlapping(scope))

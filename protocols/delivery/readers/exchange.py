@@ -1,9 +1,11 @@
-"""One end of a link on which two neighbours keep each other's directories up to date. Pure.
+"""Synchronises the tables of readers between two neighbours. Each class is one end of their link. Pure.
 
-There are three kinds of end: that of an equal, of a leaf, and of its hub. Invariant of all: when `ExchangeComplete`
-arrives, the receiver has everything that the sender had when it was asked. That holds because `take` writes it only
-after the last member that is due. Members are queued instead of their tables, so a slow neighbour costs one entry for
-each member, and gets only the latest table.
+Two members of equal rank exchange whole tables. A leaf gets from its hub only *excerpts*: the readers in its *scope*,
+the topics to which it publishes.
+
+Invariant: when `ExchangeComplete` arrives, the receiver has everything that the sender had when it was asked, because
+`take` returns it only after the last queued update. The queue holds member ids instead of tables, so a slow neighbour
+costs one entry for each member, and gets only the latest table.
 """
 
 from abc import ABC, abstractmethod
@@ -31,13 +33,13 @@ from dep2p.types import PeerId, peer_id_bytes
 
 
 class TableHolder(Protocol):
-    """The node of an exchange."""
+    """What an exchange needs from the local node."""
 
     own: PeerId
     directory: ReaderDirectory
 
     def offered(self) -> list[PeerId]:
-        """Return the members whose signed tables it passes on."""
+        """Return the members whose signed tables this node passes on to its neighbours."""
         ...
 
     def away_s(self, member: PeerId) -> int | None:
@@ -56,7 +58,7 @@ class TableHolder(Protocol):
         """Keep a signed table if it is newer. Raises ProtocolError."""
 
     def take_excerpt(self, member: PeerId, news: TableNews) -> None:
-        """Keep what this leaf's hub says of a member."""
+        """On a leaf, store the part of a member's table that the hub has sent."""
 
 
 class _Excerpt(Struct, array_like=True, frozen=True):
@@ -73,7 +75,7 @@ def _digest(by_member: Mapping[PeerId, object]) -> bytes:
 
 
 class ReadersExchange(ABC):
-    """The output that the three kinds share."""
+    """The base class of the three kinds of exchange. It queues their outgoing messages."""
 
     def __init__(self, node: TableHolder, peer: PeerId) -> None:
         self._node = node
@@ -88,11 +90,11 @@ class ReadersExchange(ABC):
         """Take a message of the neighbour. Raises :class:`ProtocolError`."""
 
     def tell(self, member: PeerId) -> None:
-        """Have the neighbour learn of a change."""
+        """Queue an update about a member's readers for the neighbour."""
         self._due[member] = None
 
     def take(self, bytes_max: int) -> list[ReadersMessage]:
-        """Return the next messages to write, of about that size."""
+        """Remove and return the next messages to send, up to about ``bytes_max``."""
         messages, self._first = self._first, []
         while self._due and bytes_max > 0:
             member = next(iter(self._due))
@@ -114,13 +116,17 @@ class ReadersExchange(ABC):
 
 
 class EqualExchange(ReadersExchange):
-    """Both ends send a digest. Only if they differ do they list their stamps, and send each other what is newer."""
+    """The exchange between two full members, or two leaves.
+
+    Both send a digest of their tables. Only if the digests differ do they list their versions, and send each other the
+    newer tables.
+    """
 
     def __init__(self, node: TableHolder, peer: PeerId, *, is_newcomer: bool = False) -> None:
         super().__init__(node, peer)
         self.is_complete: bool = False
         self.is_among_newcomers: bool = False
-        """Then neither end knows the rest of the realm."""
+        """Whether both ends have only just joined, so that neither knows the rest of the realm."""
         self._greeting = TablesGreeting(_digest(self._stamps()), is_newcomer)
         self._first.append(self._greeting)
         self._awaited: type[TablesGreeting | HeldStamps] | None = TablesGreeting
@@ -161,16 +167,18 @@ class EqualExchange(ReadersExchange):
 
 
 class LeafExchange(ReadersExchange):
-    """A leaf has at most one open request, so each `ExchangeComplete` belongs to the last one."""
+    """A leaf's end of the exchange with its hub. At most one request is pending, so each `ExchangeComplete` answers the
+    latest one."""
 
     def __init__(self, node: TableHolder, peer: PeerId, scope: tuple[str, ...]) -> None:
         super().__init__(node, peer)
         self.confirmed: tuple[str, ...] | None = None
-        """The scope whose rows the leaf has, and of whose changes it hears."""
+        """The filters for which the hub has sent all readers and will send updates; None until its first complete
+        answer."""
         self._wanted = scope
         self._asked: tuple[str, ...] | None = None
         self._stale = self._held()
-        """The excerpts from before this link that the hub has not repeated."""
+        """The excerpts that the leaf had before this link, and that the hub has not sent again."""
         self.ask(scope)
 
     def _held(self) -> dict[PeerId, _Excerpt]:
@@ -178,7 +186,7 @@ class LeafExchange(ReadersExchange):
         return {member: _excerpt_of(each, each.table.rows or each.rows) for member, each in others if each.rows}
 
     def ask(self, scope: tuple[str, ...]) -> None:
-        """Have the hub confirm a wider scope."""
+        """Request the readers of a wider set of filters from the hub, as soon as no other request is pending."""
         self._wanted = scope
         if self._asked is None and scope != self.confirmed:
             self._asked = scope
@@ -218,7 +226,7 @@ class LeafExchange(ReadersExchange):
 
 
 class HubExchange(ReadersExchange):
-    """It remembers what the leaf holds, and sends only the excerpts that differ."""
+    """A hub's end of the exchange with one leaf. It remembers the leaf's excerpts, and sends only those that change."""
 
     def __init__(self, node: TableHolder, peer: PeerId) -> None:
         super().__init__(node, peer)

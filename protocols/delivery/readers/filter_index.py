@@ -1,4 +1,4 @@
-"""Finds the holders of topics and patterns, without looking at each of them. Pure."""
+"""Finds whose topic filters match a topic, without a scan of all filters. Pure."""
 
 from collections.abc import Iterable
 from typing import Generic, TypeVar
@@ -10,7 +10,7 @@ H = TypeVar("H")
 
 
 class FilterIndex(Generic[H]):
-    """The filters must have passed `check_filter`."""
+    """Maps topics and patterns to their owners (``holder``), such as members. They must have passed `check_filter`."""
 
     def __init__(self) -> None:
         self._filters: dict[H, dict[str, None]] = {}
@@ -18,7 +18,7 @@ class FilterIndex(Generic[H]):
         self._patterns: PatternSet[str] = PatternSet()
 
     def set(self, holder: H, filters: Iterable[str]) -> None:
-        """Replace the filters of a holder."""
+        """Replace all filters of one owner."""
         before, after = self._filters.pop(holder, {}), dict.fromkeys(filters)
         for name in before:
             if name not in after:
@@ -38,7 +38,7 @@ class FilterIndex(Generic[H]):
                 self._patterns.remove(pattern_tokens(name))
 
     def overlapping(self, filters: Iterable[str]) -> dict[H, list[str]]:
-        """Return each holder's filters that have a topic in common with one of these."""
+        """Return, by owner, the indexed filters that have a topic in common with one of ``filters``."""
         names: dict[str, None] = {}
         for wanted in filters:
             if has_wildcard(wanted):

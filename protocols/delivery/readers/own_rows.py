@@ -1,8 +1,9 @@
-"""When the rows of this node's own table begin and end. Pure.
+"""Decides which readers this node declares, so that publishers keep their messages through a reboot. Pure.
 
-Invariant: a reader that ends with its node, and comes back with it, has a row all the time in between. A program exits
-a moment before its daemon and starts a moment after it, so a row outlasts its reader by ``shutdown_s``, and the rows of
-the last run last for ``return_s``. Only the owner applies these times. The other members store what it says.
+Invariant: a reader that stops with its node, and comes back with it, stays declared in between. A program exits a
+moment before its daemon and starts a moment after it. So a reader stays declared for ``shutdown_s`` after it ends, and
+those of the previous run for ``return_s`` after the start. Only this node applies these timeouts; the other members
+store what it declares.
 """
 
 import math
@@ -13,11 +14,12 @@ from typing import Final
 from dep2p.protocols.delivery.readers.rows import ROWS_MAX, WORKER_KINDS, ReaderKind, ReaderRow, RowState
 
 _STARTED_SEPARATELY: Final = (ReaderKind.PROGRAM, ReaderKind.SESSIONS, *WORKER_KINDS)
-"""The other kinds are known as soon as the node runs."""
+"""The kinds of reader that start and stop apart from their node. The others are known as soon as the node runs."""
 
 
 class OwnRows:
-    """The keys of its dictionaries are rows in the state ``OPEN``."""
+    """Tracks this node's running, recently closed and expected readers. Each is keyed by its row in the state
+    ``OPEN``."""
 
     def __init__(self, stored: Iterable[ReaderRow], now: float, *, shutdown_s: float, return_s: float) -> None:
         self._shutdown_s = shutdown_s
@@ -29,9 +31,10 @@ class OwnRows:
     def update(
         self, running: Iterable[ReaderRow], now: float, awaited: Container[ReaderRow] = ()
     ) -> tuple[ReaderRow, ...]:
-        """Take the readers that run now, and return the rows to declare.
+        """Return the rows to declare, given the readers that are ``running`` now.
 
-        ``awaited``: rows of the last run of whose several programs some are not back yet.
+        ``awaited``: the rows that several programs shared before the restart, if some of those programs are not back
+        yet.
         """
         before, self._open = self._open, {each.in_state(RowState.OPEN): each for each in running}
         for row in before:
@@ -51,16 +54,18 @@ class OwnRows:
         return tuple(sorted(islice(rows, ROWS_MAX)))
 
     def keep_closed(self, row: ReaderRow, until_s: float) -> None:
-        """Let a closed row last as long as its seat: a machine's programs may drain for long before its node stops."""
+        """Keep a closed subscription declared until its seat expires: a machine's programs may drain for long before
+        its node stops."""
         if row in self._closed_until_s:
             self._closed_until_s[row] = max(self._closed_until_s[row], until_s)
 
     def next_change_s(self) -> float:
-        """Return when a row ends by itself."""
+        """Return when the next closed or expected reader times out."""
         returning_s = self._returning_until_s if self._returning else math.inf
         return min([returning_s, *self._closed_until_s.values()])
 
 
 def _as_returning(row: ReaderRow) -> ReaderRow:
-    """Authors treat all but workers as open, so a restart leaves most tables unchanged."""
+    """Return the row to declare for a reader that is expected back after a restart. Only a worker's state matters to
+    authors, so the others stay open, and most tables do not change."""
     return row.in_state(RowState.RETURNING) if row.is_worker else row

@@ -1,4 +1,4 @@
-"""The readers that a member declares. Pure."""
+"""The signed table in which a member tells publishers about its readers, with one row for each. Pure."""
 
 from collections.abc import Iterable
 from enum import IntEnum
@@ -11,7 +11,8 @@ from dep2p.base.topic_patterns import has_wildcard, matches, pattern_tokens
 from dep2p.protocols.rights.right_set import overlap
 
 ROWS_MAX: Final = 4_096
-"""More than a node can have: 1,056 filters, each for programs and for sessions, besides groups and closed rows."""
+"""The most rows in a table. A node has fewer: 1,056 filters, each for programs and for MQTT sessions, besides groups
+and closed rows."""
 VERSION_MAX: Final = 2**62
 PREDECESSORS_MAX: Final = 4
 GROUP_KEY_BYTES: Final = 6
@@ -19,7 +20,7 @@ _ROW_OVERHEAD_BYTES: Final = 128
 
 
 class ReaderKind(IntEnum):
-    """What reads a filter."""
+    """The kind of consumer that a row declares."""
 
     PROGRAM = 0
     SESSIONS = 1
@@ -30,13 +31,15 @@ class ReaderKind(IntEnum):
     LAST_VALUES = 4
     """A capture that keeps only the last message of each topic."""
     VIEWER = 5
-    """It shows messages as they pass, as the dashboard does. Nothing is kept for it."""
+    """A live view, such as the dashboard's. No message is kept for it."""
     JOINED = 6
-    """A program holds the topic, and has yet to subscribe. It counts only while its member is up."""
+    """A program has joined the topic, but has not subscribed yet. It gets messages only while its member is online."""
     UNDECLARED = 7
-    """Pub/sub shows a subscriber of whose kind nothing is known, as while its table is on its way."""
+    """A subscriber that is known only from pub/sub, so its kind is unknown, for example until its member's table
+    arrives."""
     NOBODY = 8
-    """The node is still in the topic after its last subscription, so pub/sub shows it as a subscriber."""
+    """No reader. The node has stayed in the topic after its last subscription, so pub/sub still shows it as a
+    subscriber."""
     SHARE = 9
     """A site as one worker of a shared subscription. The group is its whole ``$share/`` filter."""
 
@@ -53,7 +56,8 @@ class RowState(IntEnum):
     RETURNING = 1
     """A worker whose node has restarted, or whose clients are away. It gets new jobs only if its group has no other."""
     CLOSED = 2
-    """It has just ended. If its node goes down before the row is removed, it ended with the node, and is expected."""
+    """The reader has just ended. If its node goes offline before the row is removed, that counts as a reboot, and the
+    reader is expected back."""
 
 
 def check_filter(name: str) -> None:
@@ -80,12 +84,12 @@ class ReaderRow(Struct, array_like=True, frozen=True, order=True, omit_defaults=
 
     @property
     def is_capture(self) -> bool:
-        """Whether a queue stores what it reads."""
+        """Whether this reader is a capture, of all messages or of last values."""
         return self.kind in (ReaderKind.CAPTURE, ReaderKind.LAST_VALUES)
 
     @property
     def is_worker(self) -> bool:
-        """Whether it competes with the other rows that have its `group_key`."""
+        """Whether this reader shares its messages with the others that have the same `group_key`."""
         return self.kind in WORKER_KINDS
 
     @property
@@ -103,17 +107,18 @@ ReaderRows = Annotated[tuple[ReaderRow, ...], Meta(max_length=ROWS_MAX)]
 
 
 def group_key_of(name: str, group: str) -> bytes:
-    """See `ReaderRow.group_key`."""
+    """Return the short hash that identifies a group on the topic or pattern ``name``."""
     return sha256(msgpack.encode((name, group))).digest()[:GROUP_KEY_BYTES]
 
 
 def is_share_key(key: bytes) -> bool:
-    """Whether a group is a shared subscription. Programs never compete with one, whatever they name their group."""
+    """Whether a group key is that of an MQTT shared subscription. These keys are longer, so no group of programs can
+    have one."""
     return len(key) > GROUP_KEY_BYTES
 
 
 def rows_of_topic(rows: Iterable[ReaderRow], topic: str) -> list[ReaderRow]:
-    """Return the rows that read a topic."""
+    """Return the readers whose filters match a topic."""
     return [each for each in rows if matches(each.filter, topic)]
 
 
@@ -122,14 +127,15 @@ class Lineage(Struct, array_like=True, frozen=True, omit_defaults=True):
 
     is_replaced: bool = False
     predecessors: Annotated[tuple[str, ...], Meta(max_length=PREDECESSORS_MAX)] = ()
-    """The members that it has replaced, the earliest first."""
+    """The members that this member has replaced, the earliest first."""
 
 
 NO_LINEAGE: Final = Lineage()
 
 
 class TableStamp(Struct, array_like=True, frozen=True, order=True):
-    """Orders a member's tables. Two with one version, which a restore can cause, are ordered alike at every node."""
+    """The sortable version of a member's table. A restore from a backup can reuse a version number; the digest then
+    breaks the tie alike at every node."""
 
     version: Annotated[int, Meta(ge=0, le=VERSION_MAX)] = 0
     digest: Annotated[bytes, Meta(max_length=8)] = b""
@@ -144,14 +150,14 @@ class ReaderTable(Struct, array_like=True, frozen=True, omit_defaults=True):
 
     @property
     def stamp(self) -> TableStamp:
-        """The greater one is that of the newer table."""
+        """The value by which two tables of one member are compared: the newer has the greater stamp."""
         return TableStamp(self.version, self.signature[:8])
 
     @property
     def size_bytes(self) -> int:
-        """About the memory that it takes."""
+        """An estimate of the table's size in memory."""
         return sum(len(each.filter) + len(each.group) + _ROW_OVERHEAD_BYTES for each in self.rows)
 
     def signed_text(self, realm_id: str) -> bytes:
-        """Return what its member signs."""
+        """Return the bytes that the table's owner signs."""
         return f"dep2p readers {realm_id} ".encode() + msgpack.encode((self.version, self.rows))

@@ -1,4 +1,5 @@
-"""The topics whose readers a leaf holds: those to which it publishes, as a few filters. Pure."""
+"""Spares a leaf from storing all readers of the realm. Its *scope* is a few filters that cover the topics to which it
+publishes, and it learns only their readers. Pure."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -10,12 +11,13 @@ SCOPE_MAX: Final = 16
 
 
 def is_in_scope(scope: Sequence[str], topic: str) -> bool:
-    """Whether one of the filters matches."""
+    """Whether a filter of the scope matches the topic."""
     return topic in scope or any(matches(each, topic) for each in scope)
 
 
 def widened(scope: Sequence[str], topic: str) -> tuple[str, ...]:
-    """Return a scope that also has the topic. When it is full, the longest common beginning becomes a pattern.
+    """Return the scope with a topic added. Beyond `SCOPE_MAX` filters, those with the longest common prefix merge into
+    a pattern.
 
     >>> widened(["alarm", *(f"sensors.{number}.temp" for number in range(15))], "sensors.hall.temp")
     ('alarm', 'sensors.>')

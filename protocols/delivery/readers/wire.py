@@ -26,20 +26,20 @@ def readers_protocol(realm_id: str) -> str:
 
 
 class TablesGreeting(Struct, array_like=True, tag=0):
-    """Opens an exchange among equals."""
+    """The first message of an exchange between two full members, or two leaves."""
 
     digest: _Digest
-    """Of the stamps of all tables that the sender offers."""
+    """A hash of the versions of all tables that the sender offers."""
     is_newcomer: bool = False
     """Whether the sender has yet to hear of any member that its invite names, other than the receiver."""
 
 
 class ScopeRequest(Struct, array_like=True, omit_defaults=True, tag=1):
-    """A leaf asks its hub for the rows in a scope, now and whenever they change."""
+    """A leaf asks its hub for the readers of the filters in ``scope``, now and whenever they change."""
 
     scope: Annotated[tuple[_Filter, ...], Meta(max_length=SCOPE_MAX)]
     digest: _Digest
-    """Of the excerpts that the leaf holds."""
+    """A hash of the readers that the leaf already knows, so that the hub need not send them again."""
     own: TableStamp = TableStamp()
 
     def __post_init__(self) -> None:
@@ -48,7 +48,7 @@ class ScopeRequest(Struct, array_like=True, omit_defaults=True, tag=1):
 
 
 class HeldStamps(Struct, array_like=True, tag=2):
-    """Asks for the tables that are newer than these, or not among them."""
+    """Lists the versions of the sender's tables, and asks for every table that is newer or not listed."""
 
     stamps: dict[_Member, TableStamp]
 
@@ -64,14 +64,15 @@ class TableNews(Struct, array_like=True, omit_defaults=True, tag=3):
 
 
 class ExchangeComplete(Struct, array_like=True, omit_defaults=True, tag=4):
-    """The receiver has all that the sender had when it was asked."""
+    """Ends an answer: the receiver now has all readers that the sender knew when it was asked."""
 
     is_replacement: bool = False
-    """Whether a leaf has got all its excerpts anew, so that any other that it holds is stale."""
+    """Whether the hub has sent all readers in the leaf's scope anew, so that any others that the leaf has are stale."""
 
 
 class StaleMembers(Struct, array_like=True, tag=5):
-    """A leaf asks what has become of the members whose excerpts are stale."""
+    """A leaf asks about the members that its hub's full answer left out: they may be gone, or have only ended their
+    readers."""
 
     members: Annotated[list[_Member], Meta(max_length=ASKED_MAX)]
 
@@ -86,7 +87,7 @@ def encode_readers_frame(messages: Sequence[ReadersMessage]) -> bytes:
 
 
 def decode_readers_frame(frame: Frame) -> list[ReadersMessage]:
-    """Raises :class:`ProtocolError`."""
+    """Decode the messages of one frame. Raises :class:`ProtocolError`."""
     if frame.type != FrameType.NOTIFY or frame.flags or frame.req_id:
         raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} in an exchange of readers")
     try:
@@ -96,7 +97,7 @@ def decode_readers_frame(frame: Frame) -> list[ReadersMessage]:
 
 
 def member_named(encoded: bytes) -> PeerId:
-    """Raises :class:`ProtocolError`."""
+    """Decode a member's peer id. Raises :class:`ProtocolError`."""
     try:
         return peer_id_from_bytes(encoded)
     except ValueError:

@@ -1,6 +1,7 @@
-"""Seats: what this node owes each subscription, whether its program is fast, slow or not back yet. Pure.
+"""Keeps a backlog for each subscription, so that a slow or restarting program misses no message. Pure.
 
-An author forgets a message once it is *settled*, which is when the first program here has finished it. From then on
-only this node can serve the other programs. So the messages of each filter are numbered in a `FilterLog`, and a `Seat`
-is a position in it. A number that a seat is owed, and whose message is gone, becomes a gap. Design: docs/design/log.md.
+An author deletes a message once it is *settled*, which is when the first program here has finished it. From then on
+only this node can serve the other programs. So the messages of each topic or pattern get offsets (``number``) in a
+`FilterLog`, and a `Seat` records which offsets are pending for one subscription: the seat is *owed* them. A pending
+offset whose message is gone becomes a gap. Design: docs/design/log.md.
 """
