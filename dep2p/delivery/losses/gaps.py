@@ -1,7 +1,7 @@
-"""Reports of messages that will never arrive: to their reader, and to the operator.
+"""Counts the messages that will never arrive, and reports them to their readers as gaps, and to the operator.
 
-Invariant: a count shrinks only when its reader has confirmed it, or when its message turns out not to be lost.
-A reader counts no loss twice, because a report keeps its id until it is confirmed, also across a restart.
+Invariant: a count shrinks only when its reader has confirmed it, or when its message turns out not to be lost. A reader
+counts no loss twice, because a report keeps its id until it is confirmed, also across a restart.
 """
 
 from collections import Counter, defaultdict
@@ -26,13 +26,14 @@ from dep2p.types import PeerId, Rng
 _NOTE: Final = "gaps "
 _REPORT_NOTE: Final = "gap report "
 _UNASKED: Final = PeerId("unasked")
-"""In place of a member, for readers that are not known yet."""
+"""A placeholder peer id, under which losses are counted for readers that are not known yet."""
 _SERVED: Final = "served "
-"""Before a member's id, for how many of those messages it had a copy of its own."""
+"""A prefix for a member's id. That key counts the losses under `_UNASKED` of which the member got its own copy."""
 _LAPSED: Final = "lapsed "
-"""Before a member's id, for the messages that have passed it over while this node could not see whether it is back."""
+"""A prefix for a member's id. That key counts the messages that skipped the long-absent member while this node was cut
+off, and could not see whether it was back."""
 _TOPICS_MAX: Final = 256
-"""Losses on further topics are counted for the most similar of these."""
+"""The most topics with separate counts for one member. A further topic joins the one with the longest common prefix."""
 _CAUSES: Final = {
     "messages_dropped_slow_program": "the outbox could not keep the backlog of a slow subscription",
     # Only release 0.7.0 has stored this one.
@@ -42,11 +43,12 @@ _CAUSES: Final = {
     "messages_dropped_site_gone": "they were jobs of an MQTT site that has left, or did not return",
     "messages_lost_forgotten": "they failed, and `dep2p outbox ls --failed` had no room to keep them",
 }
-"""By counter, which also names the note."""
+"""The cause that the operator is shown for each counter of losses. The counter's name is also its key in the store."""
 
 
 def makes_gap(message: Receipt | LostMessage) -> bool:
-    """Whether a message is a publish that programs may read. Its author counts its loss, even if it had arrived."""
+    """Whether the loss of a message counts as a gap, which it does for a publish that programs may read. The author
+    counts it even if the message had arrived."""
     if not message.topic:
         return False
     if message.head:
@@ -58,16 +60,16 @@ def makes_gap(message: Receipt | LostMessage) -> bool:
 
 
 class GapReport(Struct, eq=False):
-    """Counts that are on their way to a member. It recognises a repetition by the id."""
+    """Counts of lost messages that a member has not confirmed yet. The member detects a duplicate report by its id."""
 
     counts: dict[str, int]
     id: int
     carrier: Receipt | None = None
-    """The message in whose frame they travel."""
+    """The message whose frame carries the report. Its acknowledgement confirms the report too."""
 
 
 class GapReports:
-    """Keeps the counts in the log's notes until their member has confirmed them.
+    """Stores with the outbox how many messages each member has lost, until the member has confirmed those counts.
 
     Topics that the same programs read share one count, so the counts stay few, and each reaches only its own readers.
     """
@@ -78,14 +80,17 @@ class GapReports:
         self._note = note
         self._reports: dict[PeerId, GapReport] = {}
         self.readers_of: Callable[[PeerId, str], Sequence[object]] = lambda _peer, _key: []
-        """The declared programs of a member that a count concerns."""
+        """Returns a member's declared subscriptions and workers that the losses under a key affect."""
         self.on_untold: Callable[[PeerId], None] = lambda _peer: None
-        """Told of a member that may have counts for which no message will come."""
+        """Called with a member that may have unreported losses, since no further message may come to carry the
+        report."""
         self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
-        """The losses on open links about which the reader has yet to be asked. No message carries them meanwhile."""
+        """Counts of messages that were given up on an open link, and may have arrived. Reports leave them out until the
+        reader has been asked."""
 
     def key_of(self, message: Receipt | LostMessage) -> str:
-        """Return what the other methods take as the topic of a lost copy, which may be for some readers only."""
+        """Return the key under which a lost copy is counted: its topic and any group. The other methods take it as
+        ``topic``."""
         if message.head:
             return message.topic
         group = decode_topic_record(message.body).group
@@ -120,17 +125,18 @@ class GapReports:
         return dict(left)
 
     def add_unasked(self, topic: str, served: Sequence[PeerId]) -> None:
-        """Count a message that was lost before a leaf could ask who else subscribes."""
+        """Count a message that was lost before this node could learn all its readers. The ``served`` members got their
+        own copy."""
         self.add(_UNASKED, topic)
         for peer in served:
             self.add(PeerId(_SERVED + peer), topic)
 
     def unasked_topics(self) -> list[str]:
-        """Return the topics of those counts."""
+        """Return the topics for which `add_unasked` has counted losses."""
         return list(self.counts(_UNASKED))
 
     def assign_unasked(self, topic: str, readers: Sequence[PeerId]) -> None:
-        """Move those counts to the topic's readers, which are known now."""
+        """Turn the counts of `add_unasked` into gaps for the topic's readers, which are known now."""
         if not (self.has(_UNASKED) and (count := self.counts(_UNASKED).get(topic))):
             return
         for peer in readers:
@@ -145,14 +151,15 @@ class GapReports:
         self.add(PeerId(_LAPSED + peer), topic)
 
     def remove_lapsed(self, peer: PeerId, topic: str) -> None:
-        """Undo `add_lapsed`. A count of zero stays, so that each topic is still counted for the same one."""
+        """Undo one `add_lapsed`. A count of zero is kept, so that topics which share a count still map to the same
+        one."""
         counts = self.counts(lapsed := PeerId(_LAPSED + peer))
         topic = self._counted_as(lapsed, topic, counts)
         if count := counts.get(topic):
             self._note(_NOTE + lapsed, msgpack.encode(counts | {topic: count - 1}))
 
     def assign_lapsed(self) -> None:
-        """Turn those counts into gaps, when no more backfills can come."""
+        """Turn the counts of `add_lapsed` into gaps. Call it when no more backfills can come."""
         for key in [each for each in self._notes if each.startswith(_NOTE + _LAPSED)]:
             for topic, count in self.counts(PeerId(key.removeprefix(_NOTE))).items():
                 if count:
@@ -164,7 +171,7 @@ class GapReports:
         return _NOTE + peer in self._notes
 
     def remove(self, peer: PeerId, counts: Mapping[str, int]) -> None:
-        """Undo `add` for so many messages of each topic."""
+        """Subtract ``counts`` from a member's losses, and limit its pending report to what is left."""
         left = self._without(peer, counts)
         self._note(_NOTE + peer, msgpack.encode(left) if left else None)
         if (report := self._open_report(peer)) is not None:
@@ -189,7 +196,7 @@ class GapReports:
         return any(self.readers_of(peer, topic) for topic in self.counts(peer))
 
     def report(self, peer: PeerId) -> GapReport | None:
-        """Return what a member is to be told next."""
+        """Return a member's pending report, or start one. Returns None if there is no certain loss to report."""
         self.review(peer)
         if self._open_report(peer) is None and (certain := self._without(peer, self.doubted.get(peer, {}))):
             counts = dict(islice(certain.items(), GAPS_MAX))
@@ -205,13 +212,14 @@ class GapReports:
         return (report.counts, report.id) if report.carrier in messages else ({}, 0)
 
     def confirm(self, peer: PeerId, report: GapReport) -> None:
-        """Forget what a member has been told."""
+        """Remove a report that the member has confirmed, and subtract its counts."""
         if self._reports.get(peer) is report:
             self._set_report(peer, None)
             self.remove(peer, report.counts)
 
     def review(self, peer: PeerId) -> None:
-        """Act on the end of a carrier. If it has failed, its report may have arrived, and so keeps its id."""
+        """Confirm a report if the message that carried it was acknowledged. If that message failed, the report may
+        still have arrived, so it is resent with the same id."""
         report = self._reports.get(peer)
         if report is not None and report.carrier is not None and report.carrier.has_ended:
             if report.carrier.state is DeliveryState.ACKNOWLEDGED:
@@ -222,7 +230,8 @@ class GapReports:
 
 
 class DropReports:
-    """Adds what no outbox lists as failed to the node's losses. The counts wait in notes, so a stop hides none."""
+    """Reports to the operator the dropped messages that no outbox lists as failed. Their counts are stored until then,
+    so a restart hides none."""
 
     def __init__(
         self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None], counts: Counter[str]
@@ -244,7 +253,7 @@ class DropReports:
         self._note(counter, b"%d" % count if count else None)
 
     async def run(self, place: str, on_loss: OnLoss) -> None:
-        """Serve until cancelled. Drops that go on cost one write a minute."""
+        """Pass the counts to ``on_loss`` until cancelled. Continuous drops are limited to one write a minute."""
         writes, recorder = TokenBucket(1 / 60, burst=20), DropRecorder(place, ACCEPTED_MESSAGES, on_loss)
         while True:
             self._changed = trio.Event()

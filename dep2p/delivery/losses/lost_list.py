@@ -1,7 +1,7 @@
-"""The lost messages of one realm that are kept for `dep2p outbox replay`.
+"""Keeps the failed and expired messages of one realm for `dep2p outbox replay`.
 
-The latest ones are in memory, within bounds. One that is pushed out is forgotten and counted, unless it expired while
-the node was off. The node cannot know that its clock was right then, so all of those stay, on a shelf on disk. They
+The latest ones are in memory, within limits. An evicted message is deleted and counted, unless it expired while the
+node was off. The clock may have been wrong then, so all of those stay in a separate list on disk, the *shelf*. They
 take no more space there than they did in the outbox.
 """
 
@@ -19,11 +19,11 @@ from dep2p.types import RealmId
 
 EXPIRED_WHILE_OFF: Final = f"{TOO_OLD}, which by this machine's clock ended while the node was off"
 _DISK_SHARE: Final = 1 / 16
-"""On a small disk, lost messages must not take the room of new ones."""
+"""The share of the store's capacity that lost messages may use, so that a small disk has room for new ones."""
 
 
 class LostList:
-    """Every change goes to the store with the next commit."""
+    """The lost messages in memory and on disk. Every change is stored with the next commit."""
 
     def __init__(self, journal: Journal, realm_id: RealmId, limits: Limits, drops: DropReports) -> None:
         self._realm_id = realm_id
@@ -32,17 +32,17 @@ class LostList:
         self._latest = LostMessages(limits.delivery_lost_items_max, limits.delivery_lost_bytes_max)
         self._shelf = shelf_of(realm_id)
         self._shelved: Counter[str] = Counter()
-        """By receiver."""
+        """How many lost messages are only on disk, by receiver."""
 
     def __len__(self) -> int:
         return len(self._latest) + self._shelved.total()
 
     def all(self) -> list[LostMessage]:
-        """Return those in memory, in the order of their ends."""
+        """Return the messages that are in memory, in the order in which they were lost."""
         return self._latest.all()
 
     def restore(self, latest: Iterable[LostMessage], shelved: Counter[str]) -> None:
-        """Take those of an earlier run."""
+        """Load the latest lost messages after a restart, and the counts of those that stay on disk."""
         self._shelved = shelved
         self._push_out(self._latest.restore(latest))
 
@@ -76,7 +76,7 @@ class LostList:
         yield self._chosen(message_id, peer)
 
     def remove(self, messages: Sequence[LostMessage]) -> None:
-        """Keep messages no more that `all` or `pages` has returned."""
+        """Delete messages that `all` or `pages` has returned."""
         for each in messages:
             if self._latest.take(each.id) is not None:
                 self._journal.forget_lost(self._realm_id, [each])

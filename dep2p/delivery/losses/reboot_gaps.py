@@ -1,7 +1,7 @@
-"""Counts what a subscriber misses between the exit of its program and the stop of its node.
+"""Counts the messages that a subscriber misses between the exit of its program and the stop of its node.
 
-While the node is up, such a reader has ended, and is sent nothing. Only if the node then goes down does it turn out to
-be a reboot. The program then gets a gap for those messages when it is back.
+While the node is online, the subscription seems to have ended for good, and is sent nothing. If the node then goes
+offline, it was a reboot, and the program gets a gap for those messages when it is back.
 """
 
 from collections import Counter
@@ -17,7 +17,7 @@ from dep2p.protocols.delivery.readers.rows import ReaderKind, rows_of_topic
 from dep2p.types import PeerId
 
 _STOP_S: Final = RETURN_S
-"""A program that reads again on a node which stays up for this long has begun a new subscription."""
+"""If a member stays online for this long after its last missed message, it was not rebooting, and gets no gap."""
 
 
 class _Missed(Struct):
@@ -26,20 +26,21 @@ class _Missed(Struct):
 
 
 class RebootGaps:
-    """The counts are in memory until they become gaps."""
+    """Counts missed messages by member and topic. The counts are only in memory until they become gaps."""
 
     def __init__(self, gaps: GapReports) -> None:
         self._gaps = gaps
         self._missed: dict[PeerId, _Missed] = {}
 
     def add(self, member: PeerId, topic: str) -> None:
-        """Count a message that a closed row would have read."""
+        """Count a message that a member is not sent because its subscription has just closed."""
         missed = self._missed.setdefault(member, _Missed(Counter()))
         missed.by_topic[topic] += 1
         missed.last_s = trio.current_time()
 
     def on_listing(self, member: PeerId, _old: MemberReaders, new: MemberReaders) -> None:
-        """Forget the counts of rows that have ended, and report those of a member that has gone down."""
+        """Turn a member's counts into gaps if it has gone offline. Discard those of subscriptions that it no longer
+        declares."""
         missed = self._missed.pop(member, None)
         if missed is None or trio.current_time() > missed.last_s + _STOP_S:
             return

@@ -1,6 +1,6 @@
-"""Takes a publish out of the outbox of an absent capturing member, once other copies have it.
+"""Keeps an offline copy of a capture from filling the outbox: its messages are dropped once other copies have them.
 
-That member fetches the message from them when it returns (docs/spec/capture.md).
+The offline member fetches them from those copies when it returns (docs/spec/capture.md).
 """
 
 from collections import deque
@@ -39,7 +39,8 @@ class SpareCopies:
         self._spare: dict[PeerId, deque[Receipt]] = {}
 
     def review(self, receipts: Sequence[Receipt], copies: int, named: Sequence[PeerId]) -> None:
-        """Act on the end of one of a publish's receipts. A ``named`` critical peer always gets the message."""
+        """Mark the pending receipts of a publish as spare, once ``copies`` members have acknowledged it and the others
+        can fetch it from them. A ``named`` critical peer always gets the message directly."""
         holders = [each.peer for each in receipts if each.state is DeliveryState.ACKNOWLEDGED]
         for each in receipts if len(holders) >= copies else ():
             if each.has_ended or each.is_spare or each.peer in named:
@@ -64,9 +65,10 @@ class SpareCopies:
                     log.lane(peer, each.lane).drop(each.number, _LEFT_TO_REPAIR)
 
     def note_failure(self, message: Receipt) -> None:
-        """Mark a message as spare that has expired for one copy of a capture, if another copy has it.
+        """Mark a message that has expired for one copy of a capture as spare instead of lost, if another copy has it.
 
-        If it fails for all copies, the first failure finds it waiting for the others, and the later ones find that.
+        A message that fails for all copies is never marked: at the first failure it is still pending for the others,
+        and later failures see the earlier ones in `_failed_until`.
         """
         if message.head or not is_of_subscribers(message.lane) or message.peer not in self._directory.capturing:
             return

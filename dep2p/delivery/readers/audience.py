@@ -1,4 +1,5 @@
-"""The readers of a published message, and the lane of each."""
+"""Describes who gets a reliable publish, and chooses its route to each: the lane, the worker, and whether to gossip
+too."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
@@ -26,28 +27,31 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     """Who gets the next message of one topic."""
 
     readers: list[PeerId]
-    """The members for which the log keeps it."""
+    """The members for which the outbox keeps the message."""
     capturing: list[PeerId]
     patterns: list[str]
-    """The patterns of their captures."""
+    """The patterns with which the ``capturing`` members capture the topic."""
     present: list[PeerId]
     """The subscribers that gossip would reach."""
     groups: Mapping[bytes, Sequence[PeerId]] = {}
     """The workers of each group. One of them gets a copy as its job."""
     served_groups: tuple[bytes, ...] | None = None
-    """See `BrokerShares.served`."""
+    """The keys of the shared subscriptions that this node's MQTT broker has already served: see
+    `BrokerShares.served`."""
     plain: frozenset[PeerId] = frozenset()
     """The readers that lose the message first when space runs short."""
     vacant: Sequence[PeerId] = ()
     """The readers that have gone. Their copies wait for whoever takes their place, and no publisher waits for them."""
     inheriting: Sequence[PeerId] = ()
-    """The readers that get a copy only for their captures, since their programs will inherit one."""
+    """Successors of replaced members that get a copy only for their captures. Their programs will inherit the old
+    member's copy."""
     lapsed: Sequence[PeerId] = ()
-    """The subscribers that get a gap instead."""
+    """The subscribers that have been offline for too long, and get a gap instead of the message."""
     seemingly_lapsed: Sequence[PeerId] = ()
-    """The same out of touch. They get a backfill if they turn out to be back."""
+    """The subscribers that seem ``lapsed`` while this node is cut off. They get a backfill if they turn out to be
+    back."""
     closing: Sequence[PeerId] = ()
-    """See `RebootGaps`."""
+    """The online members whose subscription has just ended. They get a gap if that was a reboot (`RebootGaps`)."""
     named: Sequence[PeerId] = ()
     """The critical peers that the publisher named."""
     counted: Sequence[PeerId] = ()
@@ -55,22 +59,24 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     wait_for: WaitFor = "all"
     is_from_client: bool = False
     is_provisional: bool = False
-    """Whether this node is out of touch, and keeps a copy for the readers that it has yet to learn."""
+    """Whether this node is cut off from its realm, and keeps a spare copy for readers that it does not know yet."""
     is_learning: bool = False
-    """Whether it is learning them just now. Gossip would bring one this message before its backfill."""
+    """Whether this node is learning the readers just now. It must not gossip then, or the message could overtake a
+    backfill."""
     has_undeclared: bool = False
-    """See `Addressees.has_undeclared`."""
+    """Whether some subscriber's kind is unknown, so that all workers get the message and agree who takes it."""
     version: int = 0
-    """It holds while `AudienceFinder.version` is the same."""
+    """This audience is valid as long as `AudienceFinder.version` has this value."""
 
     @cached_property
     def sent_to(self) -> bytes | None:
-        """See `TopicRecord.sent_to`. None with named readers, since gossip may also reach unknown subscribers."""
+        """The short ids of all receivers, for `TopicRecord.sent_to`. None with critical peers, since gossip may then
+        also reach unknown subscribers."""
         return None if self.named else sent_to_marks({*self.readers, *self.present})
 
     @cached_property
     def workers(self) -> list[PeerId]:
-        """The members of all its groups."""
+        """The members that have a worker in any of the groups."""
         return list({peer: None for some in self.groups.values() for peer in some})
 
     @cached_property
@@ -84,7 +90,7 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody wants the message, or may have to be told that it is missing."""
+        """Whether no member needs the message, or may later need a gap for it."""
         return not (self.readers or self.groups or self.closing or self.is_provisional)
 
 
@@ -108,11 +114,14 @@ class ReaderLanes:
         return self._log.lane_of_topic(peer, topic, TOPIC_LANES, self._directory.get(peer).lane_prefixes)
 
     def follow(self, peer: PeerId, first: str, topics: Sequence[str]) -> bool:
-        """Whether `lane` would send messages of all these topics after a waiting one of the topic ``first``."""
+        """Whether all ``topics`` would go into the lane in which a message of the topic ``first`` waits."""
         return self._log.takes_topics(self.lane(peer, first), topics, TOPIC_LANES)
 
     def of_rows(self, peer: PeerId, rows: tuple[ReaderRow, ...]) -> Iterator[tuple[PeerSender, RowSelection]]:
-        """Yield each lane that some of a member's rows use. The caller must fill it before it asks for the next."""
+        """Yield each lane that these readers of a member use, with the readers that it serves.
+
+        The caller must fill a lane before it asks for the next, because an empty lane counts as free.
+        """
         if rows:
             yield self._log.lane(peer, CLIENT_LANE), RowSelection(rows)
         done: tuple[ReaderRow, ...] = ()
@@ -130,7 +139,8 @@ class ReaderLanes:
         self._job_lanes |= {each: None for each in self._log.lanes.values() if each.lane in ALL_JOB_LANES}
 
     def job_lane(self, peer: PeerId, group_key: bytes) -> PeerSender:
-        """Return the lane of a worker. Jobs have no order, so it may change, and groups share one if they must."""
+        """Return the lane for a group's jobs at one member. Jobs are unordered, so the lane may change, and groups
+        share one if there are too many."""
         keys = self._directory.get(peer).group_keys
         return self._watched(peer, JOB_LANES[keys.index(group_key) % len(JOB_LANES) if group_key in keys else 0])
 
@@ -167,7 +177,8 @@ class ReaderLanes:
     # Gossip
 
     def needs_gossip(self, audience: Audience) -> bool:
-        """Whether a subscriber is no reader, or one that the log has never reached with records."""
+        """Whether the message must be gossiped too: a subscriber gets no copy from the outbox, or the outbox has never
+        reached it."""
         if audience.is_learning:
             return False
         if audience.present == audience.readers:
@@ -181,7 +192,8 @@ class ReaderLanes:
         return self._was_reached(peer) or (self._log.uploads is not None and self._log.uploads.reaches(peer))
 
     def ignoring_gossip(self, audience: Audience, lanes: Sequence[PeerSender]) -> list[PeerId]:
-        """Return the readers that must wait for the log. One that is up and cannot be dialed has only gossip."""
+        """Return the members that must ignore the gossiped copy, and wait for the one from the outbox. A member that is
+        online but cannot be dialed is left out, since only gossip reaches it."""
         present = set(audience.present)
 
         def waits_for_log(lane: PeerSender) -> bool:
@@ -194,7 +206,7 @@ class ReaderLanes:
         return list(dict.fromkeys([*audience.workers, *(each.peer for each in waiting)]))[:MARKS_MAX]
 
     def may_skip(self, audience: Audience, lane: PeerSender, left_topic: str) -> bool:
-        """Whether a reader without room is absent, and the publish can do without it.
+        """Whether a publish may skip a reader whose lane is full, because that reader is absent and not required.
 
         ``left_topic``: the topic if the reader has no subscription to it now, and otherwise empty.
         """

@@ -60,7 +60,7 @@ class _Copy(Struct, frozen=True):
 
 
 class _PageCommit:
-    """An `Addition` of copies, with the progress of their plan."""
+    """One batch of copies for the journal (an `Addition`), committed together with the progress of its backfill."""
 
     refusals = None
 
@@ -87,11 +87,12 @@ class _PageCommit:
         self.ended.set()
 
     def doubt(self, error: Exception) -> None:
-        """Wait on for the outcome."""
+        """Keep waiting while the commit's outcome is unknown: `accept` or `refuse` follows."""
 
 
 class Backfill:
-    """``sent_to`` returns the `TopicRecord.sent_to` of a topic's copies."""
+    """Plans and runs the copying of messages between lanes. ``sent_to`` returns the `TopicRecord.sent_to` for a topic's
+    copies."""
 
     def __init__(self, log: MessageLog, clients: ClientLanes, sent_to: Callable[[str], bytes | None]) -> None:
         self._clients = clients
@@ -100,15 +101,17 @@ class Backfill:
         self._journal = log.context.journal
         self._sent_to = sent_to
         self._turns = trio.Semaphore(2)
-        """Bounds the memory of pages when many readers appear together."""
+        """Limits how many batches are in memory when many readers appear together."""
 
     def resume(self) -> None:
-        """Go on with the plans of the last run. The log has restored their numbers and pins."""
+        """Resume the backfills that a restart has interrupted. The outbox has already reserved their numbers and pinned
+        their sources."""
         for plan in stored_plans(self._context.notes):
             self._context.start(partial(self._carry_out, plan))
 
     def plan(self, source: PeerSender, target: PeerSender, rule: CopyRule, *, first: int = 0) -> None:
-        """Copy what a rule selects of the messages that a lane has now, from a number on."""
+        """Start copying to ``target`` the messages now in ``source`` that ``rule`` selects, from the number ``first``
+        on."""
         numbers = range(max(first, source.core.settled + 1), source.core.next_number)
         if not numbers:
             return
@@ -148,7 +151,7 @@ class Backfill:
         source.pins.remove()
 
     async def _copy_page(self, plan: BackfillPlan, target: PeerSender, copied: SeqnoSet) -> BackfillPlan | None:
-        """Return the plan for the rest, or None if the store has failed."""
+        """Copy and commit one batch. Returns the plan for the rest, or None if the store has failed."""
         assert self._log.lane(*split_key(plan.source)).pins
         realm, numbers = self._context.realm_id, range(plan.source_next, plan.source_end)
         try:
@@ -179,7 +182,8 @@ class Backfill:
         return advanced
 
     def _follow(self, copy: _Copy, rule: CopyRule) -> None:
-        """Have the receipt that a program may hold for the original follow the copy, which also closes its gap."""
+        """Make the publisher's receipt for the original message track the copy. If the message was counted as missed by
+        this reader, take that back."""
         if isinstance(rule, LateReaders) and rule.had_lapsed(waiting_record(self._log, copy.original)):
             self._context.gaps.remove_lapsed(copy.made.peer, copy.made.topic)
         if not isinstance(rule, LateCaptures | InheritingReaders):

@@ -1,11 +1,12 @@
-"""What is due at a capture stays in the log until a capture of its topic has it, whichever member that is by then.
+"""Lets a capture move to another member without loss: its messages stay in the outbox until some capture of their topic
+has them.
 
-Invariant: a capture in the directory has been given every waiting message that is due at any capture of its topic.
-Either it was known when the message was accepted, or it got a backfill when it became known. So a message whose capture
-has ended can go if and only if the directory has another one.
+Invariant: every known capture has been given each waiting message that is meant for any capture of its topic. Either it
+was known when the message was accepted, or it got a backfill when it became known. So a message whose capture has ended
+can be deleted if and only if another capture is known.
 
-This runs at each author, over its own log. What the old capture had confirmed is no longer there: a new capture gets
-that history only from another copy (dep2p/pubsub/capture/repair.py).
+This runs at each author, over its own outbox. Messages that the old capture had confirmed are no longer there: a new
+capture gets that history only from another copy (dep2p/pubsub/capture/repair.py).
 """
 
 import math
@@ -36,18 +37,19 @@ from dep2p.types import PeerId
 
 _NOTE: Final = "ended captures"
 _LANES: Final = (UNCAPTURED_LANE, *CLIENT_LANES, *TOPIC_LANES)
-"""In the order of their messages."""
+"""The lanes that may hold messages for a capture. The rejected messages come first, because they are the oldest."""
 
 
 class _EndedCaptures(Struct, array_like=True):
     rows: tuple[ReaderRow, ...] = ()
     ended_s: float = 0.0
     is_gone: bool = False
-    """Whether the member has gone. Otherwise it has deleted them."""
+    """True if the captures ended because their member has gone, and False if the member deleted them."""
     vacant: tuple[ReaderRow, ...] = ()
-    """Those of a member that has gone, until another takes their place. New messages still wait for them."""
+    """The captures of a departed member that no other has replaced yet. New messages are still kept for them."""
     handed_back_until: int = 0
-    """If the member captures again: the number below which it has been given what it had refused."""
+    """If the member captures again: the messages of its `UNCAPTURED_LANE` below this number have been backfilled to
+    it."""
 
 
 def _can_replace(row: ReaderRow, kind: ReaderKind) -> bool:
@@ -55,7 +57,10 @@ def _can_replace(row: ReaderRow, kind: ReaderKind) -> bool:
 
 
 class CaptureReplacement:
-    """Sets itself as `MessageLog.capture_replacement`. ``kept_since_s``: see `OfflinePublishes.whole_since_s`."""
+    """Hands the messages for ended captures over to other captures. It registers as `MessageLog.capture_replacement`.
+
+    ``kept_since_s`` returns `OfflinePublishes.whole_since_s`.
+    """
 
     def __init__(
         self,
@@ -93,7 +98,8 @@ class CaptureReplacement:
     # Captures that come and go
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
-        """Give a new capture what is due at the others, and remember one that has ended."""
+        """Handle a change of a member's readers: backfill a new capture with the messages that wait for other captures,
+        and remember one that has ended."""
         replaced = self.member_replacement.on_listing(member, old, new)
         if old.captures == new.captures and not replaced:
             return
@@ -173,7 +179,8 @@ class CaptureReplacement:
         return lane.lane in _LANES and (has_captured or has_successor)
 
     def why_waiting(self, lane: PeerSender, message: Receipt) -> str:
-        """Return the `OutboxItem.last_error` of a message in an orphaned lane."""
+        """Return whether a message without a receiver waits for a capture or a successor, as text for
+        `OutboxItem.last_error`."""
         waiting = waiting_record(self._log, message)
         is_due = waiting.is_due_at_capture(mark_of(lane.peer))
         lacks_capture = is_due and not self._has_other_capture(lane.peer, message.topic)
@@ -186,7 +193,8 @@ class CaptureReplacement:
         return lane.lane == UNCAPTURED_LANE or (is_gone and lane.lane in _LANES)
 
     def replayed(self, lane: PeerSender, first: int) -> None:
-        """Give the messages from a number on to the captures that were learnt while they counted as lost."""
+        """Backfill a lane's replayed messages, from the number ``first`` on, to the captures. Some of these may have
+        been learnt while the messages counted as lost."""
         if lane.lane not in _LANES:
             return
         is_removed = self._context.gate.rights.removal(lane.peer) is not None
@@ -202,7 +210,7 @@ class CaptureReplacement:
         self._has_work.set()
 
     def give_up(self, member: PeerId | None) -> None:
-        """Keep no new messages for the readers of a member that has gone, or of any."""
+        """Stop keeping new messages for the readers of a departed member; with None, of all departed members."""
         self.member_replacement.give_up(member)
         for each, ended in self._ended.items():
             if member in (None, each):
@@ -210,7 +218,8 @@ class CaptureReplacement:
         self._save()
 
     def heirs(self, message: Receipt) -> list[PeerId]:
-        """Return the members that may have taken a message over from its own."""
+        """Return the members that may have got a message in place of its receiver: its topic's captures, and the
+        receiver's successors."""
         captures = (
             each
             for each in self._directory.capturing
@@ -219,7 +228,11 @@ class CaptureReplacement:
         return [*captures, *self.member_replacement.successors_of(message.peer)]
 
     def take_refused(self, lane: PeerSender, message: Receipt, remove: Callable[[bool], None]) -> None:
-        """Take a message that its member no longer captures. ``remove`` is told whether it is safe elsewhere."""
+        """Handle a message that was rejected because its receiver no longer captures the topic.
+
+        Unless another capture is known, the message moves to `UNCAPTURED_LANE`. ``remove`` is then called with whether
+        the message is safe elsewhere.
+        """
         if self._has_other_capture(lane.peer, message.topic):
             lane.pins.when_free(partial(remove, True))
             return
@@ -239,7 +252,7 @@ class CaptureReplacement:
     # Removing what others have taken over
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Delete the messages that other captures or successors have taken over, until cancelled."""
         while True:
             self._has_work = trio.Event()
             for member in list(self._ended):
@@ -252,7 +265,8 @@ class CaptureReplacement:
             await self._has_work.wait()
 
     def _taken_over(self, lane: PeerSender, page: list[Receipt]) -> list[Receipt]:
-        """Return the messages that others have been given. Fail those that only a removed member wanted."""
+        """Return the messages of ``page`` that a capture or successor has been given. Fail those that only the departed
+        member wanted."""
         member, found = lane.peer, list[Receipt]()
         removal, own_rows = self._context.gate.rights.removal(member), self._directory.get(member).captures
         for each in page if self.is_orphaned(lane) else ():

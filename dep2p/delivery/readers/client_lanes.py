@@ -1,8 +1,9 @@
-"""Lets one MQTT client's alarm pass the backlog of others.
+"""Lets an MQTT client's message, such as an alarm, overtake the backlog of other clients by using another lane.
 
 Invariant: all waiting messages of a client for one member's sessions and programs are in one lane, because a client
-changes its lane only when it has none there. A topic stays in its lane too unless its client's order forbids that, as
-each run of `mosquitto_pub` is another client. Which keys a jammed or passing lane has is committed with its messages.
+changes its lane only when it has none there. A topic also stays in its lane unless that would break its client's order,
+since each run of `mosquitto_pub` is a new client. A congested (*jammed*) or overtaking lane commits the hashes of its
+clients and topics with its messages.
 """
 
 from collections.abc import Iterable
@@ -24,33 +25,35 @@ from dep2p.types import PeerId
 
 _NOTE: Final = "senders "
 _JAM_S: Final = 2.0
-"""A lane whose oldest message is younger is only busy."""
+"""A lane counts as congested only if its oldest message is older than this."""
 _JAM_ITEMS: Final = 64
 _JAM_BYTES: Final = 262_144
 _ITEMS_PER_CLIENT: Final = 4
-"""Sensors that report at about the same rate all get into one lane before it counts as jammed."""
+"""A lane of small messages is congested only above this many for each client. So sensors that report at about the same
+rate stay in one lane."""
 
 
 def sender_keys(topic: str, headers: MessageHeaders) -> SenderKeys:
-    """Return the keys of a client's message or will."""
+    """Return the hashes of the client and the topic of an MQTT message or will."""
     will_id = headers.own.get(OwnHeader.MQTT_WILL)
     client = will_id % KEYS if isinstance(will_id, int) else key_of(str(headers.own.get(OwnHeader.MQTT_CLIENT)))
     return SenderKeys(client, key_of(topic))
 
 
 class ClientLanes:
-    """A client without waiting messages takes the first lane that is not jammed."""
+    """Chooses the lanes of MQTT messages. A client without waiting messages takes the first lane that is not
+    congested."""
 
     def __init__(self, log: MessageLog, directory: ReaderDirectory) -> None:
         self._log = log
         self._context = log.context
         self._directory = directory
         self._senders: dict[str, LaneSenders] = {}
-        """By the key of the lane."""
+        """The clients and topics that have messages in each lane, by the lane's key."""
         self._passing: dict[PeerId, list[PeerSender]] = {}
 
     def restore(self) -> None:
-        """Load whose messages have waited since the last run."""
+        """Load which clients and topics have messages waiting in each lane after a restart."""
         for lane in [each for each in self._log.lanes.values() if each.lane in CLIENT_LANES]:
             if not lane.backlog:
                 self._context.note(_NOTE + lane.key, None)
@@ -89,7 +92,8 @@ class ClientLanes:
         return next((each for each in lanes if not self._is_jammed(each)), usual)
 
     def _may_pass(self, peer: PeerId, topic: str) -> bool:
-        """A capture's second copy needs room."""
+        """Whether a message may overtake. Another member's program or session must read it, and the outbox needs spare
+        room, since a capture gets a second copy in order."""
         listing = self._directory.get(peer)
         if peer == self._context.gate.rights.own or not self._log.bounds.has_spare_room:
             return False
@@ -109,7 +113,7 @@ class ClientLanes:
         return self._senders[lane.key]
 
     def note(self, lane: PeerSender, all_keys: Iterable[SenderKeys], count: int = 1) -> None:
-        """Note the keys of so many messages, which get the lane's next numbers in this step."""
+        """Record the clients and topics of ``count`` messages that are about to get the lane's next numbers."""
         if not lane.backlog:
             self._senders.pop(lane.key, None)
         senders, is_passing = self._senders_of(lane), lane.lane != CLIENT_LANE
@@ -125,7 +129,8 @@ class ClientLanes:
             self._passing[lane.peer].append(lane)
 
     def note_backfill(self, lane: PeerSender) -> None:
-        """Have all clients follow the numbers that a lane has given out."""
+        """Keep every client from overtaking the messages now in a lane, because the clients of backfilled ones are
+        unknown."""
         if lane.lane == CLIENT_LANE:
             senders = self._senders_of(lane)
             senders.unknown_until, senders.stored = lane.core.next_number - 1, None

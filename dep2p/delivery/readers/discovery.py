@@ -1,4 +1,4 @@
-"""Whether this node is in touch with its realm, so that it knows who reads a topic now.
+"""Tells whether this node's knowledge of a topic's readers is current, and lets a publish wait until it is.
 
 Invariant: a wait that times out never makes the readers count as known, because `is_complete` does not depend on
 `learn`. The timeout only spares later publishes the same wait.
@@ -22,11 +22,12 @@ _LOOK_S: Final = 0.05
 
 
 class ReaderDiscovery:
-    """Its waits only make receipts and errors exact. A message that outlasts them goes to `OfflinePublishes`."""
+    """Waits for neighbours to report the readers. That only makes receipts and errors exact: after a timeout,
+    `OfflinePublishes` keeps the message for unknown readers."""
 
     def __init__(self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks) -> None:
         self.version: int = 0
-        """Grows when an answer may have changed."""
+        """Grows whenever the results of this object's methods may have changed."""
         self.on_change: Callable[[], None] = lambda: None
         self._host = host
         self._membership = membership
@@ -44,7 +45,8 @@ class ReaderDiscovery:
         self.version += 1
 
     def changed(self) -> None:
-        """Note that an exchange, or a member, has come or gone."""
+        """Wake the waiting publishes, because an exchange of readers has completed or ended, or a member has come or
+        gone."""
         self.version += 1
         if self.is_complete:
             self._is_answer_overdue = False
@@ -60,7 +62,8 @@ class ReaderDiscovery:
 
     @property
     def is_blind(self) -> bool:
-        """Whether, out of touch, the directory may lack readers that have been there for long."""
+        """Whether this node, while cut off, may not even know long-standing readers: it is a leaf, or has never met a
+        member."""
         if self._hubs.is_leaf:
             return True
         return bool(self._topology.introducers) and not self._topology.has_met_members()

@@ -1,4 +1,5 @@
-"""Makes room in a log that is nearly full: what waits only for absent plain subscribers goes first, and is reported."""
+"""Makes room in a nearly full outbox. Messages that wait only for ordinary subscriptions of offline members are dropped
+and reported."""
 
 from functools import partial
 from typing import Final
@@ -16,7 +17,8 @@ _PAUSE_S: Final = 1.0
 
 
 async def evict_when_short(log: MessageLog, known: KnownReaders) -> None:
-    """Serve until cancelled."""
+    """Whenever space runs short, drop the precautionary spare copies, and then the backlogs of offline subscribers, the
+    largest first. Runs until cancelled."""
     looked_until: dict[str, int] = {}
     while True:
         await log.short_of_space.wait()

@@ -1,7 +1,7 @@
-"""The readers that this node knows, kept with its log. Accepting a message reads them, and asks nobody.
+"""Stores all members' readers with the outbox, so that a publish finds its receivers without asking the network.
 
-Invariant: a listing on disk is never newer than the plans that it has caused. Both are notes, and the subscribers make
-theirs in the step of the change, so they share a commit.
+Invariant: a change of a member's readers is never on disk without the backfill plans that it has caused. The callbacks
+in ``subscribers`` write their plans synchronously with the change, so both share a commit.
 """
 
 from collections.abc import Callable
@@ -32,12 +32,13 @@ from dep2p.types import PeerId
 
 _NOTE: Final = "readers "
 _BYTES_MAX: Final = 256 << 20
-"""The memory of all tables. Those of members that this node has no record of get a sixteenth of it."""
+"""The memory limit for all tables of readers. The table of a member without a known record is refused above a sixteenth
+of it."""
 _RECORD_S: Final = 600.0
-"""How long a table waits for its member's record, and is kept after that member has gone."""
+"""How long a table of readers is kept while its member's record has not arrived, and after that member has gone."""
 _PAUSE_S: Final = 0.25
 _MEMBERS_PER_S: Final = 500
-"""A large realm is reviewed less often."""
+"""The pause between reviews of all members grows by a second for this many members."""
 
 ListingChanged = Callable[[PeerId, MemberReaders, MemberReaders], None]
 
@@ -54,13 +55,14 @@ class OwnShares(Struct, frozen=True):
 
     rows: tuple[ReaderRow, ...] = ()
     subscriptions: frozenset[object] = frozenset()
-    """Those of its subscriptions in pub/sub that only bring them plain publishes, and so are no readers."""
+    """The broker's pub/sub subscriptions that only feed unreliable publishes to shared subscriptions. They are not
+    declared as readers."""
     site_timeout_s: float = 10.0
     """How long another site may be down before its jobs move."""
 
 
 class KnownReaders:
-    """A `TableHolder`."""
+    """Keeps the `ReaderDirectory` up to date with received tables, presence and rights. It implements `TableHolder`."""
 
     def __init__(self, context: DeliveryContext, membership: Membership, hubs: PubSubHubs) -> None:
         self.own: PeerId = membership.rights.own
@@ -79,7 +81,7 @@ class KnownReaders:
     # Life
 
     def restore(self) -> None:
-        """Load the listings of the last run."""
+        """Load the members' stored readers after a restart."""
         for key, value in self._context.notes.items():
             if key.startswith(_NOTE):
                 self.directory.set(PeerId(key.removeprefix(_NOTE)), msgpack.decode(value, type=MemberReaders))
@@ -104,9 +106,10 @@ class KnownReaders:
                 end()
 
     def discount_downtime(self) -> None:
-        """Count the time that a realm's only hub was off as nobody's absence.
+        """On a realm's only hub, subtract its own downtime from the time that each member has been away.
 
-        Its leaves could not come back meanwhile, and it keeps no copies for late readers, as other nodes do.
+        Its leaves could not reconnect meanwhile, and unlike other nodes it keeps no spare copies for readers that it
+        learns of late.
         """
         if self._topology.expects_informant():
             return
@@ -117,7 +120,7 @@ class KnownReaders:
                 self.directory.set(member, structs.replace(listing, away_since_s=since_s))
 
     def review_soon(self) -> None:
-        """Note that any member may have come or gone."""
+        """Schedule `review_all`, because any member may have come or gone."""
         self._needs_review.set()
 
     def _on_rights(self) -> None:
@@ -148,7 +151,7 @@ class KnownReaders:
         return self._topology.is_reachable(member)
 
     def is_gone(self, member: PeerId) -> bool:
-        """See `TableHolder`."""
+        """Whether a member is not expected back, as opposed to offline for a while."""
         if member == self.own:
             return False
         if self._membership.is_removed(member):
@@ -160,7 +163,7 @@ class KnownReaders:
         return self._topology.has_heard_of(member) or member not in self._hearsay
 
     def lineage(self, member: PeerId) -> Lineage:
-        """See `TableHolder`."""
+        """Return whether a member was replaced, and whom it has replaced."""
         if self._hubs.is_leaf:
             # The removal can come before the hub's news of the table.
             is_replaced_here = self._membership.is_replaced(member)
@@ -171,12 +174,12 @@ class KnownReaders:
         return NO_LINEAGE if found == NO_LINEAGE else found  # only the default itself is left out on the wire
 
     def away_s(self, member: PeerId) -> int | None:
-        """See `TableHolder`."""
+        """Return for how many seconds a member has been offline; None if it is online."""
         since_s = self.directory.get(member).away_since_s
         return None if since_s is None else max(0, int(self._context.ages.now_s() - since_s))
 
     def members_of(self, topic: str) -> list[TopicMember]:
-        """Return the other members that read a topic, and may."""
+        """Return the other members that have readers of a topic, and the right to subscribe to it."""
         found: list[TopicMember] = []
         for member, rows in self.directory.of_topic(topic).items():
             is_denied = self._rights.lacks(member, RightKind.SUBSCRIBE, topic) or self._rights.is_shut_out(member)
@@ -192,7 +195,7 @@ class KnownReaders:
         return role is None or audience in role.audiences
 
     def offered(self) -> list[PeerId]:
-        """See `TableHolder`. A leaf passes on only its own."""
+        """Return the members whose signed tables this node passes on. A leaf passes on only its own."""
         members = [self.own] if self._hubs.is_leaf else self.directory.members
         listings = ((member, self.directory.get(member)) for member in members)
         return [member for member, each in listings if each.table.signature and not each.is_gone]
@@ -200,13 +203,14 @@ class KnownReaders:
     # Changes
 
     def declare(self, rows: tuple[ReaderRow, ...], *, above: int = 0) -> None:
-        """Sign this node's table, with a version above its last one and the given one."""
+        """Sign and announce this node's table of readers, with a version higher than both its last one and
+        ``above``."""
         version = min(VERSION_MAX, max(above, self.directory.get(self.own).table.version) + 1)
         signature = self._context.sign(ReaderTable(version, rows).signed_text(self._context.realm_id))
         self._list(self.own, ReaderTable(version, rows, signature), away_s=None, is_gone=False)
 
     def take_table(self, member: PeerId, news: TableNews) -> None:
-        """See `TableHolder`."""
+        """Store a member's table of readers if it is newer. Raises ProtocolError if its signature is wrong."""
         table, held = news.table, self.directory.get(member).table
         if table.stamp <= held.stamp or self._membership.is_removed(member):
             return
@@ -222,14 +226,15 @@ class KnownReaders:
             self._list(member, table, away_s=away_s, is_gone=not is_up and self.is_gone(member))
 
     def take_excerpt(self, member: PeerId, news: TableNews) -> None:
-        """See `TableHolder`."""
+        """On a leaf, store the part of a member's table that the hub has sent."""
         if not (news.table.rows or news.is_gone):
             self.directory.set(member, UNLISTED)
         elif self._has_room(member, news.table):
             self._list(member, news.table, away_s=news.away_s, is_gone=news.is_gone, lineage=news.lineage)
 
     def take_inferred(self, member: PeerId, rows: tuple[ReaderRow, ...], away_s: float | None) -> None:
-        """Keep what pub/sub shows of a member that declares nothing. Any table that it signs is newer."""
+        """Store the readers inferred from pub/sub for a member that has declared none. Any signed table replaces
+        them."""
         is_gone = not self._hubs.is_leaf and self.is_gone(member)
         if rows or is_gone:
             self._list(member, ReaderTable(0, rows), away_s=away_s, is_gone=is_gone)
@@ -249,7 +254,7 @@ class KnownReaders:
         return False
 
     def review(self, member: PeerId) -> None:
-        """Bring a member's listing up to date with its presence and its rights."""
+        """Update a member's entry in the directory from its current presence and rights."""
         listing = self.directory.members.get(member)
         if listing is not None and self._membership.is_loaded:  # until then, every member would seem to be gone
             # A leaf without a hub cannot see who is up, and takes nobody for absent because of that.

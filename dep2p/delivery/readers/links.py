@@ -37,11 +37,12 @@ from dep2p.types import PeerId
 _SCOPE_NOTE: Final = "scope"
 _BACKOFF: Final = Backoff(first_s=0.05, max_s=60.0)
 _LINKS_PER_PEER_MAX: Final = 3
-"""Each end may open one, and a link on a dead connection lasts a while."""
+"""The most links with one peer: each end may open one, and a link on a dead connection lingers for a while."""
 
 
 class ReaderLinks:
-    """A leaf has a link to its hub, and without one to the leaves that it meets. Full members link all connections."""
+    """Opens and serves the links that synchronise readers. A leaf has one to its hub, or without a hub to the leaves
+    that it meets. Connected full members have one to each other."""
 
     def __init__(self, context: DeliveryContext, host: Host, known: KnownReaders, hubs: PubSubHubs) -> None:
         self.on_change: Callable[[], None] = lambda: None
@@ -66,7 +67,7 @@ class ReaderLinks:
         known.subscribers.append(self._pass_on)
 
     def restore(self) -> None:
-        """Load the scope of the last run."""
+        """Load the filters whose readers this leaf had requested before its restart."""
         self.scope = msgpack.decode(self._context.notes.get(_SCOPE_NOTE, b"\x90"), type=tuple[str, ...])
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -90,7 +91,7 @@ class ReaderLinks:
 
     @property
     def is_complete(self) -> bool:
-        """Whether a neighbour has given this node all the rows that it needs, and tells it of changes."""
+        """Whether a neighbour has sent all the readers that this node needs, and keeps it up to date."""
         if self._hubs.is_leaf:
             return any(each.confirmed == self.scope for each in self._uplinks.values())
         return any(each.is_complete and not self._leaves_doubt(link) for link, each in self._equals.items())
@@ -100,7 +101,7 @@ class ReaderLinks:
         return self._equals[link].is_among_newcomers and any(each != link.peer for each in self._topology.introducers)
 
     def want(self, topic: str) -> None:
-        """On a leaf, hold the readers of a topic from now on."""
+        """On a leaf, request a topic's readers from the hub, and their changes from now on."""
         if self._hubs.is_leaf and not is_in_scope(self.scope, topic):
             self.scope = widened(self.scope, topic)
             self._context.note(_SCOPE_NOTE, msgpack.encode(self.scope))
@@ -129,7 +130,8 @@ class ReaderLinks:
             self._review_all()
 
     def review_role(self) -> None:
-        """Begin anew if this leaf has begun or ceased to act as a full member, as it does among only leaves."""
+        """Restart the exchanges if this leaf has begun or ceased to act as a full member, which it does among only
+        leaves."""
         if self._was_leaf != self._hubs.is_leaf:
             self._was_leaf = self._hubs.is_leaf
             for link in list(self._equals):
@@ -256,7 +258,8 @@ class ReaderLinks:
                 link.wake()
 
     def _ways_of_table(self, member: PeerId) -> list[SessionLink]:
-        """Tables spread through the hubs, which saves the other members from sending each one to each other."""
+        """Return the links on which to forward a member's new table. Tables spread through the hubs, so that not every
+        member sends each one to every other."""
         if member == self._known.own:
             return [*self._equals, *self._uplinks]
         if self._hubs.is_leaf:

@@ -1,8 +1,8 @@
-"""What waits for a replaced member's programs and MQTT sessions goes to its successor's, once those subscribe.
+"""Hands the messages for a replaced member's programs and MQTT sessions to its successor, once that subscribes.
 
-Invariant: the successor has been given every such message whose topic one of `_Estate.served` reads, because a row
-enters that list in the step that plans its backfill. Only those messages may leave the old member's lanes unreported.
-Until then, new messages of the topic join those lanes too.
+Invariant: the successor has been given every such message that matches a reader in `_Estate.served`, because a reader
+is added there together with the plan of its backfill. Only those messages may leave the old member's lanes without a
+reported loss. Until the successor subscribes to a topic, its new messages also go into those lanes.
 """
 
 import math
@@ -29,7 +29,8 @@ _NOTE: Final = "estates"
 
 
 class HeirClaim(Enum):
-    """What a successor's programs and sessions have to do with a message for the old member."""
+    """Whether a message for a replaced member is not for the successor's subscribers, still awaits them, or was given
+    to them."""
 
     NONE = auto()
     AWAITED = auto()
@@ -38,12 +39,14 @@ class HeirClaim(Enum):
 
 class _Estate(Struct, array_like=True):
     rows: tuple[ReaderRow, ...]
-    """Of the replaced member."""
+    """The subscriptions and MQTT sessions that the replaced member had declared."""
     served: tuple[ReaderRow, ...] = ()
     replaced_s: float = -math.inf
-    """On the `AgeClock`. From then on the member is kept new messages as if it were away."""
+    """When this node learnt of the replacement, on the `AgeClock`. New messages are kept as if the member had gone
+    offline then."""
     open_until_s: float = math.inf
-    """That ends sooner once the successor has had time to subscribe."""
+    """No new messages are kept after this time. It is set when the successor appears, and leaves that time to
+    subscribe."""
 
 
 def _subscribing(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
@@ -52,7 +55,11 @@ def _subscribing(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
 
 
 class MemberReplacement:
-    """`CaptureReplacement` removes the old messages. ``first_seqno``: see `OfflinePublishes.first_seqno`."""
+    """Plans the backfills from replaced members to their successors. `CaptureReplacement` deletes the originals
+    afterwards.
+
+    ``first_seqno`` is `OfflinePublishes.first_seqno`.
+    """
 
     def __init__(
         self,
@@ -77,7 +84,8 @@ class MemberReplacement:
         return [each for each in self._log.lanes_of(member) if each.backlog and is_of_subscribers(each.lane)]
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> list[PeerId]:
-        """Act on a member's replacement, or on a successor's new rows. Returns the replaced members concerned."""
+        """Handle the news that a member was replaced, or that a successor has new readers. Returns the replaced members
+        concerned."""
         concerned: list[PeerId] = []
         if new.lineage.is_replaced and (not old.lineage.is_replaced or self._waiting_for(member)):
             self._open_estate(member, old)
@@ -101,13 +109,14 @@ class MemberReplacement:
         return self._estates.setdefault(member, _Estate(_subscribing(listing.table.rows), replaced_s=now_s))
 
     def _open_estate(self, member: PeerId, listing: MemberReaders) -> None:
-        """A node that was cut off may have learnt of the successor first."""
+        """Start tracking a replaced member, and backfill its known successors: a node that was cut off may learn of
+        them first."""
         self._estate_of(member, listing)
         for successor in self.successors_of(member):
             self._bequeath(member, successor, _subscribing(self._known.directory.get(successor).rows))
 
     def successors_of(self, member: PeerId) -> list[PeerId]:
-        """Return the members that have replaced one, and have declared readers."""
+        """Return the members that have replaced ``member``, and have declared readers."""
         listings = self._known.directory.members.items()
         return [peer for peer, each in listings if member in each.lineage.predecessors and each.rows]
 
@@ -124,14 +133,16 @@ class MemberReplacement:
         estate.served += fresh
 
     def is_open(self, member: PeerId, patience_s: float = TTL_MAX_S) -> bool:
-        """Whether a replaced member is kept new messages that wait so long for an absent subscriber."""
+        """Whether new messages are still kept for a replaced member, if they wait ``patience_s`` for an offline
+        subscriber."""
         estate = self._estates.get(member)
         if estate is None or set(estate.rows).issubset(estate.served):
             return False
         return self._log.context.ages.now_s() < min(estate.replaced_s + patience_s, estate.open_until_s)
 
     def awaiting(self, topic: str, patience_s: float) -> list[PeerId]:
-        """Return the replaced members that have read a topic, and whose successors have yet to."""
+        """Return the replaced members for which a topic's new messages are kept, since their successors have not
+        subscribed to it yet."""
         return [
             member
             for member, estate in self._estates.items()
@@ -141,14 +152,15 @@ class MemberReplacement:
         ]
 
     def give_up(self, member: PeerId | None) -> None:
-        """Keep no new messages for a replaced member, or for any."""
+        """Stop keeping new messages for a replaced member; with None, for all replaced members."""
         for each, estate in self._estates.items():
             if member in (None, each):
                 estate.open_until_s = -math.inf
         self._save()
 
     def claim(self, member: PeerId, record: TopicRecord) -> HeirClaim:
-        """Say what has become of a message for a member that has gone."""
+        """Return whether a message for a departed member awaits a successor's subscription, was given to one, or
+        neither."""
         estate = self._estates.get(member)
         if estate is None or record.purpose is CopyPurpose.ONLY_CAPTURES:
             return HeirClaim.NONE

@@ -1,9 +1,9 @@
-"""What a node accepts while it is out of touch. "I could ask nobody" is not "nobody wants it".
+"""Keeps the messages that a node accepts while it is cut off from its realm, for readers that it does not know yet.
 
-The readers that it knows get such a message as usual, and a further copy waits in a lane without a link. Invariant:
-while that period lasts, every reader in the directory has been given all of the period's messages that it reads. That
-holds because new messages go to the directory's readers and to no others, and a row that enters the directory gets a
-backfill in the same step. So once an exchange is complete, the copies can go.
+Known readers get such a message as usual, and a spare copy waits in a lane that is never sent. Invariant: during that
+offline *period*, every known reader has been given all of the period's messages that it reads. That holds because new
+messages go to exactly the known readers, and a reader gets a backfill as soon as it becomes known. So the spare copies
+can be deleted once a neighbour has reported all readers.
 """
 
 import math
@@ -33,7 +33,7 @@ _NOTE: Final = "out of touch"
 
 
 class _Served(Struct, array_like=True, frozen=True):
-    """The readers of one member that have the period's messages."""
+    """The readers of one member that have already been given the messages of the offline period."""
 
     rows: tuple[ReaderRow, ...]
     away_since_s: float | None
@@ -42,34 +42,38 @@ class _Served(Struct, array_like=True, frozen=True):
 class _Period(Struct):
     lane: int
     first: int
-    """The number of its first message."""
+    """The number of the offline period's first spare copy in its lane."""
     whole_since_s: float
-    """It has every message that was accepted from this time of the `AgeClock` on."""
+    """Every message accepted from this `AgeClock` time on has a spare copy. It is infinite once a copy is missing."""
     groups: list[bytes]
-    """Those whose workers have its messages."""
+    """The keys of the groups that have been given the period's messages."""
     scope: tuple[str, ...] = ()
     served: dict[PeerId, _Served] = {}
-    """For the members whose listings have changed. Of any other, the present listing says it."""
+    """The readers that need no backfill, for each member whose entry has changed in the period. For other members,
+    these are their current readers."""
     has_named: bool = False
-    """Whether a message names the members that have it: it was replayed, or accepted by release 0.5.0."""
+    """Whether some spare copy lists who already has it (`TopicRecord.served`): it was replayed, or accepted by release
+    0.5.0."""
     named_until: dict[PeerId, int] = {}
-    """The number below which each member has been given those."""
+    """For each member, the number below which the copies with `TopicRecord.served` have been backfilled."""
     group_named_until: dict[bytes, int] = {}
-    """The same for each group."""
+    """Like ``named_until``, by group key."""
     late_filters: set[str] = set()
-    """Those of the readers that have got a backfill."""
+    """The topics and patterns of the readers that have got a backfill."""
     owed_gaps: list[PeerId] = []
-    """The members that were already missing messages when it began. If they still seem absent, they are."""
+    """The members that already had gaps when the period began. If they seem offline at its end, they really are, and
+    get no backfill."""
 
 
 def _addressed(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
-    """Return the rows for which a member gets a copy that is no job."""
+    """Return the readers that get every message, unlike workers and viewers, each in the state ``OPEN``."""
     kept = (each for each in rows if each.kind in ORDERED_KINDS)
     return tuple(each.in_state(RowState.OPEN) for each in kept)
 
 
 class OfflinePublishes:
-    """Sets itself as `MessageLog.unaddressed`."""
+    """Tracks the current offline period, and backfills the readers learnt in it. It registers as
+    `MessageLog.unaddressed`."""
 
     def __init__(
         self, log: MessageLog, known: KnownReaders, discovery: ReaderDiscovery, lanes: ReaderLanes, backfill: Backfill
@@ -86,7 +90,7 @@ class OfflinePublishes:
         discovery.on_change = self._end_if_in_touch
 
     def restore(self) -> None:
-        """Go on with the period of the last run."""
+        """Resume the offline period during which the node stopped, if there is one."""
         if (stored := self._context.notes.get(_NOTE)) is not None:
             self._period = msgpack.decode(stored, type=_Period)
             return
@@ -100,7 +104,7 @@ class OfflinePublishes:
             self._save()
 
     async def run(self) -> None:
-        """Remove the copies of past periods, until cancelled."""
+        """Delete the spare copies of finished offline periods, until cancelled."""
         for name in self._period.scope if self._period is not None else ():
             self._discovery.knows(name)
         while True:
@@ -124,7 +128,8 @@ class OfflinePublishes:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether receipts wait for the next exchange, and a message that expires before it counts as lost."""
+        """Whether receipts wait until this node has learnt its readers. A spare copy that expires before then counts as
+        lost."""
         return self._discovery.is_blind if self._period is None else self._period.lane == UNASKED_LANE
 
     @property
@@ -133,7 +138,8 @@ class OfflinePublishes:
         return math.inf if self._period is None else self._period.whole_since_s
 
     def first_seqno(self) -> bytes | None:
-        """Return the seqno of the message from which on a reader that is learnt now gets all."""
+        """Return the seqno from which on a newly learnt reader gets every message by backfill; None if there is
+        none."""
         period = self._period
         if period is None or period.whole_since_s == math.inf:
             return None
@@ -141,7 +147,7 @@ class OfflinePublishes:
         return next((decode_topic_record(each.body).seqno for each in waiting), None)
 
     def lane_for(self, topic: str) -> PeerSender:
-        """Return the lane of a message that is accepted now."""
+        """Return the lane for a new message's spare copy, and begin an offline period if none is open."""
         if self._period is None:
             lane = self._lane(UNASKED_LANE if self.is_awaited else PRECAUTION_LANE)
             rows = (row for each in self._known.directory.members.values() for row in each.rows)
@@ -155,7 +161,7 @@ class OfflinePublishes:
         return self._lane(self._period.lane)
 
     def lane_for_replay(self, topic: str) -> PeerSender:
-        """Return the lane of a lost message that `lost` has prepared."""
+        """Return the lane in which to replay a lost spare copy, into which `lost` has written who already has it."""
         self._discovery.knows(topic)
         lane = self.lane_for(topic)
         assert self._period is not None
@@ -165,7 +171,7 @@ class OfflinePublishes:
         return lane
 
     def note_missing(self) -> None:
-        """Note that a message of the period was dropped, or found no room."""
+        """Record that the spare copies are incomplete, because one was dropped or found no room."""
         if self._period is not None and self._period.whole_since_s < math.inf:
             self._period.whole_since_s = math.inf
             self._save()
@@ -190,7 +196,7 @@ class OfflinePublishes:
     # New readers
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
-        """Give a member's new readers the messages of the period."""
+        """Backfill a member's newly learnt readers with the messages that this node has accepted while cut off."""
         period = self._period
         if period is None or member == self._known.own:
             return
@@ -218,7 +224,8 @@ class OfflinePublishes:
         return self._context.ages.now_s() - served.away_since_s >= self._context.limits.pubsub_absent_subscriber_s
 
     def _give_if_lapsed(self, period: _Period, member: PeerId) -> None:
-        """A full member learns only by and by who is up, so a reader that still seems absent may never have been."""
+        """Backfill a member that was skipped for seeming offline too long. A full member learns only gradually who is
+        online, so that member may never have been away."""
         listing = self._known.directory.get(member)
         served = period.served.get(member) or _Served(_addressed(listing.rows), listing.away_since_s)
         if self._has_lapsed(served):
@@ -262,7 +269,8 @@ class OfflinePublishes:
         self._has_work.set()
 
     def _was_needless(self, period: _Period, copy: LostMessage) -> bool:
-        """Whether a lost message is a copy of this period, and each reader of its topic has had a copy of its own."""
+        """Whether a lost message is only a spare copy of this offline period, and each reader of its topic got its own
+        copy."""
         lane, number = divmod(copy.number, LANE_SPAN)
         if lane != period.lane or number < period.first:
             return False

@@ -20,11 +20,12 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
 
 _ROWS_PER_S: Final = 2_000
-"""A change goes out at once, unless a program makes so many that whole tables would fill the links."""
+"""The rate limit for announcing this node's table. A change goes out at once, unless there are so many that whole
+tables would fill the links."""
 _SIGNATURE_ROWS: Final = 50
-"""What a table costs besides its rows."""
+"""The fixed cost of one update against `_ROWS_PER_S`, in rows."""
 _SUBSCRIPTIONS_PER_ROW: Final = 50
-"""Each update walks all subscriptions, and so many of them count as one row."""
+"""Each update scans all subscriptions. This many of them count as one row against `_ROWS_PER_S`."""
 
 
 def _rows_after_start(stored: Iterable[ReaderRow]) -> OwnRows:
@@ -32,7 +33,7 @@ def _rows_after_start(stored: Iterable[ReaderRow]) -> OwnRows:
 
 
 def _rows_of(name: str, subscriptions: Iterable[Subscription]) -> Iterator[ReaderRow]:
-    """Yield each row once, although thousands of subscriptions may share it."""
+    """Yield the distinct readers to declare for one filter. Thousands of subscriptions may share one row."""
     kinds = {(None if each.group is None else each.group.group, each.is_program): None for each in subscriptions}
     for group, is_program in kinds:
         if group is not None:
@@ -48,7 +49,8 @@ def _kind_of_holders(topic: SharedTopic) -> ReaderKind:
 
 
 class OwnTable:
-    """``undeclared``: the readers of a last run under release 0.5.0."""
+    """Declares this node's readers. ``undeclared`` gives those of a previous run under release 0.5.0, which stored no
+    table."""
 
     def __init__(
         self, known: KnownReaders, joined: JoinedTopics, captures: Captures, undeclared: Iterable[ReaderRow]
@@ -67,7 +69,7 @@ class OwnTable:
         self._changed.set()
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Update the table whenever a reader starts, ends or times out, until cancelled or frozen."""
         budget = TokenBucket(_ROWS_PER_S)
         while True:
             with trio.move_on_at(self._rows.next_change_s()):
@@ -81,7 +83,8 @@ class OwnTable:
             await trio.sleep(budget.wait_s(trio.current_time()))
 
     def freeze(self) -> None:
-        """Declare the readers as the next run will, because this node stops: messages must go on waiting for them."""
+        """At shutdown, declare the readers as expected back and stop updating, so that publishers keep their
+        messages."""
         self._rows = _rows_after_start([*self._declared, *self._running()])
         self._update(self._capturing())
         self._is_frozen = True

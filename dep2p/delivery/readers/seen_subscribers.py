@@ -1,6 +1,7 @@
-"""Follows the subscribers that pub/sub shows, and which of them the log has had a way to.
+"""Stores the subscribers that pub/sub has seen, and which of them the outbox has been able to reach.
 
-Both are stored: after a restart, a gather still expects the absent ones, and gossip still leaves the others to the log.
+So after a restart, a gather still expects the absent subscribers, and those that the outbox reaches still need no
+gossip.
 """
 
 from collections.abc import Callable
@@ -24,20 +25,20 @@ SITE_KIND: Final = "$dep2p/mqtt"
 _NOTE: Final = "reader "
 _PAUSE_S: Final = 0.5
 _NAMES_PER_S: Final = 2_000
-"""A large realm is reviewed less often."""
+"""The pause between saves grows by a second for this many subscriptions."""
 
 
 class SeenSubscriber(Struct, array_like=True):
-    """One member."""
+    """The stored subscriptions of one member, and whether the outbox has reached it."""
 
     names: list[str]
     was_reached: bool
     left_at_s: int = 0
-    """The Unix time since which it is absent; 0 while it is present."""
+    """The Unix time at which the member went offline; 0 while it is online."""
 
 
 class SeenSubscribers:
-    """Call `restore`, and then `run`."""
+    """Saves pub/sub's view of the subscribers with the outbox. Call `restore`, and then `run`."""
 
     def __init__(
         self, context: DeliveryContext, pubsub: PubSub, membership: Membership, known: KnownReaders, links: ReaderLinks
@@ -55,11 +56,11 @@ class SeenSubscribers:
         self._changed = trio.Event()
 
     def was_reached(self, peer: PeerId) -> bool:
-        """Whether the log has had a way to a member, which then needs no gossip."""
+        """Whether the outbox has been able to reach a member, which then needs no gossiped copy."""
         return peer in self._reached or self._membership.verified_connection(peer) is not None
 
     def note_reached(self, peer: PeerId) -> None:
-        """Note that the log has a way to a member, although this node may never have been connected to it."""
+        """Record that the outbox can reach a member, although this node may never have been connected to it."""
         self._noted.add(peer)
         if peer not in self._reached:
             self._reached.add(peer)
@@ -93,7 +94,7 @@ class SeenSubscribers:
     async def run(
         self, on_saved: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled."""
+        """Save the subscribers after changes and call ``on_saved``, until cancelled."""
         ends = self._membership.subscribe(self._on_member), self._membership.subscribe_verified(self._on_verified)
         self._interest.on_change = self.note_change
         try:
@@ -111,7 +112,7 @@ class SeenSubscribers:
                 end()
 
     def note_change(self) -> None:
-        """Have everything reviewed soon."""
+        """Schedule a save and a review of the known readers, and check whether this node still acts as a leaf."""
         self.version += 1
         self._changed.set()
         self._known.review_soon()
@@ -122,7 +123,8 @@ class SeenSubscribers:
         self.note_change()
 
     def _on_member(self, event: MemberEvent) -> None:
-        """A member that is no neighbour also gets only a while to subscribe again."""
+        """Start or cancel a member's deadline for subscribing again, even if it has no direct connection to this
+        node."""
         if event.kind == "up":
             self._interest.peer_up(event.peer, trio.current_time())
         elif event.kind == "down":
