@@ -69,13 +69,13 @@ class Arrival(Struct, eq=False):
     """The message's index in the batch ``signed``."""
     age_s: int = 0
     left_s: int = NUMBER_MAX
-    """The rest of its time to live, if its sender has told that."""
+    """The message's remaining time to live, if its sender has stated it."""
     is_question: bool = False
     """Whether this has no payload, and only asks to acknowledge gossip's copy. Releases up to 0.4.0 stored these."""
     is_kept: bool = False
-    """Whether a capture or the MQTT broker has it."""
+    """Whether a capture or the MQTT broker has the message."""
     is_repeat: bool = False
-    """Whether it has come before on another link."""
+    """Whether the message has arrived before on another link."""
     refusal: str = ""
     """Why one of this node's readers will never get the message; empty if none has refused it."""
     is_unreadable: bool = False
@@ -98,7 +98,7 @@ class Arrival(Struct, eq=False):
 
     @property
     def is_for_programs(self) -> bool:
-        """Whether this node has received it before, and kept it for its programs."""
+        """Whether this node received the message earlier, and stored it in a lane for its own programs."""
         return self.record is not None and bool(self.record.author)
 
     @property

@@ -64,7 +64,7 @@ class Receipt(Outgoing, eq=False, kw_only=True):
 
     @property
     def size_bytes(self) -> int:
-        """The bytes that it counts against the limits of the outbox."""
+        """The size of the message, as counted against the limits of the outbox."""
         return len(self.head) + len(self.body) + OVERHEAD_BYTES
 
     def watch(self, on_end: Callable[[], None]) -> None:
@@ -80,11 +80,11 @@ class Receipt(Outgoing, eq=False, kw_only=True):
 
     @property
     def has_ended(self) -> bool:
-        """Whether it is acknowledged, failed or expired."""
+        """Whether the message is acknowledged, failed or expired."""
         return self.state in ENDS
 
     def ended(self) -> None:
-        """Wake waiting tasks at the end. Called by the service."""
+        """Wake waiting tasks and run callbacks once the message has its final state. Called by the service."""
         if self.waiting is not None:
             self.waiting.wake_all()
             self.waiting = None

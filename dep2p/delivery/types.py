@@ -29,8 +29,8 @@ class OutboxItem:
     tries: int
     age_s: float
     last_error: str
-    """The last error of the link to the receiver; "" when there is a link or none was tried. Of a lost message the
-    reason of its end."""
+    """The last error of the link to the receiver; empty when there is a link or none was tried. For a lost message, why
+    it failed or expired."""
     may_have_been_taken: bool = False
     """Whether it is lost but the receiver's handler may still have handled it, so that a replay may be a duplicate."""
     backlog: int = 0

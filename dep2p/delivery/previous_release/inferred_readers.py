@@ -12,7 +12,7 @@ from dep2p.types import PeerId
 
 
 class InferredReaders:
-    """Adds those inferred readers to the directory as unsigned rows. Call `restore` after the other components'."""
+    """Adds inferred readers to the directory as unsigned rows. Call `restore` after the other components'."""
 
     def __init__(
         self, known: KnownReaders, links: ReaderLinks, seen: SeenSubscribers, captures: Captures, hubs: PubSubHubs

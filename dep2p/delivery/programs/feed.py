@@ -330,7 +330,8 @@ class ProgramFeed:
             self._give(content, left_s, groups, may_overflow=True)
 
     def leave_to_lane(self) -> None:
-        """Note that a message enters a lane to this node without `offer_early`, so that none overtakes it."""
+        """Record that a message enters a local lane without `offer_early`, so that later messages do not overtake
+        it."""
         self._is_behind = True
 
     def _give(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, may_overflow: bool) -> None:

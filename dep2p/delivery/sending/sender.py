@@ -353,7 +353,7 @@ class PeerSender:
 
     @property
     def is_orphaned(self) -> bool:
-        """Whether its member was removed, and its messages wait for a successor."""
+        """Whether the lane's member was removed, and its messages wait for a successor."""
         return self._context.gate.rights.removal(self.peer) is not None and self._owner.outlasts_member(self)
 
     def fail_if_removed(self) -> bool:
