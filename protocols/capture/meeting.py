@@ -19,21 +19,24 @@ class ChannelQuery(NamedTuple):
     queue: str
     channel: str
     is_named: bool
-    """Whether it gave the channel's name to ``find``. If not, it follows only what its member has consumed."""
+    """Whether the worker passed the channel's name to ``find``. If not, it follows only channels that its member has
+    consumed."""
     origin: PeerId | None = None
-    """The copy that it has found or used so far."""
+    """The member whose copy the worker has found or used so far."""
     lineage: str = ""
-    """The channel that it has consumed so far."""
+    """The id of the channel that the worker has consumed so far. A channel keeps this id when it moves to another
+    copy."""
 
 
 class UseChannel(Struct, frozen=True):
-    """A copy has the channel."""
+    """The worker consumes the channel at ``host``, whose copy has it."""
 
     host: PeerId
 
 
 class ContinueChannel(Struct, frozen=True):
-    """The channel's copy is gone. The first of the heirs that is able to continue the channel does so."""
+    """The channel's copy is gone. The worker asks the remaining copies, ``heirs``, in order until one continues the
+    channel."""
 
     lineage: str
     heirs: list[PeerId]
@@ -44,7 +47,8 @@ class AwaitCopy(Struct, frozen=True):
 
     host: PeerId
     role: Literal["home", "other"]
-    """``home``: the copy has the channel. ``other``: it may have it, or have continued it."""
+    """``home``: the awaited copy has the channel. ``other``: that copy may have the channel, or may have continued
+    it."""
 
 
 class RivalChannels(Struct, frozen=True):
@@ -54,7 +58,7 @@ class RivalChannels(Struct, frozen=True):
 
 
 Meeting = UseChannel | ContinueChannel | AwaitCopy | RivalChannels | None
-"""None: no copy knows the channel, so the worker creates it."""
+"""The result of `meeting_of`. None means that no copy knows the channel, so the worker creates it."""
 
 
 class _Lineage(NamedTuple):
@@ -63,11 +67,12 @@ class _Lineage(NamedTuple):
     host: PeerId
     sighting: ChannelSighting
     is_held: bool
-    """Whether that copy has confirmed it just now."""
+    """Whether ``host`` itself has just answered that it has the channel. Otherwise only a shadow says so."""
 
 
 def meeting_of(query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silent: Sequence[PeerId]) -> Meeting:
-    """Decide from the answers of the copies. The ``silent`` ones are expected back, and have not answered."""
+    """Decide where a worker consumes its channel, from the copies' answers in ``places``. The ``silent`` copies have
+    not answered, but are expected back."""
     origin = query.origin
     if origin is not None and origin in places and (held := places[origin].held) and not query.lineage:
         if not held.lineage:
@@ -103,7 +108,7 @@ def _before_creating(
 
 
 def _lineages(places: Mapping[PeerId, ChannelPlace]) -> list[_Lineage]:
-    """Return each channel once, and leave out the places from which it has moved on."""
+    """Return the latest location of each channel, leaving out the copies from which it has since moved."""
     found: dict[tuple[str, object], _Lineage] = {}
     for peer, place in sorted(places.items()):
         if place.held is not None:  # nodes that share a store have one log

@@ -1,8 +1,10 @@
-"""A copy's knowledge of what the channels of other copies have finished (docs/spec/capture.md §7). Pure.
+"""Tracks which messages the channels of other copies have finished, so that this copy can continue them
+(docs/spec/capture.md §7). Pure.
 
-Copies store the same messages in different orders, so a cursor means nothing in another log. A *shadow* starts with
-every message of its own log pending. A message leaves that set only when another copy has reported its number as
-finished, and has named its key. Whatever is unknown or forgotten is therefore repeated, and never skipped.
+Copies store the same messages in different orders, so an offset means nothing in another log. A *shadow* starts with
+every message of its own log pending. A message leaves that set only when another copy has reported its offset as
+finished, and has named its key (author and seqno). Whatever is unknown or forgotten is therefore repeated, and never
+skipped.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -18,7 +20,7 @@ SHADOWS_MAX: Final = 1_024
 _STORED_RANGES_MAX: Final = 4_096
 _SOURCES_MAX: Final = 8
 _NEARBY_SEQS: Final = 1_024
-"""Ranges that begin within so many numbers are translated with one request."""
+"""The keys of ranges that begin within this many offsets are fetched with one request."""
 
 Spans = list[tuple[int, int]]
 
@@ -33,7 +35,7 @@ class ShadowedLog(Protocol):
 
 
 class StoredShadow(Struct):
-    """A `Shadow` in its note."""
+    """The stored form of a `Shadow`."""
 
     terms: ChannelTerms
     seen_until: int = 0
@@ -47,22 +49,23 @@ class StoredShadow(Struct):
 
 
 class Shadow:
-    """The progress of another copy's channel, in the numbers of this copy's log."""
+    """The progress of another copy's channel, in the offsets of this copy's log."""
 
     def __init__(self, stored: StoredShadow) -> None:
         self.terms: ChannelTerms = stored.terms
         self.pending: Ranges = Ranges(stored.pending)
         """The messages that the channel is not known to have finished, as of the last `observe`."""
         self.is_complete: bool = stored.is_complete
-        """Whether a whole report has been translated."""
+        """Whether at least one report has been mapped to this copy's offsets in full."""
         self.is_orphan: bool = stored.is_orphan
         """Whether the channel's member has another log now, because its queue was created again."""
         self.is_dismissed: bool = stored.is_dismissed
-        """Whether an operator has deleted it. It stays, so that other copies do not bring it back."""
+        """Whether an operator has deleted the shadow. It stays as a tombstone, so that other copies do not bring it
+        back."""
         self.lacks_oldest: bool = stored.lacks_oldest
         """Whether this log lacked the channel's oldest unfinished message at the last report."""
         self.has_removed: bool = stored.has_removed
-        """Whether a pending message has left this log since that report."""
+        """Whether a pending message has been removed from this log since the channel's last report."""
         self._seen_until = stored.seen_until
         self._translated = {log: Ranges(spans) for log, spans in stored.translated.items()}
 
@@ -85,16 +88,18 @@ class Shadow:
         self.pending, self._seen_until = kept, log.visible
 
     def finished(self, end: int) -> Spans:
-        """Return the numbers up to ``end`` that the channel does not need."""
+        """Return the ranges of offsets up to ``end`` that the channel does not need."""
         return self.pending.outside(1, min(end, self._seen_until))
 
     def untranslated(self, log: int, finished: Ranges) -> Spans:
-        """Return what is new in the ranges that the copy with this log reports."""
+        """Return the ranges of ``finished``, which are offsets in another ``log``, that `translate` has not applied
+        yet."""
         translated = self._translated.get(log, Ranges())
         return [part for span in finished for part in translated.outside(*span)]
 
     def translate(self, log: int, finished: Ranges, page: tuple[int, int], own_seqs: Mapping[int, int]) -> None:
-        """Apply a ``page`` of another log. ``own_seqs`` maps its numbers to those of the same messages here."""
+        """Remove from `pending` the messages that are ``finished`` within the range ``page`` of another log.
+        ``own_seqs`` maps that log's offsets to this one's."""
         for low, high in as_ranges(sorted(own for theirs, own in own_seqs.items() if theirs in finished)):
             self.pending.remove_range(low, high)
         translated = self._translated[log] = self._translated.pop(log, Ranges())
@@ -104,7 +109,8 @@ class Shadow:
             del self._translated[next(iter(self._translated))]
 
     def for_storing(self) -> StoredShadow:
-        """Return a bounded form. Of very scattered progress it keeps the longest runs, and a restart asks again."""
+        """Return the state to store, bounded in size. Of very scattered progress only the longest finished ranges are
+        kept, and the rest is fetched again after a restart."""
         is_exact = len(self.pending) <= _STORED_RANGES_MAX
         translated = {log: list(each)[:_STORED_RANGES_MAX] for log, each in self._translated.items()}
         return StoredShadow(
@@ -121,14 +127,14 @@ class Shadow:
 
 
 def _coarsened(spans: Spans, most: int) -> Spans:
-    """Return at most so many ranges that cover the given ones, by filling the smallest holes."""
+    """Return at most ``most`` ranges that cover ``spans``, by filling the smallest holes."""
     holes = [(before[1] + 1, after[0] - 1) for before, after in pairwise(spans)]
     holes.sort(key=lambda hole: hole[1] - hole[0])
     return joined(sorted([*spans, *holes[: len(spans) - most]]))
 
 
 class ShadowTable:
-    """The shadows of one copy, by the name and lineage of their channels."""
+    """The shadows of one copy, by their channel's name and lasting id (``lineage``)."""
 
     def __init__(self, log: ShadowedLog, stored: Iterable[StoredShadow], has_copy: Callable[[str], bool]) -> None:
         """``has_copy`` says whether another member has a copy of the capture, even if that member is down."""
@@ -145,7 +151,8 @@ class ShadowTable:
         return shadow.is_orphan or not self._has_copy(shadow.terms.host)
 
     def review(self, host: str, log: int, reports: Sequence[ChannelReport], *, is_all: bool) -> None:
-        """Notice what a member no longer has: its earlier log, or a channel that is missing from ``reports``."""
+        """Mark the shadows of a member's earlier log as orphans. If ``is_all``, also delete those whose channels are
+        missing from its ``reports``."""
         held = {each.terms.key for each in reports if each.terms.log == log}
         for key, shadow in list(self.shadows.items()):
             if shadow.terms.log != log:
@@ -180,7 +187,8 @@ class ShadowTable:
 
 
 def are_twins(one: ChannelTerms, other: ChannelTerms) -> bool:
-    """Return whether two channels of one name should be one. Those of readers at each site are meant to be two."""
+    """Return whether channels of one name at two copies are unintended duplicates. Those that each site's own readers
+    have created are meant to be separate."""
     return one.record.lineage == other.record.lineage or one.record.is_named or other.record.is_named
 
 
@@ -193,7 +201,8 @@ def next_page(untranslated: Iterable[tuple[int, int]]) -> tuple[int, int] | None
 
 
 def reported_part(finished: Spans, most: int, turn: int) -> Spans:
-    """Return at most so many ranges: always the newest, and with each ``turn`` another part of the older ones."""
+    """Return at most ``most`` finished ranges for one report: always the newest, and with each ``turn`` another part of
+    the older ones."""
     if len(finished) <= most:
         return finished
     size = most // 2

@@ -1,4 +1,5 @@
-"""Continues, in a capturing queue of this node, a channel whose own copy is gone."""
+"""Lets a channel survive the loss of the copy that hosted it, by recreating it with its progress in this node's
+copy."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -24,7 +25,7 @@ _logger = logging.getLogger("dep2p.queues")
 
 
 class ChannelHeir:
-    """The shadows of one capturing queue, as its broker uses them. See `ShadowedChannels` for the methods."""
+    """Lets the broker find, continue or dismiss the channels of other copies. It implements `ShadowedChannels`."""
 
     def __init__(
         self,
@@ -44,7 +45,8 @@ class ChannelHeir:
 
     @property
     def strands_publishes(self) -> bool:
-        """Whether workers that may expect a message which is put into this queue consume another copy."""
+        """Whether a message that is put directly into this queue may miss its workers, because they consume another
+        copy."""
         return bool(self._table.active()) and (self._has_sent_workers_away or not self._queue.channels)
 
     def sightings(self, channel: str, member: str) -> tuple[ChannelSighting, ...]:

@@ -1,4 +1,4 @@
-"""Describes the channels of a capturing queue to the other copies."""
+"""Reports the settings and progress of a capture's channels to the other copies, so that those can continue them."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -17,7 +17,8 @@ from dep2p.queues.broker.engine import QueueEngine
 
 _RANGE_BYTES: Final = 19
 _OLDEST_SEQS: Final = 16
-"""How far to look for an unfinished message with a key. Replays and direct publishes have none."""
+"""How many of the oldest unfinished messages are searched for one with a key (author and seqno). Replayed and directly
+published messages have none."""
 
 
 class ChannelReporter:
@@ -48,7 +49,7 @@ class ChannelReporter:
         )
 
     async def reports(self, passed_on: Sequence[Shadow], end: int, turn: int) -> ChannelReports:
-        """Report the progress up to the number ``end`` of this queue's channels and of some shadows.
+        """Report the finished offsets up to ``end``, for this queue's channels and for the shadows in ``passed_on``.
 
         Raises StoreError.
         """

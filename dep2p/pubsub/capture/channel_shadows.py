@@ -1,4 +1,7 @@
-"""Keeps the shadows of one capturing queue up to date and stored: the shell of `dep2p.protocols.capture.shadows`."""
+"""Follows and stores the progress of other copies' channels, so that this copy can continue them.
+
+This is the shell of `dep2p.protocols.capture.shadows`.
+"""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
@@ -23,10 +26,12 @@ from dep2p.types import PeerId
 
 _REPORT_S: Final = 5.0
 _PAGES_PER_ROUND: Final = 256
-"""New messages get their turn after so many pages of a long first translation."""
+"""The most pages of keys that one round of repair fetches for shadows, so that a long history does not delay new
+messages."""
 
 ListKeys = Callable[[int, int], Awaitable[tuple[dict[bytes, int], int]]]
-"""Returns the keys and numbers at the start of a range of another log, and the number at which that list ends."""
+"""Fetches the first page of a range of offsets from another copy. Returns the offsets by message key, and the page's
+last offset."""
 
 
 class CopyMembers(Struct, frozen=True):
@@ -40,7 +45,7 @@ class CopyMembers(Struct, frozen=True):
 
 
 class TakenReport(NamedTuple):
-    """A report that waits to be translated."""
+    """Another copy's report on a channel, whose finished offsets have yet to be mapped to this copy's offsets."""
 
     shadow: Shadow
     report: ChannelReport
@@ -69,7 +74,8 @@ class ChannelShadows:
                     yield decode(raw, StoredShadow)
 
     def save(self) -> None:
-        """Follow this queue's log and channels, and put the shadows that have changed into the next commit."""
+        """Update the shadows from this queue's log, drop those whose channel is now here, and add the changes to the
+        next commit."""
         queue, shadows = self._queue, self.table.shadows
         if queue.is_deleted:
             return
@@ -87,7 +93,7 @@ class ChannelShadows:
     # Reports
 
     async def reports(self, end: int, turn: int) -> ChannelReports | None:
-        """Describe the channels here, and those whose own copies cannot do so now.
+        """Report on this copy's channels, and on the shadowed channels whose own copies are offline or gone.
 
         Return None if the dead letters cannot be read in time: the other copies must still get this one's messages.
         """
@@ -137,7 +143,8 @@ class ChannelShadows:
         return taken
 
     async def translate(self, taken: list[TakenReport], state: Compared, clock: CopyClock, list_keys: ListKeys) -> None:
-        """Mark the reported messages as finished. One list of keys serves all channels. Raises Dep2pError."""
+        """Map the offsets that another copy reports as finished to this copy's, and mark them in the shadows. One list
+        of message keys serves all channels. Raises Dep2pError."""
         await self._copy.update()
         for _ in range(_PAGES_PER_ROUND):
             wanted = next_page(span for each in taken for span in each.shadow.untranslated(state.log, each.finished))
@@ -169,9 +176,9 @@ class ChannelShadows:
         return {theirs: own for key, theirs in keys.items() if (own := await copy.paged(copy.seq_of, key))}
 
     async def _last_before(self, begin_us: int, first_keys: dict[bytes, int]) -> int:
-        """Return the end of the history that is older than a channel, and that the channel's own copy does not keep.
+        """Return the last offset of the history that predates a channel, and that the channel's own copy does not have.
 
-        A clock may be wrong, so that history must also precede the first messages of the other log.
+        A clock may be wrong, so that history must also precede the other copy's first messages, ``first_keys``.
         """
         by_time = await TimeSearch(self._engine.inspector, self._queue).before(begin_us - SAME_CLOCK_US)
         shared = await self._own_seqs(first_keys)

@@ -10,9 +10,11 @@ import trio
 RUNS_MIN: Final = 3
 """A durable name needs attention after so many subscriptions in a row have ended without finishing a message."""
 DELIVERIES_MIN: Final = 10
-"""The same for the deliveries of a channel's message. By default, it is a dead letter before that."""
+"""A channel needs attention after this many deliveries of one message. By default, the message becomes a dead letter
+sooner."""
 _REMEMBERED_S: Final = 900.0
-"""The name may since have been reset, or have moved to another member. Its capture keeps the lasting record."""
+"""How long this node reports a failure. After that, the name may have been reset or moved to another member; its
+capture keeps the lasting record."""
 _NAMES_MAX: Final = 1_024
 
 DurableKey = tuple[str, str, str]
@@ -35,7 +37,8 @@ class CrashLoops:
         self._failed: dict[DurableKey, tuple[int, float]] = {}
 
     def note(self, key: DurableKey, fruitless_runs: int) -> None:
-        """Record the count of a subscription that has ended or has made progress."""
+        """Record how many subscriptions of a name in a row have finished no message. Fewer than `RUNS_MIN` clear its
+        entry."""
         self._failed.pop(key, None)
         if fruitless_runs >= RUNS_MIN:
             self._failed[key] = fruitless_runs, trio.current_time()

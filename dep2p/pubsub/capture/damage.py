@@ -1,6 +1,6 @@
-"""The damaged messages of a capture whose keys its index knows, and their return from another copy.
+"""Replaces a capture's corrupted messages with those of another copy, if the index still tells which ones they were.
 
-A message comes back under its old number. So readers, channels and Spark's offsets see no repeat and no new order.
+A message is restored at its old offset, so readers, channels and Spark see no duplicate and no change of order.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,11 +22,12 @@ from dep2p.queues.broker.engine import QueueEngine
 _PATIENCE_S: Final = 60.0
 """For so long after damage is found, readers use another copy, or wait for one. Then they get a gap."""
 _LATE_US: Final = 60_000_000
-"""A message that is older than its place by this much had come by repair, and is marked so again."""
+"""A restored message that is this much older than its predecessor in the log had come by repair, and is marked as such
+again."""
 
 
 class Replacement(NamedTuple):
-    """A damaged message, as another copy has it."""
+    """The intact version of a damaged message, fetched from another copy."""
 
     seq: int
     message: RpcMessage
@@ -34,7 +35,7 @@ class Replacement(NamedTuple):
 
 
 class LogDamage:
-    """The damage of one loaded queue. Its calls raise StoreError."""
+    """Tracks and restores the damaged offsets of one loaded queue. Its methods raise StoreError."""
 
     def __init__(self, engine: QueueEngine, queue: Queue, copy: LogCopy) -> None:
         self._engine = engine
@@ -47,12 +48,13 @@ class LogDamage:
         self.findings: int = 0
         """How often new damage was found."""
         self.has_copies: Callable[[], bool] = lambda: False
-        """Whether repair has caught up with another copy, and so has fetched the damaged messages that have no key."""
+        """Returns whether repair has caught up with another copy. It has then fetched anew any damaged messages that
+        the index lacks."""
         self.is_sought: Callable[[], bool] = lambda: False
-        """Whether repair has yet to ask some other copy about the last finding."""
+        """Returns whether repair has yet to ask some other copy for the most recently found damaged messages."""
 
     def collect(self) -> None:
-        """Take note of what reads of the store have met."""
+        """Add the damaged ranges that reads of the store have found since the last call."""
         blocks, before = self._engine.blocks, self._seqs.items
         met = None if blocks is None else blocks.damaged.get(self._log.id)
         while met:
@@ -62,7 +64,7 @@ class LogDamage:
         self._seqs.drop_up_to(self._log.trimmed)
 
     def parts(self) -> list[range]:
-        """Return the damaged numbers, in parts that fit into memory."""
+        """Return the damaged offsets, in ranges whose messages fit into memory."""
         return [
             range(start, min(start + BLOCK_ITEMS, high + 1))
             for low, high in self._seqs
@@ -70,13 +72,15 @@ class LogDamage:
         ]
 
     async def is_lost(self, seqs: list[int]) -> bool:
-        """Return whether a reader must be told of a gap at damaged numbers. Raises StoreError if they may come back."""
+        """Return whether a reader must get a gap for these damaged offsets. Raises StoreError while they may still be
+        restored."""
         if await self.may_return(seqs):
             raise StoreError(f"a damaged part of the queue {self._queue.name!r} is being repaired from another copy")
         return not self.has_copies() or await self._is_indexed(seqs)
 
     async def may_return(self, seqs: list[int]) -> bool:
-        """Return whether a reader should read damaged numbers again. If not, it is taken to skip them."""
+        """Return whether a reader should retry these damaged offsets, because they are or may be restored. If not, they
+        count as skipped."""
         self.collect()
         if await self._is_indexed(seqs):
             was_mended = self._queue.has_blocks and seqs[0] not in self._seqs
@@ -86,12 +90,13 @@ class LogDamage:
         return False
 
     async def _is_indexed(self, seqs: list[int]) -> bool:
-        """Repair takes damaged messages without keys for missing ones."""
+        """Whether the index knows any of these offsets. Repair treats damaged messages that it does not know as
+        missing."""
         indexed = await self._copy.keys_at(range(seqs[0], seqs[-1] + 1))
         return not set(seqs).isdisjoint(indexed.values())
 
     async def mend(self, part: range, found: Sequence[Replacement]) -> None:
-        """Commit the replacements of some of a part, which are in rising order."""
+        """Overwrite damaged messages in the range ``part`` with their replacements, which must be sorted by offset."""
         engine, log, options = self._engine, self._log, self._queue.options
         assert engine.blocks is not None
         earlier = log.stored(0, part.start - 1)

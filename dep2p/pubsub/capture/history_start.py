@@ -1,4 +1,4 @@
-"""Follows the time at which a capture's history begins, so that an operator's view never waits for the store."""
+"""Caches the time of a capture's oldest message, so that showing it to an operator never waits for the store."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,10 +26,11 @@ class HistoryStart:
         self._retention = queue.retention
         self._log = queue.logs[queue.partition_ids[0]]
         self._known_for: int | None = None if self._log.visible else 0
-        """The number up to which the log was trimmed when the time was found; None if the store must be read."""
+        """The offset up to which the log was trimmed when the time was cached; None if the store must be read."""
 
     def stored(self, messages: Sequence[QueuedMessage]) -> None:
-        """Take the messages of a commit that are still in memory. Those fetched from another copy may be the oldest."""
+        """Update the time from newly committed messages that are still in memory. Those fetched from another copy may
+        be the oldest."""
         if self._known_for is None:
             return
         if messages:

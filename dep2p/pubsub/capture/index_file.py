@@ -1,8 +1,8 @@
-"""Keeps the index of a long capture in its store, so that neither a start nor memory grows with the history.
+"""Stores the index of a long capture on disk, so that neither startup time nor memory grows with the history.
 
-Invariant: the stored index covers the log up to `IndexProgress.indexed`, and may have keys of removed messages. It
+Invariant: the stored index covers the log up to `IndexProgress.indexed`, and may have keys of removed messages. That
 holds because all pages of a save commit together, after the messages that they name. The index is derived from the log,
-so one that is damaged, or of another version, is built again.
+so one that is damaged, or of another version, is rebuilt.
 """
 
 import zlib
@@ -22,7 +22,7 @@ _VERSION: Final = b"\x01"
 
 
 class PageKind(IntEnum):
-    """The highest bits of a page's number."""
+    """What a stored page of the index contains. The value forms the highest bits of the page's number."""
 
     HEAD = 0
     KEYS = 1
@@ -31,7 +31,8 @@ class PageKind(IntEnum):
 
 
 class IndexProgress(Struct, kw_only=True):
-    """How far a copy has followed its log."""
+    """How far the log had been indexed and packed into blocks when the index was saved, and the state of pruning and
+    repair."""
 
     indexed: int
     sealed: int
@@ -40,7 +41,7 @@ class IndexProgress(Struct, kw_only=True):
 
 
 class IndexHead(Struct):
-    """The page that a start reads."""
+    """The root page of the index, which is read at startup."""
 
     progress: IndexProgress
     tables: IndexTables
@@ -56,11 +57,11 @@ class IndexFile:
         self.blocks: BlockHistory = blocks
         self._partition = partition
         self.head: IndexHead | None = None
-        """As the start has found it."""
+        """The root page as it was at startup; None if it was missing or unusable."""
 
     @classmethod
     async def open(cls, engine: QueueEngine, queue: Queue) -> "IndexFile | None":
-        """Return None for a queue that is not stored in blocks."""
+        """Open a queue's stored index and read its root page. Return None for a queue that is not stored in blocks."""
         if engine.blocks is None or not queue.has_blocks:
             return None
         file = cls(engine, engine.blocks, queue.partition_ids[0])
@@ -69,7 +70,7 @@ class IndexFile:
         return file
 
     async def read(self, kind: PageKind, form: type[T]) -> T | None:
-        """Return the value of a kind that has one page; None if it is missing or unusable."""
+        """Read and decode the only page of a ``kind``; None if it is missing, damaged or of another version."""
         raw = await self._page(kind, 0)
         if raw is None or not raw.startswith(_VERSION):
             return None
@@ -79,7 +80,7 @@ class IndexFile:
             return None
 
     async def write(self, kind: PageKind, value: Struct) -> None:
-        """Commit the value of a kind that has one page."""
+        """Commit a value as the only page of a ``kind``."""
         await self._engine.call(self.blocks.save_index, self._partition, {kind << PAGE_BITS: _encoded(value)}, False)
 
     async def load(self, index: LogIndex, needed: PageNeededError) -> bool:
@@ -93,7 +94,8 @@ class IndexFile:
         return await self._engine.call(self.blocks.index_page, self._partition, kind << PAGE_BITS | page)
 
     async def save(self, index: LogIndex, progress: IndexProgress, *, is_new: bool) -> None:
-        """Commit the changes of an index, one call at a time. ``is_new``: the stored pages are not its own."""
+        """Commit the changed pages of an index. Calls must not overlap. ``is_new``: the index was built anew, and
+        replaces all stored pages."""
         keys, overtakers = index.keys.snapshot(), index.overtaking.snapshot()
         head = IndexHead(progress, index.tables, keys.head, overtakers.head)
         pages: dict[int, bytes | None] = {PageKind.HEAD << PAGE_BITS: _encoded(head)}

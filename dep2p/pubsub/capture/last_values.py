@@ -1,4 +1,4 @@
-"""Which message is a topic's last value, and an index of those, for capturing queues and retained values."""
+"""Decides which message is a topic's last value, and indexes those messages, for captures and retained values."""
 
 from bisect import bisect_right, insort
 from collections.abc import Callable
@@ -14,14 +14,16 @@ TOPICS_MAX: Final = 1_000_000
 _RETAIN: Final = int(OwnHeader.RETAIN)
 _EXPIRY_MS: Final = int(OwnHeader.EXPIRY_MS)
 _AHEAD_MAX_US: Final = 90 * 60 * 1_000_000
-"""A date that is further ahead is ignored. With a tight bound, copies whose own clocks differ would disagree."""
+"""A publish time that is further in the future than this is ignored. With a tight bound, copies whose clocks differ
+would disagree."""
 NEVER_MS: Final = 1 << 63
 _SEARCHED_MAX: Final = 8_192
-"""For a reader that is more values behind, every removed message counts as one of its topics."""
+"""The most index entries that `removed_until` scans. A reader that is further behind must assume that every removed
+message matched its pattern."""
 
 V = TypeVar("V")
 Version = tuple[int, int, bytes]
-"""A message's stamp, seqno and author. Of a topic's messages, the one with the highest version is its value."""
+"""A message's timestamp (`stamp_of`), seqno and author. The message with the highest version is its topic's value."""
 
 
 def stamp_of(headers: MessageHeaders) -> int:
@@ -31,7 +33,7 @@ def stamp_of(headers: MessageHeaders) -> int:
 
 
 def life_ms(body: bytes, headers: MessageHeaders) -> int:
-    """Return for how long after its publishing a retained message is its topic's value. A deletion never is."""
+    """Return how long a retained message stays valid after it is published. The result is negative for a deletion."""
     expiry = headers.own.get(_EXPIRY_MS)
     if not body or expiry == 0:
         return -NEVER_MS
@@ -39,15 +41,15 @@ def life_ms(body: bytes, headers: MessageHeaders) -> int:
 
 
 class CapturedVersion(NamedTuple):
-    """The version of a captured message, which need not have a stamp."""
+    """Orders the captured messages of a topic, including those that are not retained and so have no `stamp_of`."""
 
     at_us: int
-    """When it was published, or without a credible date when it was first stored."""
+    """When the message was published; without a credible publish time, when it was first stored."""
     seqno: int
     author: bytes
     stamp: int
     is_dated: bool
-    """Whether its author signed a time. Such an author's seqnos rise across restarts."""
+    """Whether the author signed a publish time. The seqnos of an author that does so keep rising across restarts."""
     ends_us: int
 
     @classmethod
@@ -60,11 +62,12 @@ class CapturedVersion(NamedTuple):
         return cls(at_us, seqno, author, min(stamp, NEVER_MS), bool(signed_us), min(max(0, ends_us), NEVER_MS))
 
     def replaces_own(self, seqno: int) -> bool:
-        """Return whether it replaces its author's message with that seqno, whatever the other's headers say."""
+        """Return whether the seqnos alone show that this message supersedes the same author's message ``seqno``."""
         return not self.stamp and 0 < self.seqno - seqno < RUN_SEQNOS
 
     def is_earlier(self, other: "CapturedVersion") -> bool:
-        """Return whether this message does not replace another. Times count only where nothing else gives an order."""
+        """Return whether this message is no newer than ``other``. Clock times decide only if retained timestamps and
+        seqnos cannot."""
         if self.stamp and other.stamp:
             return (self.stamp, self.seqno, self.author) <= (other.stamp, other.seqno, other.author)
         is_one_run = abs(self.seqno - other.seqno) < RUN_SEQNOS
@@ -74,20 +77,20 @@ class CapturedVersion(NamedTuple):
 
 
 class LastValues(Generic[V]):
-    """The last message of each topic, by its number in the log."""
+    """An index from each topic to the offset of its last value in the log."""
 
     def __init__(self, is_earlier: Callable[[V, V], bool]) -> None:
         self._is_earlier = is_earlier
         self.after: int = 0
-        """The number up to which the log is indexed."""
+        """The offset up to which the log is indexed."""
         self._by_topic: dict[str, tuple[int, V]] = {}
         self._topics: dict[int, str] = {}
         self._order: list[int] = []
-        """The numbers in rising order, with some that are replaced."""
+        """The offsets of the last values in rising order. Superseded ones are removed lazily."""
         self._removed: dict[str, int] = {}
-        """The highest number among each topic's removed messages."""
+        """The highest offset among each topic's removed messages."""
         self.unknown_until: int = 0
-        """Up to this number, messages may have been removed whose topics are not known."""
+        """Up to this offset, messages of unknown topics may have been removed."""
 
     @property
     def topic_count(self) -> int:
@@ -99,7 +102,8 @@ class LastValues(Generic[V]):
         return len(self._by_topic) < TOPICS_MAX or topic in self._by_topic
 
     def add(self, seq: int, topic: str, version: V) -> int:
-        """Index the next message. Return the number of the message that is not the last any more; 0: none."""
+        """Index the next message. Return the offset of the superseded message, which may be this one; 0 if the topic is
+        new."""
         before = self._by_topic.get(topic)
         if before is not None and self._is_earlier(version, before[1]):
             return seq
@@ -118,7 +122,7 @@ class LastValues(Generic[V]):
         del self._topics[self._by_topic.pop(topic)[0]]
 
     def trim(self, up_to: int) -> None:
-        """Forget the messages up to a number."""
+        """Forget the messages up to an offset."""
         count = bisect_right(self._order, up_to)
         for seq in self._order[:count]:
             if (topic := self._topics.pop(seq, None)) is not None:
@@ -134,7 +138,8 @@ class LastValues(Generic[V]):
             self.unknown_until = max(self.unknown_until, seq, self._removed.pop(topic, 0))
 
     def removed_until(self, topic: str, after: int) -> int:
-        """Return a number above which no message of a topic or pattern was removed. It holds only behind ``after``."""
+        """Return an offset above which no message of a topic or pattern was removed. Removals up to ``after`` may be
+        left out."""
         start = bisect_right(self._order, after)
         if not has_wildcard(topic):
             topics = [topic]
@@ -145,7 +150,7 @@ class LastValues(Generic[V]):
         return max([self.unknown_until, *(self._removed.get(each, 0) for each in topics)])
 
     def of(self, topic: str) -> int:
-        """Return the number of a topic's last message; 0: none."""
+        """Return the offset of a topic's last value; 0 if it has none."""
         return self._by_topic.get(topic, (0,))[0]
 
     def version_at(self, seq: int) -> V | None:
@@ -153,7 +158,8 @@ class LastValues(Generic[V]):
         return self._by_topic[self._topics[seq]][1] if seq in self._topics else None
 
     def find(self, after: int, until: int, count: int, is_wanted: Callable[[str], object]) -> tuple[list[int], int]:
-        """Look at ``count`` entries behind a number. Return the wanted ones, and the number at which to go on."""
+        """Scan up to ``count`` entries above the offset ``after``, as far as ``until``. Return the offsets of the
+        wanted topics' last values, and the next call's ``after``."""
         start, end = bisect_right(self._order, after), bisect_right(self._order, until)
         seqs, topics = self._order[start : min(end, start + count)], self._topics
         found = [seq for seq in seqs if seq in topics and is_wanted(topics[seq])]
@@ -161,7 +167,7 @@ class LastValues(Generic[V]):
 
 
 class StoredLastValues(Struct):
-    """The fields of `LastOfHistory` from which the others follow."""
+    """The stored form of `LastOfHistory`. Its other fields are rebuilt from these."""
 
     after: int
     by_topic: dict[str, tuple[int, CapturedVersion]]
@@ -178,11 +184,11 @@ class LastOfHistory(LastValues[CapturedVersion]):
     def __init__(self) -> None:
         super().__init__(CapturedVersion.is_earlier)
         self._latest: dict[str, dict[bytes, tuple[CapturedVersion, int]]] = {}
-        """Only for topics with several authors."""
+        """The version and offset of each author's latest message, only for topics with several authors."""
         self._trimmed = 0
 
     def for_storing(self) -> StoredLastValues:
-        """Return its state, which is not copied."""
+        """Return the state to store. It shares its dictionaries with this index."""
         return StoredLastValues(self.after, self._by_topic, self._latest)
 
     def restore(self, stored: StoredLastValues) -> None:

@@ -1,7 +1,7 @@
-"""Tells new messages from repeats while a capture's index is being built, so that receipts need not wait for it.
+"""Detects duplicates while a capture's index is being built, so that receipts need not wait for the index.
 
-An author brings either a new message or one of its last. Blocks have authors and seqnos in columns, from which the
-highest seqnos of each author are gathered far sooner than an index.
+An author sends either a new message or one of its latest. Stored blocks have authors and seqnos in columns, from which
+each author's highest seqnos are gathered far faster than an index.
 """
 
 from array import array
@@ -19,13 +19,13 @@ from dep2p.queues.broker.inspector import QueueInspector
 
 _KEPT: Final = 256
 _FEW: Final = 64
-"""So few messages at the log's end are in memory, and in no block."""
+"""With at most this many messages left to read, no block is looked up: the end of the log is in memory."""
 
 Scan = Callable[[int], Awaitable[tuple[list[QueuedMessage], int]]]
 
 
 class LatestSeqnos:
-    """The highest seqnos of each author in a log behind a number."""
+    """The highest seqnos of each author among a log's messages above the offset ``after``."""
 
     def __init__(self, inspector: QueueInspector, log: PartitionLog, scan: Scan, after: int) -> None:
         self._inspector = inspector
@@ -37,7 +37,8 @@ class LatestSeqnos:
         self._following = trio.Lock()
 
     def include_earlier(self, highest: Mapping[bytes, int]) -> None:
-        """Take the highest seqno of each stream in the log before its number."""
+        """Add the authors' highest seqnos from the part of the log that is not scanned. `has` cannot rule out messages
+        up to those."""
         for stream, seqno in highest.items():
             self._forget_until(stream[:AUTHOR_KEY_BYTES], seqno)
 
@@ -49,7 +50,7 @@ class LatestSeqnos:
         return None if seqno <= self._unknown_until.get(author, -1) else False
 
     async def follow(self) -> None:
-        """Read what the log has now. A cancelled call keeps its progress. Raises StoreError."""
+        """Scan the log up to its current end. A cancelled call keeps its progress. Raises StoreError."""
         until = self._log.visible
         while self._after < until:
             async with self._following:

@@ -17,7 +17,8 @@ _KEPT_BYTES_MAX: Final = 8 << 20
 
 
 class ReadAhead:
-    """The overtaken messages of one page. Its calls raise Dep2pError."""
+    """Fetches the messages that must be delivered before those of one page, but are later in the log. Its methods raise
+    Dep2pError."""
 
     def __init__(self, sources: Sources, source: CaptureSource, request: ReadLog, page: Page) -> None:
         self._sources = sources
@@ -29,14 +30,16 @@ class ReadAhead:
         for _, stream, seqno in page.overtakers:
             self._highest[stream] = max(seqno, self._highest.get(stream, 0))
         self._ranges: dict[bytes, deque[tuple[int, int]]] = {}
-        """By stream: the rising ranges of seqnos that the member has yet to search."""
+        """For each author's stream (`stream_of`): the sorted ranges of seqnos that the capturing member has yet to
+        search."""
         self._listed: dict[bytes, deque[int]] = {}
         """By stream: the offsets that the search has found, in the author's order."""
         self._fetched: dict[int, Row | None] = {}
-        """Rows from behind the page, by offset. None stands for one that the subscription does not get."""
+        """Messages fetched from beyond the page, by offset. None stands for one that the subscription does not get."""
 
     def unplanned_end(self, stream: bytes) -> int | None:
-        """Return the seqno of a stream's highest overtaker, unless `plan` was called for it."""
+        """Return the highest seqno among a stream's out-of-order messages in this page; None once `plan` was called for
+        the stream."""
         return None if stream in self._ranges else self._highest[stream]
 
     def plan(self, stream: bytes, ranges: list[tuple[int, int]]) -> None:
@@ -45,7 +48,8 @@ class ReadAhead:
         self._listed[stream] = deque()
 
     async def next_before(self, overtaker: Place) -> list[Row]:
-        """Return the next messages that one has overtaken, in their author's order; none when it has had them all."""
+        """Return the next batch of messages that precede ``overtaker`` in their author's order but follow it in the
+        log; an empty list when none is left."""
         seq, stream, seqno = overtaker
         listed, rows = self._listed[stream], list[Row]()
         while listed or (self._ranges[stream] and not rows):

@@ -9,10 +9,10 @@ from dep2p.base.seams import time
 from dep2p.realm.membership import Membership
 
 _TOLERANCE_MS: Final = 2_000
-"""A smaller offset may be only the delay of the network."""
+"""A clock offset up to this size is ignored, since it may be only the delay of the network."""
 _REVIEW_S: Final = 1.0
 _UNKNOWN_S: Final = 0.005
-"""The interval while no member has reported its clock."""
+"""How often the clock offset is recomputed while no member has reported its clock."""
 
 
 class RealmClock:
@@ -34,7 +34,8 @@ class RealmClock:
         return time.time_ns() // 1_000 + self._offset_ms * 1_000
 
     def of_members_us(self) -> list[int]:
-        """Return a time that each connected member has reached. Without a ledger, only its record tells one."""
+        """Return a Unix time that each connected member's clock has reached. In a realm without a ledger, that is when
+        its record was issued."""
         membership = self._membership
         if offsets_ms := membership.clock_offsets_ms():
             return [time.time_ns() // 1_000 + each * 1_000 for each in offsets_ms]

@@ -1,7 +1,8 @@
-"""Writes the messages of a topic or pattern into a queue.
+"""Writes the messages of a captured topic or pattern into its queue, whether they come by gossip, from their authors or
+by repair.
 
-Invariant: the log gets each message once. It holds because writes take turns, and each begins by looking its messages
-up in an index that has all earlier ones. While the outcome of a write is unknown, no other begins.
+Invariant: the log gets each message once. That holds because writes are serialised, and each begins by looking its
+messages up in an index of all earlier ones. While the outcome of a write is unknown, no other begins.
 """
 
 import logging
@@ -74,7 +75,7 @@ class _Brought:
 
 
 class Recorder:
-    """The writer of one capturing queue. It is a tap of pub/sub."""
+    """The writer of one capturing queue. Pub/sub passes it each matching message through `append`."""
 
     def __init__(
         self,
@@ -100,7 +101,7 @@ class Recorder:
         self._log = queue.logs[queue.partition_ids[0]]
         self._turn = trio.StrictFIFOLock()
         self._doubtful_until = self._log.last_seq
-        """The last number that a write may have taken which has ended without an outcome."""
+        """The highest offset that a failed or cancelled write may have used, and whose commit may still succeed."""
         self._recent_ids: deque[bytes] = deque(maxlen=_RECENT_IDS)
         self._brought: list[_Brought] = []
         self._brought_items = 0
@@ -114,11 +115,12 @@ class Recorder:
 
     @property
     def is_idle(self) -> bool:
-        """Whether all that pub/sub has brought is written."""
+        """Whether no message from pub/sub is waiting or being written."""
         return not self._bytes
 
     def append(self, entry: tuple[RpcMessage, PeerId | None], /) -> None:
-        """Take a message from pub/sub. A question is left out: no one can answer it later."""
+        """Queue a message from pub/sub for writing. Skip a gather's request, which no one can answer later, and a
+        message that its author also sends directly."""
         message = entry[0]
         headers = message.headers
         if headers.own and (OwnHeader.REPLY_TOKEN in headers.own or is_brought_to(headers, self._mark)):
@@ -184,13 +186,13 @@ class Recorder:
         self._bytes -= size
 
     def has(self, message_id: bytes) -> bool:
-        """Return whether a message that pub/sub has brought lately is committed."""
+        """Return whether a message has recently come by pub/sub and is committed."""
         return message_id in self._recent_ids
 
     # From their authors
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit messages that their author has brought, in order; return the errors by id."""
+        """Commit messages from their author's outbox, in order. Return the errors by message id."""
         if self._copy.is_building:  # a very old message waits for the index, and must not hold up other authors
             await self._copy.repeats(messages)
         if self._is_closed:
@@ -234,7 +236,8 @@ class Recorder:
         return list(self._brought)
 
     async def _write_calls(self, calls: list[_Brought], entries: list[_Entry]) -> None:
-        """Write the messages of all calls together. A refusal is only for the call that causes it."""
+        """Write the messages of several `store` calls as one batch. If the batch is refused, retry each call alone, so
+        that only the one at fault fails."""
         try:
             await self._write(entries)
         except Dep2pError as error:
@@ -280,7 +283,7 @@ class Recorder:
         return len(entries)
 
     def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
-        """Record a late delivery. What is older than the queue is only history being copied."""
+        """Trace a repaired message as a late delivery, unless it predates this queue and so is only copied history."""
         trace = self._pubsub.router_trace
         if stored_us >= self._queue.begin_us(None):
             author, now = sender_of(message.author), trio.current_time()
@@ -296,9 +299,10 @@ class Recorder:
         return _Entry(message, attributes_of(message, stored_us), stored_us)
 
     async def _write(self, entries: Sequence[_Entry], *, is_live: bool = False) -> list[_Entry]:
-        """Commit the messages that are no repeats, and return those.
+        """Commit the messages that are not duplicates, and return those.
 
-        ``is_live``: nobody would bring them again, so they do not wait while the index of a long log is built.
+        ``is_live``: they came by gossip and nobody would resend them, so they do not wait while a long log is being
+        indexed.
         """
         copy, log = self._copy, self._log
         if not (is_live or copy.is_building):

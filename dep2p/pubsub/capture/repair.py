@@ -1,11 +1,11 @@
-"""Fetches what one capturing queue lacks from the other copies: durable positions and messages.
+"""Fetches the messages and durable positions that this copy of a capture lacks from the other copies.
 
-A round with one member compares keys, asks where the missing messages are in that member's log, and reads them in the
-order of that log. A copy that is far behind first reads the other log straight through, which needs no keys. It
-therefore gets its history in the order of time, and not author by author.
+A round with one member compares message keys (author and seqno), asks for the offsets of the missing messages in that
+member's log, and reads them in that log's order. A copy that is far behind first reads the other log sequentially,
+which needs no keys. It therefore gets its history in the order of time, and not author by author.
 
-Long copies always differ at both ends of every stream, where a comparison is dearest. So after a complete round, they
-ask only for the keys that the other log has gained since.
+Long copies always differ in each author's oldest and newest messages, where a comparison costs most. So after a
+complete round, they ask only for the keys that the other log has gained since.
 """
 
 import logging
@@ -59,29 +59,31 @@ _logger = logging.getLogger("dep2p.queues")
 INTERVAL_S: Final = 5.0
 _URGENT_INTERVAL_S: Final = 0.05
 _CATCHING_UP_S: Final = 60.0
-"""The interval for a copy that is fetching a long backlog."""
+"""How often messages are compared with a copy that is itself still fetching a long backlog."""
 _BEFORE_STORE_S: Final = 2.0
 _COMPARE_NOW_S: Final = 10.0
 _REFUSED_AGAIN_S: Final = 600.0
 """Refused messages are tried again after this time: a limit or a right may have changed."""
 _RETRIED_KEYS_PER_S: Final = 20_000
-"""A copy that stays full would otherwise list its whole backlog in each round."""
+"""After a failed round, wait a second for this many missing messages. A copy that stays full would otherwise list its
+whole backlog in each round."""
 _MISSING_MAX: Final = 2_000_000
 _BUCKET_SEQS: Final = 1 << 13
 _ROWS_PER_STEP: Final = 128
 _PAGES_PER_ROUND: Final = 256
-"""Positions and damage get their turn after so many pages of a long backlog."""
+"""The most pages of a long backlog that one round reads, so that positions and damaged messages are repaired in
+between."""
 _MENDED_BYTES: Final = 8 << 20
 
 
 @dataclass(slots=True)
 class _Other:
-    """What this copy knows of another."""
+    """The state of the repair from one other copy."""
 
     own_end: int
     """The end of this copy's log before the last complete round, or when it learnt of the other."""
     left_out: int = 0
-    """See `Page.left_out`."""
+    """The last offset in the other copy whose message this copy may never have stored: see `Page.left_out`."""
     behind: int = 0
     problem: str = ""
     known_s: float = field(default_factory=trio.current_time)
@@ -91,20 +93,21 @@ class _Other:
     finished: int = 0
     """The number of the last round that has ended."""
     turns: int = 0
-    """How often it was asked for its channels."""
+    """How often the other copy was asked to report its channels."""
     run: int = 0
     covered: tuple[int, int] | None = None
-    """Its run and the end of its log in the last complete round."""
+    """The other copy's run and last offset, as of the last complete round."""
     covered_us: int = 0
-    """When that round began."""
+    """When the last complete round began, in Unix microseconds."""
     retry_s: float = 0.0
     taken: dict[bool, RangeSummary] = field(default_factory=dict[bool, RangeSummary])
-    """Its summaries of positions (True) and of messages when this copy had all that it wanted of them."""
+    """The other copy's digests of its positions (key True) and messages (key False) when nothing was left to fetch. An
+    unchanged digest saves the comparison."""
     passed: Ranges = field(default_factory=Ranges)
-    """Numbers in its log that were read, so that refused messages are not fetched in each round."""
+    """The other copy's offsets that were already read, so that refused messages are not fetched in each round."""
     expired: Floors = field(default_factory=Floors)
     findings: int = 0
-    """The last of `LogDamage.findings` that it was asked about."""
+    """The value of `LogDamage.findings` when the other copy was last asked for damaged messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +122,7 @@ class RepairContext:
 
 
 class Repair:
-    """The repair of one capturing queue."""
+    """Periodically compares one capturing queue with each of its other copies, and fetches what is missing."""
 
     def __init__(
         self, context: RepairContext, capture: Capture, history: History, recorder: Recorder, shadows: ChannelShadows
@@ -250,7 +253,8 @@ class Repair:
         return await self._sources.ask(source, request, Compared)
 
     async def _align(self, source: CaptureSource, other: _Other) -> bool:
-        """Do one round, and return whether the next can wait."""
+        """Run one round of repair from another copy. Return False if more is left, so that the next round must follow
+        at once."""
         await self._copy.update()
         asked_us, own_end = self._context.wall_us(), self._copy.end
         state = await self._compare(source, [], channels_turn=other.turns)
@@ -301,7 +305,8 @@ class Repair:
         return True
 
     def _note_coverage(self, other: _Other, state: Compared, own_end: int) -> None:
-        """Tell readers which part of the other log they can skip."""
+        """Record which part of the other copy's log this one contains, so that readers who switch copies can skip
+        it."""
         # A removal rules out all earlier messages of its author, also any that no round has had the chance to fetch.
         may_hide_some = self._copy.index.removals.highest > other.own_end
         other.left_out = state.end if may_hide_some else min(other.left_out, state.end)
@@ -324,7 +329,7 @@ class Repair:
         return min(lacking, state.end - copied) > LONG_JOB_ITEMS and (copied > 0 or is_new)
 
     async def _read_through(self, source: CaptureSource, other: _Other, state: Compared, clock: CopyClock) -> None:
-        """Fetch the next part of another log as a whole. A later comparison finds whatever this misses."""
+        """Copy the next pages of another log without comparing keys. A later comparison finds whatever this misses."""
         capture, copy = self._capture, self._copy
         other.behind = state.messages.count - len(copy.index.keys)
         copy.is_catching_up = True
@@ -344,7 +349,7 @@ class Repair:
                 return
 
     def _above_floors(self, rows: list[Row]) -> list[Row]:
-        """Leave out what this copy has removed, as a comparison does."""
+        """Filter out the messages that this copy has already removed, as a comparison of keys does."""
         floors = self._copy.index.removals.floors
 
         def is_removed(row: Row) -> bool:
@@ -367,7 +372,8 @@ class Repair:
                 del keys[: max(1, len(notes))]
 
     async def _find(self, source: CaptureSource, other: _Other, state: Compared) -> dict[int, "array[int]"]:
-        """Return the missing messages' numbers in the other log, as offsets from the starts of buckets."""
+        """Return the other copy's offsets of the messages that this one lacks. To save memory, they are grouped as base
+        offset -> 16-bit distances from it."""
 
         def is_unwanted(low: bytes, high: bytes) -> bool:
             return self._copy.index.removals.floors.covers(low, high) or other.expired.covers(low, high)
@@ -396,7 +402,8 @@ class Repair:
         return buckets
 
     async def _gained(self, source: CaptureSource, other: _Other, state: Compared) -> dict[bytes, int] | None:
-        """Return the keys and numbers that the other log has gained since the last round; None for a comparison."""
+        """Return the offsets, by key, of the other copy's new messages since the last round; None if a full comparison
+        is needed."""
         if not self._copy.is_saved or other.covered is None or False not in other.taken:
             return None
         run, end = other.covered
@@ -411,14 +418,15 @@ class Repair:
         return seqs
 
     def _seek_damaged(self) -> bool:
-        """Ask for a round if some copy has not been asked about the last damage, and return whether that is so."""
+        """Return whether some copy has yet to be asked for the latest damaged messages, and if so trigger a round."""
         self._reachable()
         if is_sought := any(each.findings < self._damage.findings for each in self._others.values()):
             self._wanted.set()
         return is_sought
 
     async def _mend(self, source: CaptureSource, state: Compared, part: range, clock: CopyClock) -> None:
-        """Replace damaged messages with another copy's. They were admitted before, so only a signature counts."""
+        """Replace damaged messages with another copy's. They were admitted before, so their signatures are checked, but
+        not their authors' rights."""
         capture, is_captured = self._capture, matcher(self._capture.pattern)
         places = await self._copy.keys_at(part)
         seqs = sorted(filter(None, await self._locate(source, list(places))))
@@ -452,7 +460,7 @@ class Repair:
             del seqs[:count]
 
     async def _store(self, other: _Other, rows: list[Row], clock: CopyClock) -> None:
-        """Check a page in steps, and commit it at once."""
+        """Verify a fetched page in small batches, letting other tasks run in between, and then commit it as a whole."""
         accepted: list[tuple[RpcMessage, int]] = []
         for at in range(0, len(rows), _ROWS_PER_STEP):
             step, began_s = rows[at : at + _ROWS_PER_STEP], trio.current_time()
@@ -470,7 +478,8 @@ class Repair:
             await self._history.pace.rest(began_s, items)
 
     async def _accepted(self, other: _Other, rows: list[Row], clock: CopyClock) -> list[tuple[RpcMessage, int]]:
-        """Return the messages that pass all checks, with their times."""
+        """Return the fetched messages that are signed, permitted and neither expired nor removed here, each with the
+        time when it was first stored."""
         context, is_captured = self._context, matcher(self._capture.pattern)
         checked = authentic(rows, context.pubsub.check_signature)
         signed = [(message, row[1]) for row, message in checked if message is not None and is_captured(message.topic)]

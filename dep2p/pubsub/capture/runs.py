@@ -1,4 +1,5 @@
-"""Finds the messages of a page for which the reader need not consult its position.
+"""The fast path of a history reader: it finds the messages of a page that need no separate check for duplicates or
+gaps.
 
 A *run* is one author's consecutive messages, whatever their topics, each of which directly follows the one before. If
 the message before a run was new and in order, so is the whole run, and the position moves once for all of it. Each
@@ -19,7 +20,7 @@ from dep2p.pubsub.capture.envelope import sender_of
 from dep2p.types import PeerId
 
 CheckedRows = deque[tuple[Row, RpcMessage | None]]
-"""Rows with their messages; None for one without a valid signature."""
+"""The rows of a page, each with its decoded message, or None if its signature is invalid."""
 
 
 class MessageRun(NamedTuple):
@@ -49,14 +50,17 @@ def messages_of(unread: CheckedRows) -> Iterator[RpcMessage]:
 
 
 def without_own_headers(messages: Iterator[RpcMessage]) -> Iterator[RpcMessage]:
-    """Yield the first messages that are ordinary plain publishes."""
+    """Yield messages until one has any of dep2p's own headers, and so is more than an ordinary unreliable publish."""
     return takewhile(lambda each: not each.headers.own_keys, messages)
 
 
 def take_run(
     before: RpcMessage, candidates: Iterator[RpcMessage], unread: CheckedRows, accepted: RunFilter, peer: PeerId
 ) -> MessageRun:
-    """Remove a run from the start of ``unread``. ``candidates`` are its first messages, as far as their headers fit."""
+    """Remove and return the leading messages of ``unread`` that continue the run of ``before`` and pass ``accepted``.
+
+    ``candidates`` yields the leading messages whose headers allow them in the run.
+    """
     subscribed, is_wanted, rights, since_us = accepted
     author, seqno, sender = before.author, int.from_bytes(before.seqno), sender_of(before.author)
     has_all_rights = rights.allows(RightKind.PUBLISH, subscribed)

@@ -22,7 +22,7 @@ from dep2p.types import PeerId
 
 NAMES_MAX: Final = 10_000
 _BYTES_MAX: Final = 64 << 20
-"""These two limit each owner, so that one owner cannot use up the room of the others."""
+"""With `NAMES_MAX`, the quota of each owner, so that one owner cannot use up the room of the others."""
 _QUEUE_NAMES_MAX: Final = 10 * NAMES_MAX
 _QUEUE_BYTES_MAX: Final = 4 * _BYTES_MAX
 _SWEEP_S: Final = 60
@@ -40,18 +40,18 @@ class PositionOwner(NamedTuple):
 
     member: PeerId
     is_administrator: bool
-    """Whether it may administer the queue."""
+    """Whether the member may administer the queue."""
     predecessors: tuple[PeerId, ...] = ()
-    """The devices that it has replaced."""
+    """The members that this one has replaced, and whose positions it inherits."""
 
 
 class PositionNote(Struct, frozen=True, array_like=True):
-    """A note of dep2p 0.3 has only the first two fields."""
+    """The stored record of a durable name's position. One from dep2p 0.3 has only the first two fields."""
 
     saved_us: int
     saved: SavedPosition
     member: str = ""
-    """The member that saved it last."""
+    """The member that last saved the position."""
     token: str = ""
     name: str = ""
     topic: str = ""
@@ -64,7 +64,7 @@ class SavedPositions:
         self._queue = queue
         self._names: Counter[str] = Counter()
         self._bytes: Counter[str] = Counter()
-        """Both are by account: see `_account`."""
+        """The stored bytes of each owner's positions. Like `_names`, it is keyed by `_account`."""
         self._topics: dict[str, Counter[str]] = {}
         """By name: the topics or patterns of its positions, of all owners."""
         self._all_bytes = 0
@@ -100,7 +100,8 @@ class SavedPositions:
         return [topic for topic, saved in found.items() if saved is not None and not saved.is_deleted][:_TOPICS_NAMED]
 
     def held_elsewhere(self, owner: PositionOwner, request: TakeOver) -> PositionNote | None:
-        """Return the note of a name that the owner shares, if another member has saved it last."""
+        """Return the record of a name that the owner shares with the other administrators, if one of them saved it
+        last."""
         shared = self._note(_key(request.durable, request.topic, "", request.token))
         if not owner.is_administrator or shared is None or shared.member in ("", owner.member):
             return None
@@ -117,7 +118,7 @@ class SavedPositions:
         return is_anothers and not own.saved.is_deleted and not shared.saved.is_deleted
 
     def put(self, owner: PositionOwner, request: Save, wall_us: int) -> int:
-        """Store a position with the next commit, unless a later one is there. Return the epoch that is stored then.
+        """Store a position with the next commit, unless a newer one is stored. Return the epoch of whichever is kept.
 
         Raises QueueFullError.
         """
@@ -143,7 +144,7 @@ class SavedPositions:
         return [key.removeprefix(_PREFIX) for key in self._queue.notes if key.startswith(_PREFIX)]
 
     def by_id(self, name_id: str) -> PositionNote | None:
-        """Return the note of a name, unless it is deleted."""
+        """Return the stored record of a durable name; None if it is unknown or deleted."""
         note = self._note(_PREFIX + name_id)
         return None if note is None or note.saved.is_deleted else note
 
@@ -156,16 +157,16 @@ class SavedPositions:
         self._set(_PREFIX + name_id, encode(replace(note, saved=saved, saved_us=wall_us)))
 
     def is_later(self, compared: bytes) -> bool:
-        """Return whether a key of another copy names a later position than the one here."""
+        """Return whether an entry of another copy's `keys` stands for a position that is missing or older here."""
         note = self._note(key := _note_key(compared))
         return note is None or _compared_key(key, note) < compared
 
     def exported(self, compared: bytes) -> bytes:
-        """Return the current note of a compared key; nothing if there is none."""
+        """Return the encoded position for an entry of `keys`, to send to another copy; empty if there is none."""
         return self._queue.notes.get(_note_key(compared), b"")
 
     def merge(self, compared: bytes, raw: bytes) -> bool:
-        """Store another copy's note if it is later. Return False if there is no room. Raises ProtocolError."""
+        """Store a position from another copy if it is newer. Return False if there is no room. Raises ProtocolError."""
         key, note = _note_key(compared), decode(raw, PositionNote)
         if self.is_later(_compared_key(key, note)):
             if self._exceeded_limit(key, raw, _account_of(key, note)):
@@ -207,7 +208,8 @@ class SavedPositions:
         self._count(key, 1)
 
     def _count(self, key: str, sign: int) -> None:
-        """Add a stored note to its owner's account, or subtract it. A note of dep2p 0.3 is in no account."""
+        """Add a stored position to the indexes and its owner's quota, or remove it if ``sign`` is -1. One from dep2p
+        0.3 counts for no owner."""
         size = sign * len(self._queue.notes.get(key, b""))
         self._all_bytes += size
         note = self._note(key) if key.startswith(_PREFIX) else None

@@ -1,4 +1,4 @@
-"""The captures of one realm: this node's capturing queues, those that members announce, and the readers of both.
+"""Runs this node's captures in one realm, finds those of other members, and connects readers of history to them.
 
 The code of queues is loaded only by a node that has a capturing queue.
 """
@@ -94,12 +94,13 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("dep2p.queues")
 
 CAPTURES_MAX: Final = 16
-"""Capturing queues of one node in one realm."""
+"""The most capturing queues that one node may have in one realm."""
 _PATTERNS_BYTES_MAX: Final = 1_024
 _REVIEW_S: Final = 2.0
 """The interval for rechecking a store that another node may take over, or a capture that could not start."""
 _READS_KIND: Final = "$dep2p/capture-reads"
-"""Announces what programs subscribe to on a capturing member: pub/sub shows it as a subscriber in any case."""
+"""The announcement of the topics that a capturing member's programs subscribe to. Pub/sub cannot tell, since it shows
+the capture as a subscriber too."""
 _REPAIRS_KIND: Final = "$dep2p/capture-repairs"
 """Announces that a member compares its captures with other copies, which dep2p 0.3 does not."""
 _READS_BYTES: Final = 256
@@ -125,7 +126,7 @@ class QueueStoreOfNode(Protocol):
 
 @dataclass(slots=True)
 class _Running:
-    """A capturing queue at work."""
+    """The components that serve one active capturing queue."""
 
     recorder: "Recorder"
     history: "History"
@@ -136,7 +137,8 @@ class _Running:
 
 
 class Captures:
-    """The captures of one realm."""
+    """The entry point to a realm's captures, for publishers, subscriptions, the queue broker and other members'
+    requests."""
 
     def __init__(
         self,
@@ -197,7 +199,7 @@ class Captures:
             serving.close()
 
     def _compare_clocks(self) -> None:
-        """Let the members confirm a leap of this node's clock, for which expiry waits."""
+        """Check a jump of this node's clock against the members' clocks. Expiry waits until the jump is confirmed."""
         if self._running and (engine := self._store.engine) is not None:
             for queue in self._running:
                 queue.expiry.confirm(engine.wall_us(), self.clock.of_members_us)
@@ -206,7 +208,8 @@ class Captures:
         self._nursery = nursery
 
     async def drain(self) -> None:
-        """Save positions, and write what pub/sub has brought. The announcements stay: publishers wait for this node."""
+        """Before a stop, save positions and write the pending messages. The captures stay announced, so publishers keep
+        messages for this node."""
         for running in self._running.values():
             running.history.drain()
         async with trio.open_nursery() as nursery:
@@ -230,12 +233,12 @@ class Captures:
         return next((each.repair.copies() for queue, each in self._running.items() if queue.name == name), ())
 
     def history_fits_s(self, name: str) -> float | None:
-        """Say for how long a queue of this node has room, if that is known."""
+        """Return how many seconds of history a queue of this node has room for; None if that is not known."""
         upkeep = next((each.history.upkeep for queue, each in self._running.items() if queue.name == name), None)
         return None if upkeep is None else upkeep.fits_s()
 
     def unindexed(self, name: str) -> int:
-        """Say how many messages are left while a queue of this node builds its index."""
+        """Return how many messages a queue of this node has yet to index while it builds its index."""
         return sum([each.unindexed for each in self.conditions() if each.queue == name])
 
     def lagging(self) -> "list[tuple[str, CopyInfo]]":
@@ -280,8 +283,10 @@ class Captures:
         )
 
     def check(self, name: str, pattern: str, maker: str) -> None:
-        """Check a new capturing queue. ``maker``: the member that asks, or empty. Raises ``ValueError``,
-        AccessDeniedError."""
+        """Validate the pattern, rights and limits for a new capturing queue.
+
+        ``maker`` is the member that asks for it, or empty. Raises ``ValueError``, AccessDeniedError.
+        """
         check_group(TopicGroup(pattern, "capture"))
         if has_wildcard(pattern):
             pattern_tokens(pattern)
@@ -407,7 +412,8 @@ class Captures:
     # For reliable publishes
 
     async def look_up(self) -> None:
-        """On a leaf, learn which members capture topics, and follow that. Without a hub, it uses what it knew."""
+        """On a leaf, ask the hub which members capture topics, and watch for changes. Without a hub, the last answer
+        stays in use."""
         topology = self._membership.topology
         for kind in CAPTURE_KINDS.values() if topology.is_leaf else ():
             topology.watch(query := MemberQuery("group", "", kind))
@@ -459,35 +465,37 @@ class Captures:
         )
 
     def can_fetch(self, peer: PeerId, topic: str, holders: Sequence[PeerId]) -> bool:
-        """Return whether a member needs a message only for queues that get it from the ``holders`` by repair."""
+        """Return whether ``peer`` reads a topic only with captures that can fetch its messages from ``holders`` by
+        repair."""
         sources = self._sources(lambda pattern: matches(pattern, topic))
         groups = [set(self._copies(each.capture)) for each in sources if each.peer == peer]
         is_repaired = all(peer in copies and not copies.isdisjoint(holders) for copies in groups)
         return is_repaired and peer != self._own and peer in self.without_programs(topic)
 
     async def never_answering(self, topic: str) -> list[PeerId]:
-        """Return `without_programs`, after a leaf has looked the captures up."""
+        """Return the members that only capture a topic, and so never answer a gather. A leaf asks its hub first."""
         await self.look_up()
         return self.without_programs(topic)
 
     def headers(
         self, given: MessageHeaders, topic: str, patterns: Sequence[str], members: Sequence[PeerId]
     ) -> MessageHeaders:
-        """See `Chain.headers`."""
+        """Return the headers for this node's next captured publish, with its place in the chains: see
+        `Chain.headers`."""
         return self._chain.headers(given, topic, patterns, members)
 
     def published(self, message: RpcMessage, patterns: Sequence[str]) -> None:
-        """Note a publish of this node."""
+        """Append a message that this node has published to its chains."""
         self._chain.published(message, patterns)
 
     def chain_run(
         self, given: MessageHeaders, topics: Sequence[str], first: int, pattern: str, members: Sequence[PeerId]
     ) -> list[bytes]:
-        """See `Chain.extend`."""
+        """Append a batch of publishes to this node's chains, and return their encoded headers: see `Chain.extend`."""
         return self._chain.extend(given, topics, first, pattern, members)
 
     def refused(self, message: RpcMessage, patterns: Sequence[str]) -> None:
-        """See `Chain.refused`."""
+        """Undo `published` for a message whose commit has failed, so that no reader counts it as lost."""
         self._chain.refused(message, patterns)
 
     def _capturing(self, topic: str) -> list[_Running]:
@@ -520,7 +528,8 @@ class Captures:
         return errors
 
     async def has_stored(self, topic: str, message_id: bytes) -> bool:
-        """Return whether pub/sub has brought a message and it is committed; wait a moment for that."""
+        """Wait briefly until each capture of the topic here has committed a gossiped message, and return whether they
+        have."""
         with trio.move_on_after(_COPY_WAIT_S):
             while not all(each.recorder.has(message_id) for each in self._capturing(topic)):  # noqa: ASYNC110  (rare)
                 await trio.sleep(_POLL_S)
@@ -563,7 +572,8 @@ class Captures:
         return page
 
     async def _ask_holder(self, request: TakeOver, note: "PositionNote | None") -> HandedOver:
-        """Pass the request on, because only a capturing member knows who shares a name."""
+        """Ask the member that last used a shared durable name to hand it over. Only a capturing member knows which one
+        that is."""
         if note is None:
             return HandedOver()
         holder = CaptureSource(PeerId(note.member), request.capture)

@@ -29,7 +29,8 @@ class SkippedRanges:
         self._by_log.pop(log, None)
 
     async def fetch_page(self, source: CaptureSource, request: ReadLog) -> Step | None:
-        """Return the step that counts one more skipped page of a log, or None if none is left. Raises Dep2pError."""
+        """Fetch one skipped page, and return the position update that adds its messages to the log's fingerprint; None
+        if no page is left. Raises Dep2pError."""
         if not (ranges := self._by_log.get(request.log)):
             return None
         after, end = ranges[-1]

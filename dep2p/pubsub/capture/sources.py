@@ -1,4 +1,4 @@
-"""The capturing queues that a subscription can read, and requests to several of them."""
+"""How readers and repair talk to the copies of a capture: parallel requests, whole pages, and differences of clocks."""
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,28 +28,31 @@ class CaptureSource(NamedTuple):
 
 
 class CopyClock(NamedTuple):
-    """A capturing member's clock against this node's."""
+    """How far a capturing member's clock is ahead of this node's."""
 
     lead_us: int = 0
     read_us: int = 0
-    """Its time when it was read."""
+    """The time that the member's clock showed when it was measured."""
     read_at_s: float = 0.0
 
     @classmethod
     def read(cls, asked_us: int, theirs_us: int, answered_us: int) -> Self:
-        """Compare the time in a reply, which is 0 from dep2p 0.3, with this node's before and after the request."""
+        """Measure the difference from the time in a reply and this node's times before and after the request. dep2p 0.3
+        replies with 0, which counts as no difference."""
         if not theirs_us or asked_us - SAME_CLOCK_US <= theirs_us <= answered_us:
             return cls()
         return cls(theirs_us - answered_us, theirs_us, trio.current_time())
 
     def local_us(self, stored_us: int) -> int:
-        """Return one of its times on this node's clock. A time in its future is from before it was set back."""
+        """Convert a timestamp of the member to this node's clock. One in the member's future is left as it is: it dates
+        from before that clock was set back."""
         if self.lead_us < 0 and stored_us - self.read_us > (trio.current_time() - self.read_at_s) * 1e6 + SAME_CLOCK_US:
             return stored_us
         return stored_us - self.lead_us
 
     def kept_us(self, stored_us: int) -> int:
-        """Return the time under which this copy stores one of its messages: the same, unless the clocks disagree."""
+        """Return the timestamp to store with a message fetched from the member. It is converted only if the clocks
+        disagree."""
         return max(1, stored_us if abs(self.lead_us) <= SAME_CLOCK_US else self.local_us(stored_us))
 
 
@@ -80,7 +83,8 @@ class Sources(Protocol):
 async def ask_all(
     sources: Sequence[SourceT], ask: Callable[[SourceT], Awaitable[T]]
 ) -> tuple[dict[SourceT, T], list[Dep2pError]]:
-    """Ask all at once; return the replies and the errors. After the first reply, the others have little more time."""
+    """Ask all sources concurrently, and return the replies and the errors. After the first reply, the others get only a
+    short timeout."""
     replies: dict[SourceT, T] = {}
     errors: list[Dep2pError] = []
     began_s = trio.current_time()
@@ -101,7 +105,7 @@ async def ask_all(
 
 
 async def read_page(sources: Sources, source: CaptureSource, request: ReadLog) -> Page:
-    """Return a page with whole messages. Raises Dep2pError."""
+    """Read a page of history, and reassemble a large message that comes in parts. Raises Dep2pError."""
     page = first = await sources.ask(source, request, Page)
     data = b""
     while page.is_partial:
@@ -119,7 +123,8 @@ async def read_page(sources: Sources, source: CaptureSource, request: ReadLog) -
 
 
 async def read_listed(sources: Sources, source: CaptureSource, request: ReadLog, seqs: list[int]) -> tuple[Page, int]:
-    """Read the first messages of a list. Return their page, and how many of the numbers it settles."""
+    """Read one page of the messages at the offsets ``seqs``. Return it, and how many leading offsets need not be
+    requested again."""
     only = seqs[:LISTED_MAX]
     del only[next((at for at in range(1, len(only)) if only[at] <= only[at - 1]), len(only)) :]
     page = await read_page(sources, source, replace(request, only=only))

@@ -1,4 +1,4 @@
-"""A subscription that reads from capturing members, as its program holds it."""
+"""The program's side of a subscription with history: it buffers the messages that a reader fetches from a capture."""
 
 from typing import Final, Protocol, Self
 
@@ -15,7 +15,7 @@ _READ_AHEAD_ITEMS: Final = 2_048
 
 
 class Feeder(Protocol):
-    """The part that fills a subscription."""
+    """The reader that fetches messages from a capture into a `HistorySubscription`."""
 
     @property
     def is_durable(self) -> bool: ...
@@ -65,7 +65,8 @@ class _Owner:
 
 
 class HistorySubscription(Subscription):
-    """It drops nothing: what its buffer has no room for stays in the capturing queue."""
+    """A subscription that is filled from a capture. It drops nothing: when its buffer is full, the rest waits in the
+    capture."""
 
     lagged_total: int
 
@@ -73,13 +74,13 @@ class HistorySubscription(Subscription):
         self._router_trace = trace
         self._topic = topic
         self.bookmarks: dict[bytes, str] = {}
-        """With `CatchUp.resume`: the place after a message, by its id, and the start under b"". The daemon pops
-        them."""
+        """With `CatchUp.resume`: the token for resuming after each message, by message id, and that of the start under
+        b"". The daemon removes the entries."""
         self._feeder = feeder
         self.start_warning: str = ""
-        """What its program should log about where it begins."""
+        """A warning about where the subscription starts, for its program to log; empty if there is none."""
         self.taken: SubscriptionTakenError | None = None
-        """Set when it has lost its durable name."""
+        """The error with which this subscription has ended, if it has lost its durable name."""
         self.released: trio.Event = trio.Event()
         """Set when its program will handle no further message, so that the position is final."""
         self._buffer_owner = _Owner(feeder)
@@ -103,14 +104,16 @@ class HistorySubscription(Subscription):
             await self._feeder.stop()
 
     def _reports(self, failure: TopicFailure) -> bool:
-        """A deliberate failure is no loss, and no receipt waits for a reader of history."""
+        """Whether to report a handler's failure. A deliberate one is no loss, and no receipt waits for a reader of
+        history."""
         return not failure.is_deliberate
 
     def _is_leaving(self) -> bool:
         return self._is_over and self._feeder.is_durable
 
     def take_away(self, error: SubscriptionTakenError) -> None:
-        """End it without the buffered messages, which the name's next holder gets. A gap before them stays."""
+        """End the subscription because it has lost its durable name. Buffered messages are left to the name's next
+        user; a gap before them is still delivered."""
         self.taken = error
         while self._messages:
             if isinstance(self._items.pop(), TopicMessage):
@@ -122,7 +125,7 @@ class HistorySubscription(Subscription):
         self.note_progress()
 
     def note_progress(self) -> None:
-        """Set `released` if the name is taken, and the program has finished all that it got."""
+        """Set `released` if the durable name is lost, and the program has finished every message that it got."""
         if self.taken is None or self._given or self._given_batch or self._held:
             return
         if self._unconfirmed is None or self._unconfirmed.is_empty:
@@ -133,12 +136,13 @@ class HistorySubscription(Subscription):
         await self._feeder.save()
 
     async def room(self) -> None:
-        """Wait until the buffer takes more. A closed one never does, so that its reader comes to an end."""
+        """Wait until the buffer has room. On a closed subscription this waits until it is cancelled, so that the reader
+        fetches no more."""
         while self.holds_publishers or self._is_over:
             await self._buffer_owner.room.park()
 
     def put_run(self, messages: list[TopicMessage], size_bytes: int) -> None:
-        """Do `put` for each message."""
+        """Add a batch of messages to the buffer, in one step if there is ample room."""
         if self.has_ample_room(len(messages), size_bytes):
             self.put_all(messages, size_bytes)
         else:

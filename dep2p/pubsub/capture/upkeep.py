@@ -1,4 +1,5 @@
-"""The background work of a capture that is stored in blocks: sealing, saving its index, scrubbing, and its disk."""
+"""Background maintenance of a capture that is stored in blocks. It packs new messages into blocks, saves the index,
+checks for corruption, and removes old history before the disk fills."""
 
 import logging
 import math
@@ -24,7 +25,7 @@ _SCRUBS_PER_TURN: Final = 4
 _SCRUB_PAUSE_S: Final = 86_400.0
 _SAMPLES: Final = 16
 _INDEX_BYTES: Final = 6
-"""About what the index takes for a message."""
+"""The approximate size of one message's entry in the index."""
 _RATE_STEP_S: Final = 60.0
 _RATE_STEPS: Final = 60
 
@@ -56,7 +57,8 @@ class Upkeep:
         self._published = deque([_Count(trio.current_time(), queue.counts["published"])], maxlen=_RATE_STEPS)
 
     def stored(self, items: int, body_bytes: int) -> None:
-        """Note new messages. A burst must not wait for the next tick: it could fill a small disk until then."""
+        """Count new messages, and start maintenance as soon as they fill a block: a burst could fill a small disk
+        before the next tick."""
         self._new_items += items
         self._new_bytes += body_bytes
         if self._blocks.fills_block(self._new_items, self._new_bytes):
@@ -79,7 +81,7 @@ class Upkeep:
                 await self._attempt(step)
 
     async def _attempt(self, step: Callable[[], Awaitable[None]]) -> None:
-        """A step that fails must not keep the next one from freeing space."""
+        """Run a step and log its StoreError, so that a failure does not keep the next step from freeing space."""
         try:
             await step()
         except StoreError as error:
@@ -152,7 +154,7 @@ class Upkeep:
         await self._engine.flush()
 
     def _samples(self) -> list[int]:
-        """Return numbers that are evenly spread over the stored messages."""
+        """Return offsets that are evenly spread over the stored messages."""
         log, seqs = self._log, list[int]()
         step = max(1, (log.items + log.kept.items) // _SAMPLES)
         skipped = step // 2
@@ -169,7 +171,8 @@ class Upkeep:
         return min(channels, key=lambda name: channels[name].ack_floor(self._log.id))
 
     def fits_s(self) -> float | None:
-        """Return for how long the disk and the queue's bounds have room, at the rate of the last hour."""
+        """Return how many seconds of history fit the disk and the queue's limits, at the last hour's rate; None if
+        unknown."""
         since, log = self._published[0], self._log
         count = self._queue.counts["published"] - since.published
         if not count or self._fitting_items is None:

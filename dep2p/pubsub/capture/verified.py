@@ -12,7 +12,8 @@ _MESSAGE_BYTES_MAX: Final = 1_024
 
 
 class VerifiedMessages:
-    """The latest small messages with valid signatures. A row counts as one only if all its bytes are the same."""
+    """A cache of recent small messages with valid signatures. A stored message matches only if all its bytes are the
+    same."""
 
     def __init__(self) -> None:
         self._older: dict[bytes, RpcMessage] = {}
@@ -27,7 +28,7 @@ class VerifiedMessages:
                 self._newer[envelope_of(each)] = each
 
     def of(self, rows: Sequence[Row]) -> list[tuple[Row, RpcMessage]]:
-        """Return each row with its message, or nothing unless all are known."""
+        """Return each row of a page with its cached message; an empty list if any is not cached."""
         found: list[tuple[Row, RpcMessage]] = []
         for row in rows:
             _, _, envelope, data = row
