@@ -477,3 +477,13 @@ def test_a_transfer_stops_before_the_disk_is_full(world: World, monkeypatch: pyt
     with pytest.raises(CliError) as raised:
         go(lambda: world.transfer(bounds=receiving.ReceiveBounds(free_bytes_min=1_000_000)))
     assert "of disk space is left after" in raised.value.cause and not world.target.exists()
+
+
+@pytest.mark.parametrize(("offset", "code"), [(4, "checksum"), (0, "exists")])
+def test_a_present_file_is_not_confirmed_to_a_sender_whose_own_has_changed(
+    world: World, offset: int, code: str
+) -> None:
+    (world.inbox / "a").write_bytes(b"mine")
+    offer = item(**OFFER | {"sha256": hashlib.sha256(b"mine").digest()})
+    items = [offer, item(kind="start", offset=offset), item(kind="end", sha256=bytes(32))]
+    assert go(lambda: world.receive_items(*items, answers=1))[1]["code"] == code

@@ -1,9 +1,18 @@
 """Each member on a reliable message's way checks the rights itself, for every message of a batch."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, DeliveryFailedError, Lagged, MemberTerms, NoPeersSubscribedError, RightSet
+from dep2p import (
+    AccessDeniedError,
+    DeliveryFailedError,
+    Lagged,
+    MemberTerms,
+    NoPeersSubscribedError,
+    RightSet,
+)
 from dep2p.delivery.forwarding.packing import sign_parcel
 from dep2p.protocols.delivery.mesh import MeshAddress, MeshParcel
 from dep2p.protocols.delivery.records import TopicRecord
@@ -192,3 +201,28 @@ async def test_an_author_finds_the_one_holder_that_may_read_its_message(fleet):
         await author.publish_reliably("a", b"", ttl_s=WEEK_S)
         await trio.sleep(60)
         assert [bool(each.delivery().counters().get("parcels_stored")) for each in (fleet.hub, other)] == [False, True]
+
+
+@pytest.mark.parametrize(("removed", "group"), [("reader", None), ("author", "workers")])
+async def test_a_removal_fails_a_waiting_message_at_once(autojump_clock, removed, group):
+    async with open_nodes(2) as (author, reader), reader.subscribe("a", group=group):
+        await trio.sleep(5)
+        (receipt,) = (await author.publish_reliably("a", b"")).receipts
+        await trio.sleep(1)
+        author.host.network.partition(author.peer_id, reader.peer_id)
+        certify(reader if removed == "reader" else author, "removed", at=[author])
+        await trio.sleep(0.1)
+        assert receipt.state == "failed"
+
+
+async def test_a_removed_member_is_reported_as_gone_and_its_later_readers_are_ignored(autojump_clock):
+    async with open_nodes(2) as (author, reader), reader.subscribe("before"):
+        await trio.sleep(5)
+        await author.publish_reliably("before", b"")
+        await trio.sleep(5)
+        known = author.delivery().topics.readers.known
+        with patch.object(author.membership(), "is_removed", reader.peer_id.__eq__):  # its connection stays
+            async with reader.subscribe("later"):
+                await trio.sleep(5)
+                assert "later" not in [each.filter for each in known.directory.get(reader.peer_id).table.rows]
+                assert known.is_gone(reader.peer_id)

@@ -1,6 +1,7 @@
 """A batch that an author or a hub handles as one run ends exactly as its messages would one by one."""
 
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from itertools import count
 from random import Random
 from types import SimpleNamespace
@@ -22,7 +23,8 @@ from dep2p.pubsub.capture.chain import Chain
 from dep2p.pubsub.capture.service import Captures
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork, run_seeded
-from tests.pubsub.capture.test_capture import all_of, numbered
+from tests.pubsub.capture.test_capture import all_of, fleet, numbered
+from tests.pubsub.capture.test_repair import stored as stored_bodies
 
 HEADERS = [
     NO_HEADERS,
@@ -159,3 +161,34 @@ async def test_a_message_that_the_capture_refuses_fails_alone(autojump_clock, tm
         await hub.queues.of().create("small", {"capture": "t.>", "message_bytes_max": 1})
         await trio.sleep(5)
         assert list(await burst(site, ["t.1"] * 11)) == [10]
+
+
+async def test_the_hub_refuses_a_message_over_its_own_size_limit_inside_a_run(autojump_clock):
+    async with fleet(2) as (hub, site):
+        core = hub.pubsub().logged._router.publisher._core
+        small = replace(core.params, message_bytes_max=500)
+        with patch.object(core, "params", small), patch.object(hub.pubsub(), "params", small):
+            await publish_together(site, [b"0", bytes(600), b"2"])
+        assert await stored_bodies(hub) == [b"0", b"2"]
+
+
+async def test_the_hubs_validator_judges_each_message_of_a_run(autojump_clock):
+    async with fleet(2) as (hub, site):
+        (await hub.join("sensors.a")).add_validator(lambda message: message.body != b"1")
+        await publish_together(site, numbered(0, 3))
+        assert await stored_bodies(hub) == [b"0", b"2"]
+
+
+async def test_the_hub_stores_no_run_on_an_invalid_topic(autojump_clock):
+    async with fleet(2) as (hub, site):
+        core = hub.pubsub().logged._router.publisher._core
+        with patch.object(core, "params", replace(core.params, topic_bytes_max=20)):
+            await publish_together(site, [b"long"] * 2, "sensors." + "a" * 20)
+            await publish_together(site, [b"short"])
+        assert await stored_bodies(hub) == [b"short"]
+
+
+async def publish_together(node, bodies, topic="sensors.a"):
+    for body in bodies:
+        await node.publish_reliably(topic, body)
+    await trio.sleep(5)

@@ -1,6 +1,8 @@
 """A queue's name stays with the member that created the queue first, until that member gives it up."""
 
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -8,8 +10,9 @@ import trio
 from dep2p import Identity, Node, Realm
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.errors import QueueExistsError, QueueNotFoundError
+from dep2p.node.queue_names import _REVIEW_S
 from dep2p.queues.settings import QueueSettings
-from dep2p.testing import MemoryNetwork
+from dep2p.testing import MemoryNetwork, open_nodes
 from tests.queues.failover.nodes import MemoryStores, SharedMemory
 from tests.rights.certificates import certify
 
@@ -207,3 +210,53 @@ async def test_a_name_follows_a_failover(autojump_clock, tmp_path, monkeypatch, 
             certify(standby, "queue-host observe", at=[producer])
         await trio.sleep(10)
         assert [await host_for(node) for node in (producer, hub)] == [standby.peer_id] * 2
+
+
+async def test_only_an_administrator_takes_the_name_of_a_lost_host_without_a_lasting_identity(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(Node, "_is_transient", property(lambda _: True, lambda *_: None), raising=False)
+    async with open_nodes(3) as (owner, producer, claimant):
+        await create(owner)
+        assert await host_for(producer) == owner.peer_id
+        certify(claimant, "queue-host observe", at=[producer])
+        claim_regardless(claimant)
+        await create(claimant)
+        owner.host.kill()
+        await trio.sleep(60)
+        assert await host_for(producer) == owner.peer_id
+
+
+async def test_only_an_administrator_is_believed_to_share_the_store_of_an_absent_owner(autojump_clock, tmp_path):
+    async with shop(tmp_path) as (members, hub, producer, storage):
+        claim_regardless(storage)
+        await create(storage)
+        await members.stop("hub")
+        group = SimpleNamespace(nodes=[hub.peer_id, storage.peer_id])
+        with patch.object(producer.services().queues.service(), "ask", return_value=group):
+            for rights, host in [("observe", hub), ("queue-administer", storage)]:
+                certify(storage, f"queue-host {rights}", at=[producer])
+                await trio.sleep(15)
+                assert await host_for(producer) == host.peer_id
+
+
+async def test_a_removed_owner_loses_its_name_at_once(autojump_clock, tmp_path):
+    async with shop(tmp_path) as (_, hub, producer, storage):
+        claim_regardless(storage)
+        await create(storage)
+        certify(hub, "removed", at=[producer])
+        assert [each.host for each in await producer.queues.hosts()] == [storage.peer_id]
+        assert await host_for(producer) == storage.peer_id
+
+
+async def test_a_second_host_that_may_not_administer_waits_before_it_claims_a_free_name(autojump_clock):
+    async with open_nodes(2) as (owner, second):
+        certify(second, "queue-host observe", at=[second])
+        await create(owner)
+        await create(second)
+        for _ in range(5):  # at each phase of the second host's reviews
+            await owner.queues.of().delete("orders")
+            await trio.sleep(_REVIEW_S * 0.8)
+            await create(owner)
+            await trio.sleep(_REVIEW_S + 2)
+            assert [each.claim for each in await second.queues.hosts() if each.is_here] == ["second"]

@@ -70,3 +70,11 @@ async def test_a_token_that_follows_a_channel_is_checked_at_the_copy_that_serves
         await way.become(RightSet.parse(f"queue-consume,subscribe:{CAPTURED}"))
         assert (await way.exchange("POST", f"{target}{CAPTURING}/c", b"{}")).shows(OF_TOPIC)
         assert b"neither QUEUE nor QUEUE/CHANNEL" in (await way.exchange("POST", f"{target}a/b/c", b"{}")).seen
+
+
+async def test_a_token_finds_a_channel_of_a_capture_only_with_the_right_to_its_topics(autojump_clock, tmp_path):
+    async with open_world(tmp_path) as world:
+        way = HttpWay(world)
+        for rights, is_denied in [("queue-consume", True), (f"queue-consume,subscribe:{CAPTURED}", False)]:
+            await way.become(RightSet.parse(rights))
+            assert (await way.exchange("POST", f"/v1/queues/{CAPTURING}/channels/c/find", b"{}")).is_denied == is_denied

@@ -8,15 +8,17 @@ from unittest.mock import Mock, patch
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, Dep2pError, Identity, RightSet
+from dep2p import AccessDeniedError, Dep2pError, Identity, MemberTerms, Realm, RightSet
 from dep2p.api.control.link import PublishBatchOp, TopicBodies
 from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.api.monitor.feeds import following
 from dep2p.daemon.tokens import TokenTable
+from dep2p.gossipsub.hubs.routing import hubs_yet_to_answer
 from dep2p.testing import open_nodes
 from tests.pubsub.capture.test_repair import cut_off
 from tests.pubsub.fleet import open_fleet
 from tests.rights.certificates import bodies, certify
+from tests.services.test_member_services import offer
 
 
 def rule_of(route):
@@ -145,6 +147,16 @@ async def test_a_leaf_sends_its_hub_no_topic_that_the_hub_may_not_read(autojump_
                 assert await bodies(first, 3) + await bodies(second, 1) == []
 
 
+async def test_a_leaf_sends_no_new_topic_to_a_hub_that_may_not_read_it_and_has_yet_to_answer(autojump_clock):
+    async with open_fleet(1) as fleet:
+        (leaf,) = fleet.leaves
+        await trio.sleep(5)
+        for hub in fleet.hubs:
+            certify(hub, "subscribe:open", at=[leaf])
+        core = leaf.pubsub().logged._router.publisher._core
+        assert [bool(hubs_yet_to_answer(core, topic)) for topic in ("open", "secret")] == [True, False]
+
+
 async def test_a_hub_sends_another_hub_no_topic_that_it_may_not_read(autojump_clock):
     async with open_fleet(1) as fleet:
         (leaf,) = fleet.leaves
@@ -168,3 +180,27 @@ async def test_the_dashboard_follows_no_topic_that_its_node_may_not_read(autojum
         with pytest.raises(AccessDeniedError):
             async with following(node, "t", None, public=False):
                 pass
+
+
+async def test_a_removal_from_one_realm_ends_the_membership_that_tokens_rely_on(autojump_clock):
+    async with open_nodes(2) as (admin, member):
+        first, second = admin.membership().realm_id, Realm.generate("second")
+        await admin.governance().rotate()
+        await admin.join_realm(second)
+        await admin.governance("second").rotate()
+        await admin.governance("second").admit(member.peer_id, MemberTerms())
+        assert admin.roster.is_member(member.peer_id)
+        await admin.governance(first).remove(member.peer_id)
+        assert not admin.roster.is_member(member.peer_id)
+
+
+async def test_each_member_that_offers_a_service_needs_the_right_to_serve_it(autojump_clock):
+    async with open_nodes(3) as (caller, *servers):
+        for each in servers:
+            offer(each)
+        await trio.sleep(10)
+        for allowed in servers:
+            for each in servers:
+                certify(each, "serve" if each is allowed else "serve:other", at=[caller])
+            assert await caller.membership().broadcast_targets("resize") == [allowed.peer_id]
+            assert [each.peer for each in caller.offered_services()["resize"]] == [allowed.peer_id]

@@ -7,6 +7,7 @@ from dep2p import QueueAccessError, QueueNotFoundError
 from dep2p.protocols.queues.operations.moves import ReadShard
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.testing import open_nodes
+from tests.queues.test_name_owners import claim_regardless
 from tests.rights.certificates import certify
 
 
@@ -78,3 +79,56 @@ async def test_a_name_like_a_shards_is_no_way_around_the_right_to_create(autojum
         certify(member, "observe", at=[host])
         with pytest.raises(QueueAccessError, match="lacks the right"):
             await member.queues.at(host.peer_id).create(f"jobs.1.{member.peer_id[-8:]}")
+
+
+async def claim_together(hosts, options=None):
+    """Make each host claim the name ``jobs``, as if none had heard of the others."""
+    for each in hosts:
+        claim_regardless(each)
+        await each.queues.of().create("jobs", options)
+
+
+async def test_no_claimant_without_the_right_contests_a_name(autojump_clock):
+    async with open_nodes(3) as (member, *hosts):
+        await claim_together(hosts)
+        await trio.sleep(5)
+        for allowed in hosts:
+            for each in hosts:
+                certify(each, "queue-host" if each is allowed else "queue-host:other", at=[member])
+            assert [(each.host, each.claim) for each in await member.queues.hosts()] == [(allowed.peer_id, "owner")]
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_a_host_of_other_queues_gets_no_name_by_saying_that_it_has_the_queue(autojump_clock, is_known):
+    async with open_nodes(2) as (host, member):
+        for name in ("jobs", "other"):
+            await host.queues.of().create(name)
+        await trio.sleep(12)
+        if is_known:
+            await member.queues.find("jobs")
+        certify(host, "queue-host:other", at=[member])
+        await trio.sleep(15)
+        with pytest.raises(QueueNotFoundError):
+            await member.queues.find("jobs")
+
+
+@pytest.mark.parametrize(("rights", "claim"), [("queue-administer", "second"), ("observe", "contested")])
+async def test_a_copy_leaves_its_name_only_to_a_copy_that_may_administer_it(autojump_clock, rights, claim):
+    async with open_nodes(2) as nodes:
+        first, later = sorted(nodes, key=lambda node: node.peer_id)
+        certify(first, f"subscribe,queue-host,{rights}", at=[later])
+        await claim_together(nodes, {"capture": "a"})
+        await trio.sleep(30)
+        assert [each.claim for each in await later.queues.hosts() if each.is_here] == [claim]
+
+
+@pytest.mark.parametrize("rights", ["queue-host", "queue-administer", "queue-host,queue-administer"])
+async def test_a_second_copy_attracts_workers_only_if_it_may_host_and_administer_the_queue(autojump_clock, rights):
+    async with open_nodes(3) as (owner, second, worker):
+        for each in (owner, second):
+            await each.queues.of().create("jobs", {"capture": "a"})
+            await trio.sleep(6)
+        certify(second, f"subscribe,{rights}", at=[owner, worker])
+        await consume(second.queues.of())
+        found = await worker.queues.find("jobs", channel="workers")
+        assert found.peer == (second if "," in rights else owner).peer_id

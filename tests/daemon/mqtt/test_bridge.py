@@ -1,7 +1,7 @@
 """The bridge's settings, and what it does with another broker's refusals."""
 
 from dataclasses import replace
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
@@ -154,3 +154,14 @@ async def test_a_two_way_filter_is_repeated_unless_the_other_broker_is_known_to_
         is_known = event in ("outage", "restart", "refused login")
         assert await subscribed_after(b"\0\0" if event == "no session" else b"\1\0") == [*codes][is_known:]
         assert await subscribed_after(b"\1\0") == [*codes][1:]
+
+
+async def test_a_new_connection_repeats_no_state_that_the_other_broker_may_have_changed(autojump_clock, monkeypatch):
+    ours, theirs = trio.testing.memory_stream_pair()
+    monkeypatch.setattr(trio, "open_tcp_stream", AsyncMock(return_value=ours))
+    async with open_sites(bridge="127.0.0.1:1", bridge_tls=False, bridge_in=("b/#",), bridge_out=("#",)) as (site,):
+        cloud, device = RawClient(theirs, 5), await site.connect()
+        for topic in ("a", "b/1", "b/2"):
+            await device.publish(topic, topic.encode(), retain=True)
+        await cloud.send(CONNACK + SUBACK)
+        assert await cloud.payloads(wait_s=2) == [b"a", b"b/1", b"b/2", b"a"], "the backlog, and then the states"

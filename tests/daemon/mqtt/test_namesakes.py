@@ -156,3 +156,11 @@ async def test_the_oldest_session_keeps_the_id_until_it_is_ended(autojump_clock,
     assert await received_by(locked, PLUG) == [b"at once"]
     await (await locked.subscriber("own/lock/#", "lock", **HA, **PERSISTENT)).drop()
     assert await readers() == [PLUG]
+
+
+async def test_a_restart_gives_the_session_of_a_later_login_no_grant_of_the_client_id(autojump_clock, locked):
+    await (await locked.subscriber("own/lock/#", "lock", **PLUG, **PERSISTENT)).drop()
+    await locked.restart()
+    await (await locked.connect()).publish("own/lock/code", b"1234", 1)
+    await end_session(locked, client_id="lock", login="user:ha")
+    assert await received_by(locked, PLUG) == []

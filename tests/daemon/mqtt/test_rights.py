@@ -14,10 +14,14 @@ from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.site import SiteUpdate
 from dep2p.protocols.rights.roles import Role
 from dep2p.testing import MemoryNetwork, open_nodes
+from tests.daemon.mqtt.test_failover import users
 from tests.daemon.mqtt.test_limits import issue
+from tests.daemon.mqtt.test_logins import HA
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.rights.certificates import bodies, certify
+
+__all__ = ["users"]
 
 
 @asynccontextmanager
@@ -62,13 +66,14 @@ async def test_a_site_without_the_sealing_rule_passes_no_sealed_will_or_job_on(a
         admin, member, reader = sites
         member.node.membership().sealer.audience_of = lambda _kind, _name: None
         worker, outsider = [await each.subscriber("$share/g/hr") for each in (member, reader)]
+        await admin.connect(will=("hr", b"will"))
         await (await admin.connect(will=("hr", b"will"))).publish("hr", b"job", 1)
         await trio.sleep(1)
         await worker.drop()
         watcher = await member.subscriber("hr")
         isolate(network, admin, sites)
         assert await bodies(native, 120) == []
-        assert (await watcher.payloads(), await outsider.payloads()) == ([b"will"], [])
+        assert (await watcher.payloads(), await outsider.payloads()) == ([b"will"] * 2, [])
 
 
 async def test_a_member_without_rights_lodges_no_will_and_repeats_no_status(autojump_clock):
@@ -217,3 +222,65 @@ async def test_the_will_of_a_lost_site_is_published_by_a_site_that_may(autojump_
         await trio.sleep(5)
         lost.node.host.kill()
         assert await bodies(messages, 120) == [b"will"]
+
+
+async def test_a_message_that_waits_on_disk_needs_the_present_right_of_its_session(autojump_clock, tmp_path):
+    async with open_sites(tokens=TokenTable(tmp_path / "tokens")) as (site,):
+        login = {"password": await issue(site, "t", "subscribe"), **PERSISTENT}
+        await (await site.subscriber("#", "d", **login)).drop()
+        writer = await site.connect()
+        for topic in "abc":
+            await writer.publish(topic, topic.encode() * 20_000, 1)
+        site.tokens.named("t").rights = RightSet.parse("subscribe:b")
+        await site.restart()
+        assert [each.topic for each in await (await site.connect("d", **login)).messages()] == ["b"]
+
+
+async def test_a_site_can_claim_only_the_jobs_that_it_may_read(autojump_clock):
+    async with open_sites(natives=1) as (site, member):
+        certify(member, "subscribe:a", at=[site.node])
+        jobs = {"$share/g/a": [7], "$share/g/b": [7]}
+        await member.request(site.node.peer_id, "$dep2p/mqtt", encode_record(SiteUpdate(1, 1, 1, 0.0, jobs=jobs)))
+        copies = site.server.site.broker.federation.election.copies
+        assert [copies.is_known(share, 7) for share in jobs] == [True, False]
+
+
+async def test_a_site_loses_each_waiting_job_that_it_may_no_longer_read(autojump_clock):
+    async with open_sites(2) as (site, other):
+        worker, broker = await other.subscriber("$share/g/#"), site.server.site.broker
+        await trio.sleep(2)
+        route, link = broker.dispatch.table.route(b"a"), broker.federation.sites[other.node.peer_id]
+        for topic in (b"a", b"b", b"c"):
+            broker.dispatch.to_group(route.groups[0], [link], MqttMessage(topic, topic, 1), site.server.site.clock())
+        certify(other.node, "subscribe:b", at=[site.node])
+        assert await worker.payloads(wait_s=5) == [b"b"]
+
+
+async def test_a_site_that_may_not_read_every_topic_cannot_end_a_users_session(autojump_clock, users):
+    async with open_sites(2, **users) as (site, other):
+        certify(other.node, "publish,subscribe:a", at=[site.node])
+        first = await site.connect("door", **HA)
+        await trio.sleep(5)
+        await other.connect("door", **HA)
+        assert await first.read(14, wait_s=5) is None
+
+
+async def test_the_will_of_a_lost_site_passes_over_each_site_that_may_not_publish_it(autojump_clock):
+    async with open_sites(4) as (lost, *sites):
+        *unable, able = nodes = sorted((each.node for each in sites), key=lambda node: node.peer_id)
+        for each in unable:
+            certify(each, "subscribe", at=nodes)
+        async with able.subscribe("a") as messages:
+            await lost.connect(will=("a", b"will"))
+            await trio.sleep(5)
+            lost.node.host.kill()
+            assert await bodies(messages, 60) == [b"will"]
+
+
+async def test_no_job_of_a_sealed_topic_goes_to_a_site_that_cannot_open_it(autojump_clock):
+    async with admin_member_and_reader() as (admin, *others):
+        workers = [await each.subscriber("$share/g/#") for each in others]
+        await trio.sleep(5)
+        for _ in range(12):
+            await admin.node.publish_reliably("hr", b"job")
+        assert [len(await each.payloads(wait_s=2)) for each in workers] == [12, 0]

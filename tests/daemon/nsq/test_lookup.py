@@ -18,6 +18,7 @@ from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import open_nodes
 from dep2p.types import PeerId
 from tests.daemon.nsq.test_http import serving
+from tests.rights.certificates import certify
 
 
 async def expect(stream: trio.SocketStream, *lines: str) -> None:
@@ -143,4 +144,14 @@ async def test_listings_follow_the_rights_of_both_members(
             node.membership("test").rights.source = Certified()
         _own, *others = await MemberServer(requester, "test", "requester").listings()
         assert [list(each.topics) for each in others] == listed
+        nursery.cancel_scope.cancel()
+
+
+async def test_no_member_is_listed_without_the_right_to_host_queues(autojump_clock: trio.testing.MockClock) -> None:
+    async with open_nodes(3) as (requester, *hosts), trio.open_nursery() as nursery:
+        for each in hosts:
+            await nursery.start(MemberServer(each, "test", "host").run)
+            certify(each, "subscribe", at=[requester])
+        _own, *others = await MemberServer(requester, "test", "requester").listings()
+        assert others == []
         nursery.cancel_scope.cancel()

@@ -212,3 +212,11 @@ async def test_no_port_opens_for_others(two_hosts: Any, setting: str, trusts: bo
         with pytest.raises((StreamClosedError, ProtocolNotSupportedError)):
             await ask(one, other, body)
         assert len(other.listen_addrs()) == 1
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+async def test_only_a_member_chooses_the_path(autojump_clock: trio.abc.Clock, is_member: bool) -> None:
+    host = Mock(is_member=lambda _connection: is_member, connections=lambda _peer: [])
+    stream = AsyncMock(connection=Fake(), reset=Mock(), read=AsyncMock(side_effect=[b"\x03", MESSAGE.pack(TO_TCP, 0)]))
+    await LossyPaths(host, Counters()).serve(stream)
+    assert (host.prefer.called, stream.reset.called) == (is_member, not is_member)

@@ -1,14 +1,18 @@
 """A member sets values after its removal, at a keeper that does not know of it yet."""
 
+import pytest
 import trio
 
-from dep2p import HistoryGap, Identity, InviteTerms, Node, Realm, TopicMessage
+from dep2p import HistoryGap, Identity, InviteTerms, MemberTerms, Node, Realm, RightSet, TopicMessage
 from tests.pubsub.capture.test_repair import cut_off
 from tests.pubsub.capture.test_repair import network as network
 from tests.pubsub.retained.test_retained import kept
 
 
-async def test_keepers_and_subscribers_return_to_the_values_from_before_the_removal(autojump_clock, network):
+@pytest.mark.parametrize("is_removed", [True, False], ids=["of the member", "of its right"])
+async def test_keepers_and_subscribers_return_to_the_values_from_before_the_removal(
+    autojump_clock, network, is_removed
+):
     hosts = [network.host() for _ in range(3)]
 
     def start(host, realm, *addrs):
@@ -26,7 +30,10 @@ async def test_keepers_and_subscribers_return_to_the_values_from_before_the_remo
             async with site.subscribe("*", retained=True) as messages:
                 await trio.sleep(10)
                 await cut_off(network, admin, [site, device])
-                await admin.governance().remove(device.peer_id)
+                if is_removed:
+                    await admin.governance().remove(device.peer_id)
+                else:
+                    await admin.governance().admit(device.peer_id, MemberTerms(rights=RightSet.parse("publish:other")))
                 await trio.sleep(10)
                 for topic, body in {"door": b"open", "alarm": b"", "new": b"1"}.items():
                     await device.publish(topic, body, retain=True)

@@ -62,3 +62,14 @@ async def test_a_node_without_the_right_does_not_read_its_own_copy(autojump_cloc
         certify(node, "publish", at=[node])
         with pytest.raises(AccessDeniedError):
             await read(node, "a")
+
+
+async def test_each_value_that_waits_to_be_sent_needs_the_present_right_of_its_receiver(autojump_clock):
+    async with open_nodes(2) as (keeper, other):
+        await signed_rows(keeper, "a")
+        certify(other, "subscribe:a,subscribe:c", at=[keeper])
+        await signed_rows(keeper, "bcd")
+        _, exchange = service(keeper)._kept
+        exchange._partners[other.peer_id].send([table_of(keeper).get(topic) for topic in "bcd"])
+        await trio.sleep(5)
+        assert sorted(kept(other)) == ["a", "c"]

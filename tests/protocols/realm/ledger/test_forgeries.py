@@ -7,8 +7,9 @@ from msgspec import structs
 
 from dep2p.errors import GovernanceError
 from dep2p.identity import Identity
+from dep2p.protocols.realm.ledger.admission import UNLISTED_ENTRY_BYTES_MAX
 from dep2p.protocols.realm.ledger.effects import LinkBroken, SendLedger
-from dep2p.protocols.realm.ledger.entries import InviteClaim, MemberRemoval, sign_entry
+from dep2p.protocols.realm.ledger.entries import NEVER_MS, InviteClaim, MemberCertificate, MemberRemoval, sign_entry
 from dep2p.protocols.realm.ledger.excerpt import key_proof
 from dep2p.protocols.realm.ledger.messages import (
     LedgerAnnounce,
@@ -16,15 +17,16 @@ from dep2p.protocols.realm.ledger.messages import (
     LedgerEnrol,
     LedgerEntries,
     LedgerFetch,
+    LedgerKeys,
     LedgerNeed,
     LedgerProof,
 )
 from dep2p.protocols.realm.ledger.proposal import AuthorityProposal, proposal_of
-from dep2p.protocols.realm.ledger.signer import CERTIFICATE_LIFE_S
+from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT, CERTIFICATE_LIFE_S
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
 from tests.protocols.realm.ledger.test_leaves import Fleet
-from tests.protocols.realm.ledger.world import CHARTER, World, identity, peer
+from tests.protocols.realm.ledger.world import AUTHORITY, CHARTER, WALL_MS, World, identity, peer
 
 
 def with_wrong_signature(entry, signer):
@@ -221,3 +223,66 @@ def test_the_key_of_a_demoted_admin_is_not_the_current_one():
     fleet.act(0, lambda signer: signer.admit(peer(1), MemberTerms(role=Role.MEMBER)))
     fleet.calm()
     assert ledger.entries[ledger.current_epoch()].signer == peer(0)
+
+
+def test_the_clocks_of_strangers_do_not_count():
+    fleet = Fleet()
+    for node in (5, 6, 7):
+        fleet.skews_ms[node] = 86_400_000
+        fleet.meet(node, 0)
+    fleet.calm()
+    assert fleet.nodes[0].clock_offsets(fleet.time(0)) == {peer(1): 0, peer(2): 0}
+
+
+def test_strangers_do_not_crowd_a_leaf_out_of_the_sample_of_clocks(monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.realm.ledger.admission.SAMPLED_LINKS", 3)
+    fleet = Fleet()
+    fleet.meet(5, 0)
+    fleet.join(3, 0)
+    assert peer(3) in fleet.nodes[0].clock_offsets(fleet.time(0))
+
+
+@pytest.mark.parametrize(("sender", "is_decoded"), [(2, True), (5, False)])
+def test_a_large_entry_is_decoded_only_if_a_member_sends_it(sender, is_decoded):
+    malformed = LedgerEntries((CHARTER.encoded, bytes(UNLISTED_ENTRY_BYTES_MAX + 1)))
+    assert [type(each) for each in answers(Fleet(), 1, sender, malformed)] == [LinkBroken] * is_decoded
+
+
+def test_a_new_key_is_offered_only_on_links_that_are_admitted():
+    fleet = Fleet()
+    links = fleet.meet(1, 0), fleet.connect(2, 0)
+    fleet.deliver(links[1], 0)
+    fleet.act(0, lambda signer: signer.rotate())
+    sent = fleet.wires[links[0]].waiting[1], fleet.wires[links[1]].waiting[2]
+    assert [LedgerKeys in map(type, each) for each in sent] == [True, False]
+
+
+def test_a_leaf_without_a_certificate_gets_no_excerpt():
+    fleet = Fleet()
+    fleet.nodes[5].become_leaf()
+    fleet.kinds.clear()
+    fleet.meet(5, 0)
+    fleet.want(5, peer(1))
+    assert fleet.kinds[LedgerNeed] and not fleet.kinds[LedgerEntries]
+
+
+def test_a_leaf_does_not_rely_on_a_removed_hub_for_who_is_no_member():
+    fleet, _link = behind_a_removed_hub()
+    fleet.want(3, peer(7))
+    assert fleet.nodes[3].leaf.knows(peer(7))
+    honest = fleet.meet(0, 3)
+    fleet.calm()
+    fleet.cut(honest)
+    assert not fleet.nodes[3].leaf.knows(peer(7))
+
+
+@pytest.mark.parametrize(("role", "outcome"), [(Role.ADMIN, "added"), (Role.MEMBER, "unentitled")])
+def test_an_open_ledger_begins_only_with_the_certificate_of_an_admin(role, outcome):
+    world = World(1, is_governed=False)
+    certificate = MemberCertificate(peer(1), 1, structs.replace(ADMIN_GRANT, role=role), 0, NEVER_MS)
+    assert world.nodes[0].ledger.add(world.entry(certificate, identity(1)), WALL_MS) == outcome
+
+
+def test_an_admin_cannot_lower_its_own_role():
+    with pytest.raises(GovernanceError, match="lower its own role"):
+        Fleet().act(0, lambda signer: signer.admit(peer(0), MemberTerms(role=Role.MEMBER), authority=AUTHORITY))

@@ -151,3 +151,15 @@ def test_two_members_that_are_alone_wait_after_an_absence_and_not_after_an_inter
     isolate(world, BOB)
     world.wait(INTERRUPTION_S)
     assert not is_let_in(world, CAT)
+
+
+def test_a_link_to_a_stranger_does_not_spare_a_node_the_wait_for_witnesses() -> None:
+    world = realm()
+    stranger = world.connect(NEW, BOB)
+    world.calm()
+    for link, wire in list(world.wires.items()):
+        if BOB in wire.ends and link != stranger:
+            world.cut(link)
+    world.calm()
+    isolate(world, EVE)
+    assert not is_let_in(world, EVE) and world.nodes[BOB].waiting_for_witnesses() == [peer(EVE)]
