@@ -171,6 +171,12 @@ def previous_seqnos(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
     return (numbers[0], by_pattern.get(zlib.crc32(pattern.encode()), 0)) if numbers else (0, 0)
 
 
+def follows_other_chain(headers: MessageHeaders) -> bool:
+    """Whether a message of a program names one of an MQTT client as its predecessor, or the reverse."""
+    indexes = headers.own.get(_INDEXES)
+    return isinstance(indexes, bytes) and any(first_byte & 0x80 for first_byte in indexes[::4])
+
+
 def origin_in(encoded: bytes) -> tuple[int | None, object]:
     """Return `published_us_of` some headers and their MQTT_CLIENT, without building them. Raises ProtocolError."""
     found = _SHAPE.fullmatch(encoded) if len(encoded) <= _BYTES_MAX else None

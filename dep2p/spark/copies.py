@@ -16,14 +16,14 @@ from typing import Final
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from dep2p.errors import Dep2pError, QueueMessageNotFoundError
+from dep2p.errors import ConfigError, Dep2pError, QueueMessageNotFoundError
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.columns import IDENTITY, numbers_in
 from dep2p.protocols.queues.operations.offsets import FindOffsets, MessageColumns, OffsetRange, ReadColumns, ReadMark
 from dep2p.protocols.queues.range_set import Ranges
-from dep2p.spark.author_chains import UNCHECKED, ChainVerdict, check_chains, previous_in
+from dep2p.spark.author_chains import UNCHECKED, ChainVerdict, ReadSpan, check_chains, note_run, previous_in
 from dep2p.spark.batches import pages
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.planning import ALL, LogSlice, report_loss
@@ -50,6 +50,9 @@ _DOUBTED: Final = (
     "`dep2p queue info` shows that it has caught up"
 )
 
+_Message = tuple[Step, float, bytes]
+"""A message, the Unix time at which a copy first stored it, and its signed headers if those were read."""
+
 
 class CaptureProgress(Struct, frozen=True):
     """What a stream has read of the captured ``topics``, in any copy.
@@ -65,6 +68,16 @@ class CaptureProgress(Struct, frozen=True):
     left: list[tuple[int, int]] = []
     was_only_copy: bool = False
     """Whether the copy that it read last knew of no other."""
+    spans: bytes = b""
+    """The packed result of `opened_spans`; empty in the checkpoints of release 0.7.0."""
+
+    def opened_spans(self) -> dict[bytes, ReadSpan]:
+        """Return what the stream has read of each author's reliable publishes."""
+        return msgpack.decode(zlib.decompress(self.spans), type=dict[bytes, ReadSpan]) if self.spans else {}
+
+    def with_spans(self, spans: dict[bytes, ReadSpan]) -> "CaptureProgress":
+        """Return the progress with other spans."""
+        return replace(self, spans=zlib.compress(msgpack.encode(spans), 1) if spans else b"")
 
     def opened(self) -> Position:
         """Return the position. Its ``log`` counts the moves, so a copy to which the stream returns is new again."""
@@ -90,6 +103,8 @@ class _Passage:
 
     def __init__(self, progress: CaptureProgress, log: int) -> None:
         self.position: Position = progress.opened()
+        self.spans: dict[bytes, ReadSpan] = progress.opened_spans()
+        self._topics = progress.topics
         self.repeats: Ranges = Ranges()
         self.count: int = 0
         """The messages that are no repeats."""
@@ -102,27 +117,31 @@ class _Passage:
             return step.seq <= self._read_until
         return self.position.log > 1 and _has_had(self.position, step, at_s)
 
-    def take(self, steps: Iterable[tuple[Step, float]]) -> None:
+    def take(self, steps: Iterable[_Message]) -> None:
         """Most messages continue the seqnos of the one before. Taking such a run at once is several times as fast."""
-        head, following = None, 0
-        for step, at_s in steps:
+        head, run = None, list[bytes]()
+        for step, at_s, signed_headers in steps:
             if at_s > self.latest_s:
                 self.latest_s = at_s
             if head is not None:
-                if step.seqno == head.seqno + following + 1 and step.author == head.author and following < _RUN_MAX:
-                    following += 1
+                if step.seqno == head.seqno + len(run) and step.author == head.author and len(run) <= _RUN_MAX:
+                    run.append(signed_headers)
                     continue
-                self._extend(head, following)
-            is_new = self._take_one(step, at_s)
-            head = step if is_new and step.author and self.position.may_extend(step) else None
-            following = 0
+                self._finish_run(head, run)
+            head, run = None, [signed_headers]
+            if self._take_one(step, at_s) and step.author:
+                if self.position.may_extend(step):
+                    head = step
+                else:
+                    self._finish_run(step, run)
         if head is not None:
-            self._extend(head, following)
+            self._finish_run(head, run)
 
-    def _extend(self, head: Step, count: int) -> None:
-        if count:
-            self.position.extend(head, count)
-            self.count += count
+    def _finish_run(self, head: Step, signed_headers: list[bytes]) -> None:
+        if following := len(signed_headers) - 1:
+            self.position.extend(head, following)
+            self.count += following
+        note_run(self.spans, self.position, head, signed_headers, self._topics)
 
     def _take_one(self, step: Step, at_s: float) -> bool:
         position = self.position
@@ -162,12 +181,13 @@ class CaptureCopy:
                 raise
             return None
         progress, whole = CaptureProgress(self.topics, _packed(Position(log=1))), self._range(ALL)
-        passage, steps = _Passage(progress, mark.log), self._steps(1, 0, mark)
+        passage, steps = _Passage(progress, mark.log), self._steps(1, 0, mark, with_headers=True)
         position = passage.position
         if whole.loss:  # another copy may still have what this one has removed
-            position.since_s = next((at_s for _, at_s in self._steps(1, 0, whole.until)), time.time())
+            position.since_s = next((at_s for _, at_s, _ in self._steps(1, 0, whole.until)), time.time())
             steps = (
-                (step if step.author in position.marks else replace(step, previous=1), at_s) for step, at_s in steps
+                (step if step.author in position.marks else replace(step, previous=1), at_s, signed_headers)
+                for step, at_s, signed_headers in steps
             )
         passage.take(steps)
         return self._after(progress, passage, mark)
@@ -180,7 +200,7 @@ class CaptureCopy:
         """Refuse a mark of another log that comes without a progress: reading a copy anew would repeat its rows."""
         if not self.topics or self.log == mark.log:
             return
-        if self._options.fail_on_data_loss or self.others or any(step.is_repaired for step, _ in self._all_steps(0)):
+        if self._options.fail_on_data_loss or self.others or any(step.is_repaired for step, _, _ in self._all_steps(0)):
             raise QueueMessageNotFoundError(f"cannot resume in the queue {self._options.queue!r}: {_NOT_PORTABLE}")
 
     def enter(self, mark: ReadMark, progress: CaptureProgress) -> tuple[ReadMark, CaptureProgress]:
@@ -189,10 +209,14 @@ class CaptureCopy:
         That is behind the repeats at its start, so that it is no loss when retention removes those.
         """
         progress = replace(progress.moved(), left=[*progress.left, (mark.log, mark.offset)][-_LEFT_MAX:])
-        self._require_joined(progress)
+        if not self._require_joined(progress):  # an accepted loss must not stop the next move again
+            spans = progress.opened_spans()
+            progress = progress.with_spans(
+                {author: ReadSpan(span.high, span.high, 0) for author, span in spans.items()}
+            )
         start = self._connection.ask(FindOffsets(queue=self._options.queue)).until
         passage = _Passage(progress, start.log)
-        passage.take(takewhile(lambda each: passage.is_repeat(*each), self._all_steps(passage.position.log)))
+        passage.take(takewhile(lambda each: passage.is_repeat(*each[:2]), self._all_steps(passage.position.log)))
         if passage.repeats:
             found = self._range(0, passage.repeats.last)
             if found.loss:
@@ -200,38 +224,35 @@ class CaptureCopy:
             start = found.until
         return start, replace(progress, position=_packed(passage.position))
 
-    def _require_joined(self, progress: CaptureProgress) -> None:
-        """A new copy is given time to fetch the history, or else to get the authors' next messages."""
+    def _require_joined(self, progress: CaptureProgress) -> bool:
+        """Return whether the stream goes on without a loss.
+
+        A new copy is given time to fetch the history, or else to get the authors' next messages.
+        """
         copy, position, options = self, progress.opened(), self._options
         deadline_s = time.monotonic() + options.retry_timeout_ms / 1_000
         history_until_s = progress.aligned_s + _OVERLAP_S if progress.was_only_copy else math.inf
         while not copy._joins(position, history_until_s):
             is_late = time.monotonic() >= deadline_s
             if copy.is_caught_up or is_late:
-                verdict = copy._chains(position)
+                verdict = copy._chains(position, progress.opened_spans())
                 if verdict and verdict.continues:
                     _logger.warning(UNCHECKED)
-                    return
+                    return True
                 if is_late or not (verdict and verdict.may_improve and options.fail_on_data_loss):
                     report_loss(options, 0, verdict.cause() if verdict else _UNJOINED)
-                    return
+                    return False
             time.sleep(_FETCH_POLL_S)
             copy = CaptureCopy(self._connection)
+        return True
 
-    def _chains(self, position: Position) -> ChainVerdict | None:
+    def _chains(self, position: Position, spans: dict[bytes, ReadSpan]) -> ChainVerdict | None:
         """Check the authors' chains. Return None if the stream knows no author, or this copy has removed messages."""
         whole = self._range(ALL)
         if whole.loss or not position.marks:
             return None
-        request = ReadColumns(queue=self._options.queue, until=whole.until, identify=True, signed_headers=True)
-        messages = (
-            (step, previous_in(page.signed_headers[start:end], self.topics))
-            for page in pages(self._connection, request)
-            for (step, _), (start, end) in zip(
-                _steps_in(page, position.log), pairwise(numbers_in(page.signed_header_bounds)), strict=True
-            )
-        )
-        return check_chains(position, messages)
+        messages = self._steps(position.log, 0, whole.until, with_headers=True)
+        return check_chains(position, spans, ((step, previous_in(signed, self.topics)) for step, _, signed in messages))
 
     def _joins(self, position: Position, history_until_s: float) -> bool:
         """Whether this copy reaches back to what the stream has read. A new one may store live messages first.
@@ -241,7 +262,7 @@ class CaptureCopy:
         is_whole, oldest_s = not self._range(0).loss, math.inf
         if is_whole and not position.marks and self.others:
             return True
-        for step, at_s in self._all_steps(position.log):
+        for step, at_s, _ in self._all_steps(position.log):
             is_retry = is_whole and not step.is_repaired and at_s > history_until_s
             if step.author and not is_retry and (is_whole or at_s < oldest_s):
                 oldest_s = at_s
@@ -253,7 +274,7 @@ class CaptureCopy:
         """Return the progress after a range, the offsets in it that are repeats, and the number of the others."""
         passage = _Passage(progress, until.log)
         position = passage.position
-        passage.take(self._steps(position.log, after, until))
+        passage.take(self._steps(position.log, after, until, with_headers=True))
         if position.doubted and not until.ahead:
             report_loss(self._options, 0, _DOUBTED)
             position.take(Step(position.log, until.offset, ends_doubt=True))
@@ -267,8 +288,9 @@ class CaptureCopy:
         elif not until.ahead:
             aligned_s = max(aligned_s, self._aligned_s)
         hosts = [*filter(None, [self._options.peer]), *self.others]
+        spans = {author: span for author, span in passage.spans.items() if author in passage.position.marks}
         return replace(
-            progress,
+            progress.with_spans(spans),
             position=_packed(passage.position),
             aligned_s=aligned_s,
             hosts=hosts,
@@ -278,7 +300,7 @@ class CaptureCopy:
     def replayed(self, start: CaptureProgress, end: CaptureProgress, count: int) -> list[LogSlice]:
         """Return the task that reads a batch of ``count`` messages, which was planned in another copy."""
         before, after, wanted = start.moved().opened(), end.moved().opened(), Ranges()
-        for step, at_s in self._all_steps(0):
+        for step, at_s, _ in self._all_steps(0):
             if step.author and _has_had(after, step, at_s) and not _has_had(before, step, at_s):
                 wanted.add(step.seq)
         if wanted.items != count:
@@ -297,21 +319,30 @@ class CaptureCopy:
         request = FindOffsets(queue=self._options.queue, after=after, items_max=count, offset_max=last)
         return self._connection.ask(request)
 
-    def _all_steps(self, log: int) -> Iterator[tuple[Step, float]]:
+    def _all_steps(self, log: int) -> Iterator[_Message]:
         return self._steps(log, 0, self._range(ALL).until)
 
-    def _steps(self, log: int, after: int, until: ReadMark) -> Iterator[tuple[Step, float]]:
-        """Yield each message with the time at which a copy first stored it. One that was not captured has no author."""
-        request = ReadColumns(queue=self._options.queue, after=after, until=until, identify=True)
-        for page in pages(self._connection, request):
-            yield from _steps_in(page, log)
+    def _steps(self, log: int, after: int, until: ReadMark, *, with_headers: bool = False) -> Iterator[_Message]:
+        """Yield the messages of a range. One that was not captured has no author."""
+        request = ReadColumns(
+            queue=self._options.queue, after=after, until=until, identify=True, signed_headers=with_headers
+        )
+        try:
+            for page in pages(self._connection, request):
+                yield from _steps_in(page, log)
+                after = page.after
+        except ConfigError:  # daemons before 0.6 give no signed headers
+            if not with_headers:
+                raise
+            yield from self._steps(log, after, until)
 
 
-def _steps_in(page: MessageColumns, log: int) -> Iterator[tuple[Step, float]]:
+def _steps_in(page: MessageColumns, log: int) -> Iterator[_Message]:
     first_us = [repaired_us(raw) for raw in page.attributes]
     offsets, times_us, indexes = map(numbers_in, (page.offsets, page.published_us, page.attribute_indexes))
-    for offset, at_us, index, (author, seqno) in zip(
-        offsets, times_us, indexes, IDENTITY.iter_unpack(page.bodies), strict=True
+    headers = [page.signed_headers[start:end] for start, end in pairwise(numbers_in(page.signed_header_bounds))]
+    for offset, at_us, index, (author, seqno), signed_headers in zip(
+        offsets, times_us, indexes, IDENTITY.iter_unpack(page.bodies), headers or [b""] * len(offsets), strict=True
     ):
         step = Step(log, offset, author if seqno else b"", seqno, is_repaired=bool(first_us[index]))
-        yield step, (first_us[index] or at_us) / 1e6
+        yield step, (first_us[index] or at_us) / 1e6, signed_headers

@@ -13,11 +13,12 @@ from bench.upgrade.releases import plain_environment
 from dep2p.errors import QueueMessageNotFoundError
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.spark import copies
-from dep2p.spark.author_chains import check_chains
+from dep2p.spark.author_chains import check_chains, previous_in
 from dep2p.spark.landing import job
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import INITIAL_OFFSET
 from tests.compatibility.data_directories.daemons import until
+from tests.pubsub.capture import test_chains
 from tests.spark.queue_hub import Hub, hub, rows_of
 from tests.spark.test_connector import numbers, step
 from tests.spark.test_landing import needs_limits
@@ -62,7 +63,7 @@ def test_runs_of_seqnos_give_the_position_that_single_steps_give():
     runs.sort(key=lambda run: run[1].start + rng.randrange(12))
     steps = [Step(1, 1, author, seqno) for author, seqnos in runs for seqno in seqnos]
     passage = copies._Passage(copies.CaptureProgress("a", copies._packed(single)), 1)
-    passage.take((each, 0.0) for each in steps)
+    passage.take((each, 0.0, b"") for each in steps)
     for each in steps:
         single.take(each)
     assert (passage.position, passage.count) == (single, len(steps))
@@ -170,7 +171,8 @@ def test_a_job_outlives_its_only_hub_if_each_chain_continues(hub, other, unread,
         publish_reliably(quiet, old, name, [3])
         old.until_kept(name, 3)
         start, _ = first_run(old, name)
-        del start["capture"]["was_only_copy"]  # as 0.7.0 stores it
+        assert start["capture"]["spans"]
+        del start["capture"]["was_only_copy"], start["capture"]["spans"]  # as 0.7.0 stores it
         publish_reliably(quiet, old, name, unread)
         old.until_kept(name, 3 + len(unread))
         old.queues.delete(name)  # or the authors would keep their next messages for it
@@ -216,8 +218,49 @@ def test_each_link_of_a_chain_must_be_read_or_stored(messages, broken, unproven)
     for seqno in (10, 20):
         position.take(Step(1, seqno, b"a", seqno))
     position.log = 2
-    verdict = check_chains(position, [(Step(2, 1, author, seqno), previous) for author, seqno, previous in messages])
+    verdict = check_chains(
+        position, {}, [(Step(2, 1, author, seqno), previous) for author, seqno, previous in messages]
+    )
     assert (verdict.broken, verdict.unproven) == (broken, unproven)
+
+
+def verdict_after(sent, read, stored, *, has_spans=True):
+    """``sent`` has a letter for each seqno from 1 on: Program, MQTT client, Unreliable, or - for another topic."""
+    notes, pattern, base = {}, test_chains.PATTERN, 1 << 60
+    signed = {
+        seqno: test_chains.publish(notes, base + seqno, "a.one", kind == "M").headers.encoded if kind in "PM" else b""
+        for seqno, kind in enumerate(sent, 1)
+    }
+    progress = copies.CaptureProgress(pattern, copies._packed(Position(log=1)))
+    passage = copies._Passage(progress, 1)
+    passage.take((Step(1, 1, b"a", base + seqno), 0.0, signed[seqno]) for seqno in read)
+    passage.position.log = 2
+    spans = progress.with_spans(passage.spans if has_spans else {}).opened_spans()
+    messages = [(Step(2, 1, b"a", base + seqno), previous_in(signed[seqno], pattern)) for seqno in stored]
+    return check_chains(passage.position, spans, messages)
+
+
+@pytest.mark.parametrize(
+    ("sent", "read", "stored", "is_lost"),
+    [
+        pytest.param("PPMM", [1, 3], [4], True, id="overtaken"),
+        pytest.param("MPP", [2], [3], True, id="the first is overtaken"),
+        pytest.param("PUPUMUM", [1, 2, 4, 5, 6], [7], True, id="among plain ones"),
+        pytest.param("PPMPMM", [1, 3, 5], [4, 6], True, id="one of two arrives"),
+        pytest.param("PPMPMM", [1, 3, 5, 2], [6, 4], False, id="both arrive"),
+        pytest.param("P-PUM-P", [1, 4, 5, 3], [7], False, id="other topics"),
+        pytest.param("PPPP", [1, 3], [4], False, id="expired long ago"),
+        pytest.param("PM" * 100, [*range(2, 200, 2), *range(1, 200, 2)], [200], False, id="a long backlog"),
+    ],
+)
+def test_a_message_that_the_authors_other_chain_overtook_must_arrive(sent, read, stored, is_lost):
+    verdict = verdict_after(sent, read, stored)
+    assert (verdict.continues, verdict.broken) == (not is_lost, is_lost)
+
+
+def test_a_released_position_cannot_tell_whether_a_message_was_overtaken():
+    verdict = verdict_after("PPMM", [1, 3], [4], has_spans=False)
+    assert not verdict.continues and verdict.cause().startswith("cannot tell")
 
 
 def landed(lake):
