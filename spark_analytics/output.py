@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -22,6 +22,7 @@ from dep2p.base.system.files import open_descriptor, replace_file
 from dep2p.base.system.locks import lock_file
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.metrics.analysis import Analysis
+from dep2p.spark_analytics.metrics.due_table import DueTable, as_stored
 from dep2p.spark_analytics.metrics.figures import Figures
 from dep2p.spark_analytics.report.page import page
 from dep2p.spark_analytics.report.prometheus import exposition
@@ -120,22 +121,20 @@ def write_out(out: Path, report: TraceReport, *, csv: bool = False, refresh_s: f
     staged = out / _STAGED
     tables = staged / "tables"
     tables.mkdir(parents=True, exist_ok=True)
-    for name, table in report.tables.items():
-        path = tables / f"{name}.parquet"
-        columns = {column: pa.array(values) for column, values in table.items()}
-        with path.open("wb") as file:
-            pq.write_table(pa.table(columns), file, compression="zstd")
+    for name, table in as_stored(report.tables):
+        _write_parquet(tables / f"{name}.parquet", table)
         if csv:
-            table.apply(_for_spreadsheets).to_csv(path.with_suffix(".csv"), index=False)
-    summary = json.dumps(report.figures, indent=1, default=_plain)
-    texts = {
-        SUMMARY: summary,
-        FINDINGS: json.dumps([item.as_object() for item in report.findings], indent=1, default=_plain),
+            _write_csv(tables / f"{name}.csv", table)
+    encoder = json.JSONEncoder(indent=1, default=_plain)
+    texts: dict[str, Iterable[str]] = {  # in pieces, because the figures of many topics are large
+        SUMMARY: encoder.iterencode(report.figures),
+        FINDINGS: encoder.iterencode([item.as_object() for item in report.findings]),
         METRICS: exposition(report.figures),
-        REPORT: report.html(refresh_s=refresh_s),
+        REPORT: [report.html(refresh_s=refresh_s)],
     }
-    for name, text in texts.items():
-        (staged / name).write_text(text, encoding="utf-8")
+    for name, pieces in texts.items():
+        with (staged / name).open("w", encoding="utf-8") as file:
+            file.writelines(pieces)
     (out / "tables").mkdir(exist_ok=True)
     for path in [*tables.iterdir(), *(staged / name for name in texts)]:
         target = out / path.relative_to(staged)
@@ -143,6 +142,24 @@ def write_out(out: Path, report: TraceReport, *, csv: bool = False, refresh_s: f
         if not csv and path.suffix == ".parquet":
             target.with_suffix(".csv").unlink(missing_ok=True)  # it would still hold the figures of an earlier report
     shutil.rmtree(staged)
+
+
+def _write_parquet(path: Path, table: pd.DataFrame | DueTable) -> None:
+    if isinstance(table, DueTable):
+        batches = table.arrow_batches()
+    else:
+        batches = iter([pa.table({column: pa.array(values) for column, values in table.items()})])
+    first = next(batches)
+    with path.open("wb") as file, pq.ParquetWriter(file, first.schema, compression="zstd") as writer:
+        writer.write_table(first)
+        for batch in batches:
+            writer.write_table(batch)
+
+
+def _write_csv(path: Path, table: pd.DataFrame | DueTable) -> None:
+    with path.open("w", encoding="utf-8", newline="") as file:
+        for number, rows in enumerate(table.frames() if isinstance(table, DueTable) else [table]):
+            rows.apply(_for_spreadsheets).to_csv(file, index=False, header=number == 0)
 
 
 def upload(out: Path, target: Place) -> None:

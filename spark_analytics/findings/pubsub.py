@@ -36,7 +36,6 @@ def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
         *_scores(found),
         *_many_topics(figures),
         *_holes(figures),
-        *_due_by_pattern(found),
     ]
 
 
@@ -50,14 +49,6 @@ def _holes(figures: Figures) -> list[Finding]:
         f"acknowledged, and {unknown:,} are unknown. With the setting trace.enabled, a node traces from its start"
     )
     return [Finding("note", "trace-hole", text, evidence={"inferred": inferred, "unknown": unknown})]
-
-
-def _due_by_pattern(found: Analysis) -> list[Finding]:
-    text = (
-        "the table due lists patterns without their many topics, which changes no figure: to get the spans of a topic, "
-        "join the tables routes and reader_spans"
-    )
-    return [] if found.is_due_by_topic else [Finding("note", "due-by-pattern", text)]
 
 
 def _many_topics(figures: Figures) -> list[Finding]:

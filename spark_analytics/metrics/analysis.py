@@ -25,6 +25,7 @@ from dep2p.spark_analytics.kernels.stages import SilverPass
 from dep2p.spark_analytics.kernels.survey import survey
 from dep2p.spark_analytics.metrics import heartbeats, holes, mesh, outages, readers, restated, runs
 from dep2p.spark_analytics.metrics.clock_fit import ClockFit, fit_clocks
+from dep2p.spark_analytics.metrics.due_table import DueTable, ReportTables
 from dep2p.spark_analytics.metrics.loss_periods import loss_periods
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
@@ -32,7 +33,6 @@ from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, ma
 from dep2p.spark_analytics.metrics.topics import (
     TopicCatalogue,
     catalogue,
-    due_by_topic,
     due_spans,
     groups_of,
     realm_labels,
@@ -147,8 +147,6 @@ class Analysis:
     answers: Sequence[QueryAnswer] = ()
     """The results of the user's queries."""
     outage_spans: OutageSpans = NO_OUTAGES
-    is_due_by_topic: bool = True
-    """Whether the table ``due`` repeats the spans of each pattern for its topics."""
 
     def label(self, node: object) -> str:
         """Return a node's member name, or else its id, shortened."""
@@ -255,7 +253,6 @@ def analyse(
     say("finding runs and clocks")
     found, first, tables, names, topics, clocks, excluded = known = surveyed(engine, silver, options, earlier)
     scope = _scope(first | tables, topics, clocks, excluded, options, found, names)
-    tables["due"], found.is_due_by_topic = due_by_topic(tables["reader_spans"], topics.routes)
     if scope.group_of:
         routes = tables["routes"]
         keys = [scope.group_of.get(topic, topic) for topic in routes["topic_id"].tolist()]
@@ -268,7 +265,9 @@ def analyse(
     _finish(tables)
     tree = tree_of(_rows_of_tree(tables.pop("drawn")), names)
     ids, texts = pd.Index(list(names), dtype=np.int64), np.array([*names.values(), np.nan], dtype=object)
-    found.tables = {name: _with_names(table, ids, texts) for name, table in tables.items()} | {"tree": tree}
+    named = {name: _with_names(table, ids, texts) for name, table in tables.items()}
+    due = DueTable(_with_names(topics.routes.sort_values("topic_id"), ids, texts), named["reader_spans"])
+    found.tables = ReportTables(named, due=due, tree=tree)
     for row in sorted(found.tables["clocks"].itertuples(), key=lambda row: abs(row.ahead_us)):
         found.offsets[row.node] = row.ahead_us
     found.seconds = {"survey": round(between - began, 3), "metrics": round(time.perf_counter() - between, 3)}

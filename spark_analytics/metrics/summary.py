@@ -1,7 +1,6 @@
 """From tables to the figures of a run, topic by topic and in total: what JSON output and `compare` work on."""
 
 import math
-from collections import defaultdict
 
 import numpy as np
 import pandas as pd
@@ -53,11 +52,20 @@ def has_rpcs(found: Analysis) -> bool:
     return bool((found.tables["rpcs"]["k"] != KIND_CODES["drop_rpc"]).any())
 
 
-def _by_topic(table: pd.DataFrame) -> dict[str, _Columns]:
-    """Return the rows of each topic as arrays. With a DataFrame for each, a fleet's topics would take many seconds."""
-    columns = {name: values.to_numpy() for name, values in table.items()}
-    found = {topic: _rows(columns, at) for topic, at in table.groupby("topic").indices.items()}
-    return defaultdict(lambda: _rows(columns, slice(0)), found)
+class _ByTopic:
+    """Gives the rows of one topic at a time, as arrays. A DataFrame for each of a fleet's topics would take seconds."""
+
+    def __init__(self, table: pd.DataFrame) -> None:
+        self._columns = {name: values.to_numpy() for name, values in table.items()}
+        numbers, self.topics = pd.factorize(table["topic"])
+        self._order = np.argsort(numbers, kind="stable")
+        self._starts = np.searchsorted(numbers[self._order], np.arange(len(self.topics) + 1))
+
+    def __getitem__(self, topic: str) -> _Columns:
+        if topic not in self.topics:
+            return _rows(self._columns, slice(0))
+        number = self.topics.get_loc(topic)
+        return _rows(self._columns, self._order[self._starts[number] : self._starts[number + 1]])
 
 
 def _rows(columns: _Columns, at: np.ndarray | slice) -> _Columns:
@@ -72,7 +80,7 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
     recovered = dict(tables["recovered"].itertuples(index=False, name=None))
     realms = dict(tables["topic_realms"].itertuples(index=False, name=None))
     spread_of, coverage_of, validation_of, latency_of, hops_of = (
-        _by_topic(tables[name]) for name in ("topic_sums", "coverage", "validation", "latency", "hops")
+        _ByTopic(tables[name]) for name in ("topic_sums", "coverage", "validation", "latency", "hops")
     )
     knows_rpcs = has_rpcs(found)
     figures: list[TopicFigures] = []
@@ -180,9 +188,11 @@ def mesh_figures(found: Analysis) -> list[MeshFigures]:
     """The mesh of each topic: degree, one-way links, churn, islands, how long links last."""
     tables = found.tables
     minutes = max(1e-9, (found.last_t - found.first_t) / 60e6)
-    others = [_by_topic(tables[name]) for name in ("symmetry", "churn", "islands", "mesh_sessions", "mesh_snapshots")]
+    others = [_ByTopic(tables[name]) for name in ("symmetry", "churn", "islands", "mesh_sessions", "mesh_snapshots")]
     figures: list[MeshFigures] = []
-    for topic, degree in sorted(_by_topic(tables["degree"]).items()):
+    degree_of = _ByTopic(tables["degree"])
+    for topic in sorted(degree_of.topics):
+        degree = degree_of[topic]
         sides, churn, parts, sessions, snapshots = (each[topic] for each in others)
         agrees = snapshots["agrees"]
         lengths = (sessions["end"] - sessions["begin"]) / 1e6

@@ -22,8 +22,6 @@ SETUP_US: Final = 5_000_000
 """The time that a new subscription may take to find its peers and to build its mesh."""
 GRAFT_US: Final = 250_000
 """The time that a GRAFT may take to reach its peer."""
-DUE_ROWS_MAX: Final = 100_000
-"""The rows that the table ``due`` may spend on repeating the spans of patterns for each matching topic."""
 _PUBLIC: Final[int] = keys_of(pa.array([PUBLIC_REALM]))[0].as_py()
 
 
@@ -122,20 +120,12 @@ def due_spans(
     """
     _, first_t, last_t = traced = columns_of(observed, "node_id first_t last_t")
     span, at = overlapping(columns_of(subscribed, "node_id begin end"), traced)
-    rows = subscribed.iloc[span]
+    order = np.lexsort((at, span))
+    rows, at = subscribed.iloc[span[order]], at[order]
     rows = rows.assign(begin=np.maximum(rows["begin"], first_t[at]), end=np.minimum(rows["end"], last_t[at]))
     rows = pd.concat([rows.assign(in_hole=False), absent.assign(in_hole=False), in_holes.assign(in_hole=True)])
     rows = rows.loc[rows["begin"] <= rows["end"], ["topic_id", "node_id", "begin", "ready", "end", "group", "in_hole"]]
     return rows.rename(columns={"topic_id": "route_id"})
-
-
-def due_by_topic(spans: pd.DataFrame, routes: pd.DataFrame) -> tuple[pd.DataFrame, bool]:
-    """Return the table ``due`` for users' programs, and whether it has a row for each topic that a pattern matches."""
-    spans = spans[~spans["in_hole"]].drop(columns="in_hole")
-    is_own = routes["topic_id"] == routes["route_id"]
-    is_whole = bool(spans["route_id"].map(routes.loc[~is_own, "route_id"].value_counts()).sum() <= DUE_ROWS_MAX)
-    rows = (routes if is_whole else routes[is_own]).merge(spans)
-    return rows.sort_values("topic_id", kind="stable"), is_whole
 
 
 def with_ready(subscribed: pd.DataFrame, changes: pd.DataFrame) -> pd.DataFrame:

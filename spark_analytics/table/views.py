@@ -80,7 +80,7 @@ def deliveries(table: TraceTable) -> DataFrame:
     unknown = expected & F.col("is_hidden") & ~(arrived | waiting | F.col("is_served"))
     each = each.withColumns({"waiting": waiting, "unknown": unknown})
     is_open = F.col("waiting") | F.col("unknown")
-    each, due = each.withColumn("due", (expected & ~is_open) | given_up), F.col("due")
+    each, due = each.withColumn("due", (expected & ~F.col("unknown")) | given_up), F.col("due")
 
     forwarded = is_forwarded(is_published, due, F.col("node_id").isin(0, *table.catalog.recording))
     each = each.where(due | is_traced | is_open).withColumn("publisher_id", F.when(is_published, origin.node_id))

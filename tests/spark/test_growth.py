@@ -5,7 +5,7 @@ import tracemalloc
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pandas as pd
@@ -20,8 +20,10 @@ from dep2p.spark_analytics.job import ReportOptions, report_of
 from dep2p.spark_analytics.kernels import scope
 from dep2p.spark_analytics.kernels.intervals import overlapping
 from dep2p.spark_analytics.kernels.stages import SilverSplit
+from dep2p.spark_analytics.metrics import due_table
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, RunningSurvey, analyse
 from dep2p.spark_analytics.metrics.selection import TraceSelection
+from dep2p.spark_analytics.metrics.summary import summary
 from dep2p.spark_analytics.table.catalog import catalog_of
 from dep2p.traces import schema
 from tests.spark.app_trace import START_US, write_node
@@ -67,7 +69,7 @@ def _with_peak_bytes(place: Path) -> tuple[Any, int]:
 def test_memory_does_not_follow_topics_times_subscriptions(tmp_path: Path) -> None:
     write_trace(tmp_path / "traces", 2_000, 2_000, 500)
     found, peak_bytes = _with_peak_bytes(tmp_path)
-    assert peak_bytes < 20e6 and found.tables["topic_sums"]["reached"].sum() == 2_000 and not found.is_due_by_topic
+    assert peak_bytes < 20e6 and found.tables["topic_sums"]["reached"].sum() == 2_000
     assert len(catalog_of(LocalEngine(), [str(tmp_path / "silver")], AnalysisOptions()).due) <= 3_000
 
 
@@ -81,9 +83,31 @@ def test_memory_does_not_follow_meshes_times_reconnections(tmp_path: Path) -> No
     assert peak_bytes < 20e6 and found.tables["mesh_sessions"].eval("end - begin").tolist() == [5] * 700
 
 
-def test_the_table_due_of_a_small_trace_has_each_topic_of_a_pattern(tmp_path: Path) -> None:
-    write_trace(tmp_path, 2, 2, 1)
-    assert set(analyze(tmp_path).tables["due"]["topic"]) == {PATTERN, "sensors.device0", "sensors.device1"}
+@pytest.mark.parametrize(("topics", "csv"), [(600, False), (30, True)])
+def test_the_table_due_has_each_span_for_each_topic(tmp_path, monkeypatch, topics, csv):
+    monkeypatch.setattr(due_table, "BATCH_ROWS", 2_000)
+    write_trace(tmp_path / "traces", topics, topics, 200)
+    LocalEngine().compact([str(tmp_path / "traces")], str(tmp_path / "silver"))
+    report = report_of(LocalEngine(), str(tmp_path / "silver"), ReportOptions(AnalysisOptions(groups=[PATTERN])), [])
+    with patch.object(due_table.DueTable, "whole", side_effect=AssertionError("the product is in memory")):
+        report.write(tmp_path / "out", csv=csv)
+    due = dict(report.tables)["due"]
+    assert due.groupby("topic")["begin"].nunique().tolist() == [len(report.tables["reader_spans"])] * (topics + 1)
+    pd.testing.assert_frame_equal(pd.read_parquet(tmp_path / "out/tables/due.parquet"), due)
+    if csv:
+        pd.testing.assert_frame_equal(pd.read_csv(tmp_path / "out/tables/due.csv"), due)
+
+
+def test_the_figures_of_a_topic_take_a_few_kilobytes_to_compute_and_write(tmp_path):
+    write_trace(tmp_path / "traces", 600, 600, 1)
+    report = analyze(tmp_path / "traces")
+    for work in (lambda: summary(report.analysis), lambda: report.write(tmp_path / "out")):
+        tracemalloc.start()
+        try:
+            work()
+            assert tracemalloc.get_traced_memory()[1] < 600 * 5_000
+        finally:
+            tracemalloc.stop()
 
 
 def test_a_join_of_intervals_finds_each_overlap_once() -> None:

@@ -115,7 +115,7 @@ def _through_a_mesh(place):
 
 
 def _figures_of(rows):
-    due = rows[rows["due"]]
+    due = rows.query("due and not waiting")
     reached = due["delivered"] & ~due["dropped"]
     latencies_us = np.rint(rows["latency_ms"].dropna().to_numpy(dtype=float) * 1_000).astype(np.int64)
     latency = histogram({"us": bucket_of(latencies_us), "n": np.ones_like(latencies_us)}, "us", "n")
@@ -153,9 +153,10 @@ def test_sql_gives_each_figure_of_the_report(spark, resumed, tmp_path, shown):
     links = report.tables["links"].set_index(["sender", "receiver"])["firsts"].to_dict()
     assert rows.groupby(["from_peer", "node"]).size().to_dict() == links
     by_node = report.tables["node_coverage"].groupby("node")[["eligible", "reached"]].sum()
-    assert (
-        rows[rows["due"]].groupby("node")[["due", "delivered"]].sum().to_numpy().tolist() == by_node.to_numpy().tolist()
-    )
+    counted = rows.query("due and not waiting").groupby("node")[["due", "delivered"]].sum()
+    assert counted.to_numpy().tolist() == by_node.to_numpy().tolist()
+    if shown == "waiting":  # queries written for 0.7.0 find a backlog this way
+        assert rows.query("due and not delivered")["waiting"].any()
     if shown == "forwarded":
         relays = dataframes.events(spark, table).where("state = 'relayed'").select("forwarded_by", "forwarded_by_name")
         assert set(map(tuple, relays.collect())) == set(zip(rows["from_peer"], rows["from_peer_name"], strict=True))
