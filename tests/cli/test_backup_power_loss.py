@@ -61,3 +61,13 @@ def test_a_restore_into_a_new_directory_syncs_its_mark_before_the_first_file(cli
     with watching(new) as disk:
         assert cli("restore", str(archive), "--data-dir", str(new)).code == 0
     assert RESTORING not in disk.renaming_to("[!.]*").unsynced.names
+
+
+def test_a_restore_syncs_each_new_folder_on_the_way_to_a_file(cli, data, tmp_path):
+    (data / "a/b/c").mkdir(parents=True)
+    (data / "a/b/c/file").write_bytes(b"data")
+    assert cli("backup", str(tmp_path / "deep.tar"), "--data-dir", str(data)).code == 0
+    (new := tmp_path / "new").mkdir()
+    with watching(new) as disk:
+        assert cli("restore", str(tmp_path / "deep.tar"), "--data-dir", str(new)).code == 0
+    assert not disk.renaming_to("a/b/c/file").unsynced.matching("a*")

@@ -216,3 +216,15 @@ async def test_a_restart_does_not_take_an_absent_capture_for_gone(fleet):
     async with fleet.running("site") as site:
         assert len(site.delivery().outbox()) == 3
         assert not site.delivery().counters().get("messages_accepted")
+
+
+@in_a_fleet
+async def test_a_removal_fails_the_messages_that_no_capture_of_the_member_wanted(fleet):
+    async with fleet.running("old") as old, old.subscribe("b"):
+        await capture(old)
+        await fleet.cut(old, fleet.hub)
+        published = [(await publish(fleet.hub, [b""], topic))[0] for topic in ("a.b", "b")]
+        await fleet.hub.governance().remove(old.peer_id)
+        await trio.sleep(10)
+        assert [each.receipts[0].state == "failed" for each in published] == [False, True]
+        assert "was removed" in published[1].receipts[0].reason

@@ -10,6 +10,7 @@ import trio
 from dep2p import Lagged, MemberTerms, RightSet
 from dep2p.errors import DeliveryFailedError, NoPeersSubscribedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.rights.certificates import certify
 
 
 async def wake_and_publish(fleet, *bodies, ttl_s=WEEK_S):
@@ -237,3 +238,16 @@ async def test_the_outbox_says_why_a_leaf_keeps_a_message_for_itself(fleet):
         (item,) = device.delivery().outbox()
         assert item.peer == device.peer_id
         assert "until a hub says who else subscribes" in item.last_error
+
+
+@in_a_fleet
+async def test_a_reader_waits_for_the_certificate_of_an_unknown_author_and_not_of_a_removed_one(fleet):
+    async with fleet.running("reader", is_leaf=True) as reader, reader.subscribe("a") as messages:
+        async with fleet.running("device", is_leaf=True) as device:
+            certify(device, "unknown", at=[reader])
+            await device.publish_reliably("a", b"", ttl_s=WEEK_S)
+        assert await read(messages, 20) == [] and fleet.hub.delivery().outbox()
+        certify(device, "removed", at=[reader])
+        await trio.sleep(20)
+        assert not fleet.hub.delivery().outbox()
+        assert b"" not in await read(messages, 1)

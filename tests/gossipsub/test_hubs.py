@@ -204,3 +204,18 @@ def test_an_unknown_role_or_extent_and_a_bad_pattern_or_subscriber_are_refused(p
     realm = Routers(1)
     with pytest.raises(ProtocolError):
         realm.codecs[realm.hubs[0]].decode(bytes.fromhex(payload))
+
+
+@pytest.mark.parametrize("is_hub", [False, True])
+@pytest.mark.parametrize("denied", [0, 1])
+def test_each_hub_that_reports_subscribers_needs_the_right_to_the_topic(is_hub, denied):
+    realm = Routers()
+    author = realm.add(*realm.hubs)
+    realm.disconnect(*realm.hubs)
+    realm.handle(author, SetHub(is_hub))
+    leaves = [realm.add(hub, is_leaf=True) for hub in realm.hubs]
+    for leaf in leaves:
+        realm.handle(leaf, Join("t"))
+    assert realm.publish(author, "t") == sorted(leaves)
+    realm.routers[author]._core.may_read = lambda peer, _topic: peer != realm.hubs[denied]
+    assert realm.publish(author, "t") == [leaves[1 - denied]]

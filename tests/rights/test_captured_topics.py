@@ -8,6 +8,7 @@ from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.protocols.rights.captured_topics import capture_denial
 from dep2p.protocols.rights.right_set import RightKind, RightSet
+from tests.queues.test_name_owners import claim_regardless
 from tests.rights.matrix.ways import HttpWay
 from tests.rights.matrix.world import CAPTURED, CAPTURING, OF_TOPIC, PLAIN, REALM, open_world
 
@@ -78,3 +79,19 @@ async def test_a_token_finds_a_channel_of_a_capture_only_with_the_right_to_its_t
         for rights, is_denied in [("queue-consume", True), (f"queue-consume,subscribe:{CAPTURED}", False)]:
             await way.become(RightSet.parse(rights))
             assert (await way.exchange("POST", f"/v1/queues/{CAPTURING}/channels/c/find", b"{}")).is_denied == is_denied
+
+
+async def test_a_token_that_sends_by_name_is_checked_at_each_host_of_the_name(autojump_clock, tmp_path):
+    async with open_world(tmp_path) as world:
+        captures = {"one": world.far, "other": world.mallory}
+        for host in captures.values():
+            claim_regardless(host)
+            for name, capturing in captures.items():
+                await host.queues.of().create(name, {"capture": f"{name}.>"} if host is capturing else {})
+        await trio.sleep(12)
+        way = HttpWay(world)
+        for rights, is_denied in [("queue-publish", True), ("queue-publish,publish:one.>,publish:other.>", False)]:
+            await way.become(RightSet.parse(rights))
+            for name in captures:
+                assert len(await world.hub.queues.hosts(name)) == 2
+                assert (await way.exchange("POST", f"/v1/queues/{name}/outbox", b"{}")).is_denied == is_denied

@@ -1,6 +1,6 @@
 """A check of rights covers each item of a batch and each open use, not only the first."""
 
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
@@ -8,9 +8,11 @@ from unittest.mock import Mock, patch
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, Dep2pError, Identity, MemberTerms, Realm, RightSet
-from dep2p.api.control.link import PublishBatchOp, TopicBodies
+from dep2p import AccessDeniedError, Dep2pError, Identity, MemberTerms, NotMemberError, Realm, RightSet
+from dep2p.api.control.link import PublishBatchOp, QueuePublishOp, TopicBodies
+from dep2p.config.loader import load_config
 from dep2p.daemon.api.app import all_routes
+from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.monitor.feeds import following
 from dep2p.daemon.tokens import TokenTable
 from dep2p.gossipsub.hubs.routing import hubs_yet_to_answer
@@ -204,3 +206,35 @@ async def test_each_member_that_offers_a_service_needs_the_right_to_serve_it(aut
                 certify(each, "serve" if each is allowed else "serve:other", at=[caller])
             assert await caller.membership().broadcast_targets("resize") == [allowed.peer_id]
             assert [each.peer for each in caller.offered_services()["resize"]] == [allowed.peer_id]
+
+
+@pytest.mark.parametrize(("held", "lacked"), [("jobs", "jobs.1.abcdefgh"), ("jobs.1.abcdefgh", "jobs")])
+async def test_a_queue_that_may_be_a_shard_needs_the_rights_to_both_names(autojump_clock, tmp_path, held, lacked):
+    config, name = load_config(flags={"node.data_dir": str(tmp_path)}), "jobs.1.abcdefgh"
+    async with open_nodes(1) as (node,), open_control(node, config) as control:
+        await node.queues.of("test").create(name, access={"administer": [node.peer_id]})
+        token, _secret = await control.tokens.create("app", RightSet.parse(f"queue-publish:{held}"))
+        publish = Mock(QueuePublishOp, queue=name, realm="test", peer=None)
+        with pytest.raises(AccessDeniedError) as denial:
+            await rule_of("POST /v1/queues/{queue}/messages").check_op(token, control, publish)
+        assert denial.value.right == f"queue-publish:{lacked}"
+
+
+async def test_a_handler_gets_no_unread_item_of_a_removed_members_stream(autojump_clock):
+    accepted = []
+
+    async def hold(stream):
+        accepted.append(stream)
+        await trio.sleep_forever()
+
+    async with open_nodes(2) as (server, client):
+        server.on_stream("feed")(hold)
+        with suppress(NotMemberError):
+            async with client.stream(server.peer_id, "feed") as stream:
+                for body in (b"read", b"unread"):
+                    await stream.send(body)
+                await trio.sleep(1)
+                assert await anext(accepted[0]) == b"read"
+                certify(client, "removed", at=[server])
+        with pytest.raises(NotMemberError, match="was removed"):
+            await anext(accepted[0])

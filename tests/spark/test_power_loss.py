@@ -3,10 +3,12 @@
 import os
 import sqlite3
 
+from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.pieces import whole_files, write_pieces
 from dep2p.spark_analytics.ledger import OffsetLedger, open_ledger
 from dep2p.spark_analytics.table import files
 from dep2p.spark_analytics.table.delta import DeltaPublisher
+from dep2p.spark_analytics.table.writer import open_table
 from tests.spark.followed import CollectedMember, one_round
 from tests.spark.test_table_changes import _old_table
 from tests.storage.power_loss import watching
@@ -90,3 +92,29 @@ def test_the_ledger_has_sqlite_sync_its_folder_too(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite3, "connect", lambda _path: database)
     with open_ledger(tmp_path / "ledger"):
         assert database.execute("pragma synchronous").fetchone() == (3,)
+
+
+def test_a_batch_with_an_unreadable_file_cannot_come_back(tmp_path):
+    missing = str(tmp_path / "missing.jsonl")
+    with open_table(tmp_path, dict, print) as table, LocalEngine().follow(table.stream) as write:
+
+        def write_to_disk(number):
+            write(number)
+            disk.note_sync(tmp_path / "checkpoint")  # the system may do so at any time
+
+        with watching(tmp_path) as disk:
+            assert list(table.add(whole_files({missing: 1}), write_to_disk, 1)) == [missing]
+    assert not (tmp_path / "checkpoint/incoming").exists() and not disk.unsynced().matching("checkpoint/incoming")
+
+
+def test_each_new_day_of_a_batch_is_synced_before_the_batch_counts_as_published(tmp_path):
+    undated = [each.rename(tmp_path / each.name) for each in CollectedMember(tmp_path / "traces").store(0, 48)]
+    pieces, out = whole_files({str(each): each.stat().st_size for each in undated}), tmp_path / "out"
+    with (
+        open_table(out, dict, print) as table,
+        LocalEngine(split_bytes=1).follow(table.stream) as write,
+        watching(out) as disk,
+    ):
+        table.add(pieces, write, len(pieces))
+        assert len(table.places) == 2
+    assert not disk.renaming_to("checkpoint/incoming/published").unsynced.matching("silver/batch=*")

@@ -9,6 +9,7 @@ from tests.daemon.mqtt.test_leaves import hub_and_leaves
 from tests.daemon.mqtt.test_shared_jobs import JOBS, SHARE, publish_natively
 from tests.daemon.mqtt.test_sites import isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
+from tests.rights.certificates import certify
 
 
 def copies_at(node):
@@ -155,3 +156,15 @@ async def test_a_job_that_has_expired_at_a_lost_site_reaches_no_other_worker(aut
         await trio.sleep(1)
         isolate(network, lost, [here, other])
         assert await (await other.subscriber("$share/g/a")).payloads(wait_s=60) == [b"new"]
+
+
+async def test_the_jobs_of_a_removed_site_are_reported_at_once_if_they_must_not_move(autojump_clock):
+    async with open_sites(2) as (here, removed):
+        await removed.subscriber(SHARE)
+        await publish_at(here, JOBS[:3], 2)
+        await trio.sleep(1)
+        assert copies_at(here.node) == 3
+        certify(removed.node, "removed", at=[here.node])
+        await trio.sleep(5)
+        assert copies_at(here.node) == 0
+        assert [each.count for each in here.node.losses.unacknowledged] == [3]

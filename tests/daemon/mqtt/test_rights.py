@@ -1,7 +1,7 @@
 """MQTT opens no second way to what rights and seals guard, and one token cannot lock the others out."""
 
 from contextlib import AsyncExitStack, asynccontextmanager
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
@@ -284,3 +284,22 @@ async def test_no_job_of_a_sealed_topic_goes_to_a_site_that_cannot_open_it(autoj
         for _ in range(12):
             await admin.node.publish_reliably("hr", b"job")
         assert [len(await each.payloads(wait_s=2)) for each in workers] == [12, 0]
+
+
+@pytest.mark.parametrize("demands", [(True, True), (True, False), (False, True)], ids=str)
+async def test_an_anonymous_will_ends_once_every_listener_needs_a_login(autojump_clock, demands):
+    async with open_sites() as (site,), site.node.subscribe("a") as messages:
+        client = await site.connect(will=("a", b"will"))
+        for key, needs_token in zip(("listen", "websocket"), demands, strict=True):
+            site.server.listeners[key] = Mock(demands=Mock(token=needs_token))
+        await client.drop()
+        assert await bodies(messages, 2) == ([] if all(demands) else [b"will"])
+
+
+async def test_no_value_waits_for_the_log_of_an_unreachable_site_that_is_shut_out(autojump_clock):
+    async with open_sites(2) as (site, lost):
+        lost.node.host.kill()
+        has_sent_all = site.server.site._links.has_sent_all
+        assert not await has_sent_all(lost.node.peer_id)
+        certify(lost.node, "removed", at=[site.node])
+        assert await has_sent_all(lost.node.peer_id)

@@ -12,7 +12,7 @@ from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_len
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream
 from dep2p.host.transports.relay import client as relay_client
-from dep2p.host.transports.relay.client import RelayClient
+from dep2p.host.transports.relay.client import RelayClient, ReserveOptions
 from dep2p.host.transports.relay.messages import HOP, RESERVATION_S
 from dep2p.host.transports.relay.server import RelayServer
 from dep2p.protocols.relay.bounds import ReservationBounds
@@ -26,14 +26,16 @@ Clock = trio.testing.MockClock
 class Client:
     """A host that reserves at relays; every peer that speaks HOP counts as identified."""
 
-    def __init__(self, network: MemoryNetwork, nursery: trio.Nursery) -> None:
+    def __init__(self, network: MemoryNetwork, nursery: trio.Nursery, options: ReserveOptions | None = None) -> None:
         self.network, self.counters = network, Counters()
         self.host = network.host()
 
         async def accept(*_: object) -> None:
             raise AssertionError("no circuit is expected")
 
-        self.client = RelayClient(self.host, self.counters, accept, self._protocols, reserves=True, timeout_s=5.0)
+        self.client = RelayClient(
+            self.host, self.counters, accept, self._protocols, reserves=True, timeout_s=5.0, options=options
+        )
         nursery.start_soon(self.client.run)
 
     def _protocols(self, peer: PeerId) -> tuple[str, ...]:
@@ -258,4 +260,21 @@ async def test_a_removed_member_is_not_used_as_a_public_relay(autojump_clock: Cl
             await client.meet(each)
         await trio.sleep(1.0)
         assert client.at() == [public.peer_id]
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_leaf_reserves_at_a_relay_that_it_has_dialled_only_once_that_is_a_member(autojump_clock: Clock) -> None:
+    network = MemoryNetwork()
+    async with trio.open_nursery() as nursery:
+        client = Client(network, nursery, ReserveOptions(public_members_only=True, is_leaf=lambda: True))
+        relays = [new_relay(network) for _ in range(2)]
+        for relay in relays:
+            await client.meet(relay)
+        await trio.sleep(1.0)
+        assert client.at() == []
+        for connection in client.host.connections(relays[1].peer_id):
+            client.host.protect(connection, "realm")
+        client.client.consider(relays[1].peer_id)
+        await trio.sleep(1.0)
+        assert client.at() == [relays[1].peer_id]
         nursery.cancel_scope.cancel()

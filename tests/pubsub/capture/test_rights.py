@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, HistoryGap, NotCapturedError
+from dep2p import AccessDeniedError, HistoryGap, NotCapturedError, QueueAccessError
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.pubsub.capture.envelope import attributes_of, envelope_in, message_of
 from tests.pubsub.capture.test_capture import all_of, fleet
@@ -96,3 +96,14 @@ async def test_a_reader_that_loses_its_right_ends_with_that_reason(autojump_cloc
         certify(nodes[1], "publish", at=nodes)
         with pytest.raises(AccessDeniedError):
             await all_of(messages, 120)
+
+
+async def test_each_capture_of_a_member_has_its_own_access_list(autojump_clock):
+    async with fleet(2) as (keeper, reader):
+        await keeper.queues.of().create("salaries", {"capture": "staff.>"}, access={"consume": "owner"})
+        await publish_to(keeper, "a")
+        await trio.sleep(5)
+        assert await read_bodies(reader, last=True) == [b"a"]
+        with pytest.raises(QueueAccessError, match="does not let"):
+            async with reader.subscribe("staff.>", last=True):
+                pass

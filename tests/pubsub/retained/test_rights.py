@@ -1,12 +1,18 @@
 """Keepers check each value that they take, and give a member only those that it may read."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, MemberTerms, RightSet
-from dep2p.protocols.capture.retained_wire import FetchValues, ValuesPage
+from dep2p import AccessDeniedError, MemberTerms, RightSet, StoreError
+from dep2p.protocols.capture.key_set import KeySet
+from dep2p.protocols.capture.reconcile import Reconciliation
+from dep2p.protocols.capture.retained_wire import CompareValues, FetchValues, ValuesCompared, ValuesPage
 from dep2p.pubsub.retained.checks import authentic, parsed
+from dep2p.pubsub.retained.table import KEY_BYTES
 from dep2p.testing import open_nodes
+from tests.pubsub.fleet import open_fleet
 from tests.pubsub.retained.test_retained import kept, read, service, table_of
 from tests.rights.certificates import certify
 
@@ -73,3 +79,39 @@ async def test_each_value_that_waits_to_be_sent_needs_the_present_right_of_its_r
         exchange._partners[other.peer_id].send([table_of(keeper).get(topic) for topic in "bcd"])
         await trio.sleep(5)
         assert sorted(kept(other)) == ["a", "c"]
+
+
+async def test_a_comparison_names_only_the_values_that_its_asker_may_read(autojump_clock):
+    async with open_nodes(2) as (keeper, asker):
+        await signed_rows(keeper, "abc")
+        certify(asker, "subscribe:b", at=[keeper])
+        comparison = Reconciliation(KeySet(KEY_BYTES))
+        request = CompareValues(comparison.question(), is_first=True)
+        reply = await service(asker)._keepers.ask(keeper.peer_id, request, ValuesCompared)
+        assert list(comparison.take(reply.ranges)) == [table_of(keeper).get("b").key]
+
+
+async def test_each_unconfirmed_value_is_retried_only_while_its_author_has_the_right(autojump_clock):
+    async with open_fleet(1) as fleet:
+        (leaf,) = fleet.leaves
+
+        async def publish(topic):
+            with pytest.raises(StoreError, match="no keeper confirmed"):
+                await leaf.publish(topic, b"true", retain=True)
+
+        with patch("dep2p.pubsub.retained.writing.ask_all", return_value=({}, [TimeoutError()])):
+            async with trio.open_nursery() as nursery:
+                for topic in "abc":
+                    nursery.start_soon(publish, topic)
+        certify(leaf, "subscribe,publish:b", at=[leaf])
+        await trio.sleep(20)
+        assert list(await read(fleet.hubs[0])) == ["b"]
+
+
+async def test_a_keeper_keeps_the_values_of_an_author_that_it_no_longer_knows(autojump_clock):
+    async with open_nodes(2) as (keeper, author):
+        await signed_rows(author, "a")
+        certify(author, "unknown", at=[keeper])
+        service(keeper)._keepers.note_change()
+        await trio.sleep(10)
+        assert kept(keeper) == {"a": b"true"}

@@ -288,3 +288,12 @@ def test_new_terms_of_an_admin_from_a_backup_outrank_those_that_it_has_forgotten
     world.connect(0, 1)
     world.calm()
     assert [world.nodes[each].ledger.certificates[peer(2)][1].grant.role for each in (0, 1)] == [Role.READER] * 2
+
+
+def test_an_excerpt_has_no_current_epoch_once_its_signer_is_removed() -> None:
+    world = founded()
+    ledger = world.nodes[2].ledger
+    ledger.is_excerpt = True
+    epoch = ledger.current_epoch()
+    ledger.restore([world.entry(MemberRemoval(peer(0), 1, "", tuple(ledger.signed_by(peer(0)))), AUTHORITY)])
+    assert epoch in ledger.epochs and ledger.current_epoch() is None
