@@ -30,9 +30,8 @@ _EVERY_US = 10_000_000
 
 def write_trace(place: Path, readings: int, topics: int, subscriptions: int) -> None:
     """Write the traces of a site and of a job. Each reading arrives during one of the job's subscriptions."""
-    site: list[schema.TraceEvent]
-    job: list[schema.TraceEvent]
-    site, job = ([schema.NodeStartEvent(V, node, 0, _START_US, "0.7.0")] for node in ("site", "job"))
+    site: list[schema.TraceEvent] = [schema.NodeStartEvent(V, "site", 0, _START_US, "0.7.0")]
+    job: list[schema.TraceEvent] = [schema.NodeStartEvent(V, "job", 0, _START_US, "0.7.0")]
     for turn in range(subscriptions):
         begin, consumer = _START_US + turn * _EVERY_US, f"#{turn} job.py"
         job += [
