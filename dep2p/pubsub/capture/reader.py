@@ -55,7 +55,7 @@ from dep2p.protocols.capture.wire import (
 )
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.capture.chain import chain_place, continuing, exact_previous, previous_seqno
+from dep2p.pubsub.capture.chain import chain_place, continuing, exact_previous, is_brought_to, previous_seqno
 from dep2p.pubsub.capture.crash_loops import CrashLoops
 from dep2p.pubsub.capture.durable import Durable, ReaderLoss
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
@@ -66,6 +66,7 @@ from dep2p.pubsub.capture.skipped_ranges import SkippedRanges
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.capture.verified import VerifiedMessages
+from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.interface import RealmGate
 from dep2p.storage.losses import OnLoss
@@ -886,6 +887,10 @@ class Reader:
         now = trio.current_time()
         behind, unasked, since_s = self._holes.get(source, (b"", set[CaptureSource](), now))
         if behind != message.id:
+            self._review_sources()  # a copy may have appeared while the reader was following this one
+            if now - since_s < PATIENCE_S and self._awaits_authors_copy(opened, message):
+                self._holes[source] = (b"", set(), since_s)
+                return True
             unasked, since_s = {each for each in self._sources if each != source and not each.capture.is_last_only}, now
             self._holes[source] = (message.id, unasked, now)
         if any(each in self._sources and now - self._failing_since.get(each, now) < PATIENCE_S for each in unasked):
@@ -895,6 +900,14 @@ class Reader:
             return True
         is_crossed = any(each[0] != message.id for each in self._holes.values())
         return is_crossed and step.author in position.marks and now - since_s < _CROSSED_S
+
+    def _awaits_authors_copy(self, opened: Opened, message: TopicMessage) -> bool:
+        """Return whether a new message says that its author has a copy, whose announcement has yet to arrive."""
+        author = message.sender
+        if author is None or any(each.peer == author for each in self._sources):
+            return False
+        is_new = opened.now_us / 1e6 - message.received_at_s < PATIENCE_S
+        return is_new and is_brought_to(message.headers, mark_of(author))
 
     def _after_counted_gap(self, step: Step) -> Step:
         """Report any gap before a refused message, as far as its chain's indexes prove one."""

@@ -9,15 +9,16 @@ PATTERN = "sensors.>"
 OF_CLIENT = message_headers(None, {OwnHeader.MQTT_QOS: 1})
 
 
-def signed_by(node, publishes):
-    """``publishes``: the topic of each message, and whether it is from a client. The bodies count from 0."""
+def signed_by(node, publishes, copy=None):
+    """``publishes``: the topic of each message, and whether it is from a client. The bodies count from 0.
+    ``copy`` is the capturing node, if that is not the author."""
     notes, pubsub = {}, node.services().captures._pubsub
     chain, messages = (
         Chain(lambda: 2**50, SimpleNamespace(notes=notes, note=notes.__setitem__, note_all=notes.update)),
         [],
     )
     for number, (topic, is_from_client) in enumerate(publishes):
-        headers = chain.headers(OF_CLIENT if is_from_client else NO_HEADERS, topic, [PATTERN], [node.peer_id])
+        headers = chain.headers(OF_CLIENT if is_from_client else NO_HEADERS, topic, [PATTERN], [(copy or node).peer_id])
         message, *_ = pubsub.logged._publishing.compose(topic, b"%d" % number, headers, False)
         chain.published(message, [PATTERN])
         messages.append(message)

@@ -6,6 +6,8 @@ from msgspec.structs import replace
 
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
 from dep2p.pubsub.capture.history import History
+from dep2p.pubsub.capture.repair import Repair
+from tests.pubsub.capture.mixed_site import signed_by
 from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably
 from tests.pubsub.capture.test_repair import add_copy, cut_off, network
 
@@ -100,3 +102,22 @@ async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(
         await trio.sleep(1)
         async with first.subscribe("sensors.a", durable="x") as messages:
             assert await all_of(messages, 15) == []
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+async def test_a_missing_message_is_sought_at_a_copy_that_is_newer_than_the_reader(
+    autojump_clock, monkeypatch, is_announced
+):
+    monkeypatch.setattr(Repair, "run", staticmethod(trio.sleep_forever))
+    async with fleet(2) as (reader, author), reader.subscribe("sensors.>", durable="x") as messages:
+        signed = signed_by(author, [("sensors.a", False)] * 2)
+        captures = reader.services().captures
+        own_copy = captures.covering("sensors.>")
+        await add_copy(author)
+        await author.services().captures.store(signed)
+        with monkeypatch.context() as meanwhile:
+            if not is_announced:
+                meanwhile.setattr(captures, "covering", lambda _topic: own_copy)
+            await captures.store(signed[1:])
+            await trio.sleep(3)
+        assert await all_of(messages, 5) == [b"0", b"1"]

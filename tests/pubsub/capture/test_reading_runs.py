@@ -25,7 +25,7 @@ def as_bursts(nodes, rng):
     lanes = []
     for node in nodes:
         kinds = [kind for _ in range(4) for kind in [rng.random() < 0.3] * 20]
-        signed = signed_by(node, [(f"sensors.{rng.randrange(3)}", kind) for kind in kinds])
+        signed = signed_by(node, [(f"sensors.{rng.randrange(3)}", kind) for kind in kinds], nodes[0])
         lanes.append([each for each in signed if rng.random() > 0.04])
     while waiting := [each for each in lanes if each]:
         lane, count = rng.choice(waiting), rng.randint(1, 30)
