@@ -78,8 +78,9 @@ async def _may_send(token: IssuedToken, control: Control, request: HttpRequest) 
 
 
 async def _may_find_channel(token: IssuedToken, control: Control, request: HttpRequest) -> None:
-    name, realm, kinds = path_text(request, "queue"), _realm(request), (RightKind.QUEUE_CONSUME,)
+    name = path_text(request, "queue")
     token.require(RightKind.QUEUE_CONSUME, name)
+    realm, kinds = _realm(request), (RightKind.QUEUE_CONSUME,)
     for each in await control.node.queues.hosts(realm=realm):
         if each.name == name and each.is_up:
             with suppress(QueueNotFoundError):
