@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
 
-from dep2p.api.files.options import SEND_TIMEOUT_S, ReceiveFileOptions, stream_idle_timeout_s
+from dep2p.api.control.defaults import SEND_TIMEOUT_S
+from dep2p.api.files.options import ReceiveFileOptions, stream_idle_timeout_s
 from dep2p.api.realms import RealmChoice
 from dep2p.api.topic_handlers import HandlingRules, TopicHandler
 from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, check_keep_seat

@@ -14,7 +14,6 @@ from dep2p.cli.commands.queue.backup import register_backup
 from dep2p.cli.commands.queue.consume import consume
 from dep2p.cli.commands.queue.dlq import register_dead_letters
 from dep2p.cli.commands.queue.durables import register_durables
-from dep2p.cli.commands.queue.history import QueueHistory, deletion_question, history_lines, history_of
 from dep2p.cli.commands.queue.land import register_land
 from dep2p.cli.commands.queue.limits import register_limits
 from dep2p.cli.commands.queue.next_door import place_text, queues_next_door, way_to
@@ -296,6 +295,8 @@ def _remarks(queue: "QueueSummary", claim: str) -> str:
 
 
 def _show_captures(run: Invocation, at: QueueTarget, names: list[str]) -> None:
+    from dep2p.cli.commands.queue.history import QueueHistory, history_lines, history_of
+
     async def body(client: "Client") -> list[QueueHistory]:
         queues, found = await at.queues(client), list[QueueHistory]()
         for name in names:
@@ -333,6 +334,7 @@ def _warn_of_missing_partitions(run: Invocation, queue: "QueueSummary") -> None:
 @with_target
 def info(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> None:
     """Show a queue: options, channels, consumers."""
+    from dep2p.cli.commands.queue.history import QueueHistory, history_lines, history_of
 
     async def body(client: "Client") -> QueueHistory:
         queues = await at.queues(client)
@@ -508,6 +510,7 @@ def remove(
     at: QueueTarget,
 ) -> None:
     """Delete a queue and everything in it."""
+    from dep2p.cli.commands.queue.history import QueueHistory, deletion_question, history_of
 
     async def describe(client: "Client") -> QueueHistory:
         return await history_of(await at.queues_to_delete_from(client), queue)

@@ -9,7 +9,6 @@ import typer
 
 from dep2p.base.files.bounded_files import read_text
 from dep2p.base.system.process import IS_WINDOWS
-from dep2p.cli.commands.stream.display import TransferBar, result_fields, result_line
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
@@ -141,6 +140,8 @@ class Inbox:
 
     async def take(self, stream: "ClientStream") -> None:
         """Receive one file. Its errors are reported, and end only this transfer."""
+        from dep2p.cli.commands.stream.display import TransferBar, result_fields, result_line
+
         bar = TransferBar(self._run)
 
         def report(failed: "FailedTransfer") -> None:

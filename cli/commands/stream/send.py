@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from dep2p.api.files.options import SEND_TIMEOUT_S, stream_idle_timeout_s
+from dep2p.api.control.defaults import SEND_TIMEOUT_S
 from dep2p.cli.commands.stream import receive
-from dep2p.cli.commands.stream.display import TransferBar, result_fields, result_line
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError, describe, show
 from dep2p.cli.framework.names import member_label
@@ -53,6 +52,8 @@ class FileDestination:
     @asynccontextmanager
     async def opened(self) -> "AsyncGenerator[ClientStream, None]":
         """Open a stream for one attempt."""
+        from dep2p.api.files.options import stream_idle_timeout_s
+
         if self.is_service and not self.peer:
             async with self.client.stream_any(self.name, realm=self.realm, idle_timeout_s=self.timeout_s) as stream:
                 self.peer = stream.peer
@@ -80,6 +81,7 @@ def send(
     realm: RealmOption = None,
 ) -> int:
     """Send files to a peer that runs `dep2p stream receive`."""
+    from dep2p.cli.commands.stream.display import result_fields, result_line
     from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, check_file_name
 
     if any_ and name is not None:
@@ -117,6 +119,7 @@ def send(
 async def send_file(run: Invocation, destination: FileDestination, path: Path) -> "FileTransfer":
     """Send one file. Raises :class:`CliError` and what the client raises."""
     from dep2p.api.files.sending import send_over
+    from dep2p.cli.commands.stream.display import TransferBar
     from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
     bar, name = TransferBar(run), destination.name

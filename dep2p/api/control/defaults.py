@@ -4,3 +4,5 @@ from typing import Final
 
 NETCHECK_TIMEOUT_S: Final = 5.0
 """The default timeout, in seconds, of each step of a check at one member."""
+SEND_TIMEOUT_S: Final = 60.0
+"""The default time, in seconds, that the sender of a file waits without progress."""

@@ -1,8 +1,8 @@
-"""The options and defaults of file transfers. Every program loads this module, so it imports little."""
+"""The options of file transfers. Every program loads this module, so it imports little."""
 
-from typing import Final, TypedDict
+from typing import TypedDict
 
-SEND_TIMEOUT_S: Final = 60.0
+from dep2p.api.control.defaults import SEND_TIMEOUT_S
 
 
 class ReceiveFileOptions(TypedDict, total=False):
