@@ -32,6 +32,7 @@ _INNER: Final = (
     "publish_sequenced_to_broker",
     "open_subscription",
     "open_consumer",
+    "following",
 )
 _TAKES_OBJECTS: Final = (
     "is_off_partition",
@@ -52,10 +53,24 @@ _OWNERS: Final[dict[str, tuple[type[Any], tuple[str, ...]]]] = {
     "sessions": (Sessions, ()),
     "topic": (Topic, ()),
 }
-_CALLS: Final = [(owner, call) for owner, (cls, but) in _OWNERS.items() for call in calls_of(cls, but=(*but, *_ENDS))]
+_PATHS: Final = (WrongCall("send_file", "path"), WrongCall("receive_files", "directory"))
+"""Any text names a file or would create a directory, and the documented error for a bad one is ``OSError``."""
+_CALLS: Final = [
+    (owner, call)
+    for owner, (cls, but) in _OWNERS.items()
+    for call in calls_of(cls, but=(*but, *_ENDS))
+    if call not in _PATHS
+]
 
 
 _GivenCall = tuple[tuple[str, WrongCall], Wrong]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def in_a_scratch_directory(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path_factory.mktemp("wrong-arguments"))
+        yield
 
 
 async def greet(request: Request) -> bytes:
@@ -175,4 +190,6 @@ def _right(other: Node, name: str) -> Mapping[str, Any]:
         "seconds": 1.0,
         "invisible_s": 1.0,
         "options": None,
+        "path": __file__,
+        "directory": "inbox",
     }
