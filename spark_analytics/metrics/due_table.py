@@ -73,7 +73,7 @@ class ReportTables(dict[str, pd.DataFrame]):
         return super().__iter__()
 
     # Those of dict would bypass `__getitem__`.
-    get = MutableMapping.get
+    get = MutableMapping.get  # type: ignore[assignment]
     items = MutableMapping.items  # type: ignore[assignment]
     values = MutableMapping.values  # type: ignore[assignment]
 
