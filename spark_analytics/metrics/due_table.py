@@ -14,7 +14,8 @@ import pyarrow as pa
 from dep2p.spark_analytics.kernels.intervals import expanded
 from dep2p.spark_analytics.kernels.partials import ranges_of
 
-BATCH_ROWS: Final = 250_000
+BATCH_ROWS: Final = 50_000
+"""A row takes about 400 bytes while its batch is written."""
 
 
 class DueTable:
