@@ -122,9 +122,10 @@ def write_out(out: Path, report: TraceReport, *, csv: bool = False, refresh_s: f
     tables = staged / "tables"
     tables.mkdir(parents=True, exist_ok=True)
     for name, table in as_stored(report.tables):
-        _write_parquet(tables / f"{name}.parquet", table)
+        path = tables / f"{name}.parquet"
+        _write_parquet(path, table)
         if csv:
-            _write_csv(tables / f"{name}.csv", table)
+            _write_csv(path.with_suffix(".csv"), table)
     encoder = json.JSONEncoder(indent=1, default=_plain)
     texts: dict[str, Iterable[str]] = {  # in pieces, because the figures of many topics are large
         SUMMARY: encoder.iterencode(report.figures),
