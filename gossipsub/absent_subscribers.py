@@ -15,7 +15,7 @@ from dep2p.types import PeerId
 SHUTDOWN_S: Final = 15.0
 """A subscription that ends within this time before its node disconnects is assumed to have ended with the node."""
 RETURN_S: Final = 60.0
-"""The time that a node has after its return for its programs to subscribe again."""
+"""The seconds that a reconnected peer has to subscribe again, before its old subscriptions are forgotten."""
 _LONGEST_S: Final = 30 * 86_400.0
 """How long an absent peer is remembered. Readers migrated from the data of release 0.5.0 rely on this, and their
 messages may live that long."""
@@ -34,7 +34,7 @@ class _Absent(Struct):
 
 
 class AbsentSubscribers:
-    """The subscriptions that members had when they disconnected, for ``keep_s`` seconds."""
+    """Remembers the topics and patterns of disconnected peers, which stay subscribers for ``keep_s`` seconds."""
 
     __slots__ = ("_absent", "_by_topic", "_ended", "_keep_s", "_names")
 
@@ -44,10 +44,13 @@ class AbsentSubscribers:
         self._by_topic: dict[str, list[tuple[PeerId, _Absent]]] = {}
         self._absent: dict[PeerId, _Absent] = {}
         self._ended: dict[PeerId, OrderedDict[str, float]] = {}
-        """When the latest subscriptions of each connected peer ended."""
+        """For each connected peer: its recently ended subscriptions, each with the time at which it ended."""
 
     def unsubscribed(self, peer: PeerId, name: str, now: float) -> None:
-        """Note that a connected peer has ended a subscription."""
+        """Record that a connected peer has unsubscribed from the topic or pattern ``name``.
+
+        If the peer disconnects within `SHUTDOWN_S`, that subscription is still expected back.
+        """
         if not self._keep_s:
             return
         ended = self._ended.setdefault(peer, OrderedDict())
@@ -68,7 +71,10 @@ class AbsentSubscribers:
                 self._drop(peer)
 
     def peer_down(self, peer: PeerId, subscribed: Iterable[str], now: float) -> list[str]:
-        """Remember the subscriptions of a peer that has disconnected, and return them."""
+        """Remember the topics and patterns of a peer that has disconnected, and return them.
+
+        They are ``subscribed``, and those from which the peer has unsubscribed within the last `SHUTDOWN_S`.
+        """
         names = dict.fromkeys(subscribed)
         names |= {
             name: None
@@ -107,7 +113,10 @@ class AbsentSubscribers:
             absent.until = min(absent.until, now + RETURN_S)
 
     def expect_back(self, peer: PeerId, names: Iterable[str], now: float) -> bool:
-        """Wait for the subscriptions of a peer that has restarted and is connected. Returns whether they are kept."""
+        """Give a peer that has restarted, and is already connected, `RETURN_S` to subscribe to ``names`` again.
+
+        Returns whether any subscription of that peer is now expected back.
+        """
         self.peer_down(peer, names, now)
         self.peer_up(peer, now)
         return peer in self._absent
@@ -128,11 +137,11 @@ class AbsentSubscribers:
         return [peer for peer, absent in found if absent.until > now and absent.since > earliest]
 
     def everyone(self, now: float) -> list[tuple[PeerId, Collection[str], float]]:
-        """Return each peer with its subscriptions and the time at which it left."""
+        """Return each remembered peer with its topics and patterns, and the time at which it disconnected."""
         for peer in [peer for peer, absent in self._absent.items() if absent.until <= now]:
             self._drop(peer)
         return [(peer, absent.names, absent.since) for peer, absent in self._absent.items()]
 
     def next_end_s(self) -> float:
-        """Return when the next peer is forgotten."""
+        """Return the earliest time at which a peer's subscriptions are forgotten; infinity if none are remembered."""
         return min((absent.until for absent in self._absent.values()), default=math.inf)

@@ -33,10 +33,10 @@ class TopicGroupWorkers(Struct):
 
 
 class Addressees(Struct):
-    """The members that get a new message, and the subscribers that will miss it."""
+    """The result of `address`: the members that get a newly published message, and those that will miss it."""
 
     readers: list[PeerId] = []
-    """The members that each get a copy."""
+    """The members that each get a copy of the message, because they subscribe to its topic or capture it."""
     plain: list[PeerId] = []
     """The ``readers`` that have only ordinary subscriptions: no capture, MQTT session or group relies on their copy."""
     capturing: list[PeerId] = []
@@ -46,11 +46,11 @@ class Addressees(Struct):
     """The workers of each group, by group key. One worker of each group gets the message."""
     viewers: list[PeerId] = []
     lapsed: list[PeerId] = []
-    """Subscribers that have been away for too long. They get a gap instead."""
+    """The subscribing members that have been offline for too long. They get a gap instead of the message."""
     unserved: list[PeerId] = []
     """One worker of each group whose workers have all been away for too long. That worker gets the group's gap."""
     closing: list[PeerId] = []
-    """Members that are up, and whose subscription has just ended."""
+    """The members that are online, but whose subscription to the topic has just ended."""
     has_undeclared: bool = False
     """Whether some subscriber's kind is unknown. The workers are then in ``readers``, and agree among themselves who
     takes the message."""
@@ -67,8 +67,10 @@ def with_kinds(members: Iterable[TopicMember], kinds: Container[ReaderKind]) -> 
 
 
 def address(members: Iterable[TopicMember], patience_s: float) -> Addressees:
-    """Decide which members get a message. An offline subscriber does if it has been away for less than
-    ``patience_s``."""
+    """Decide which of a topic's ``members`` get a new message.
+
+    An offline member gets the message if it captures the topic, or has been offline for less than ``patience_s``.
+    """
     found, lapsed_workers = Addressees(), dict[bytes, PeerId]()
     for member in members:
         rows = [each for each in member.rows if _counts(each, is_up=member.is_up)]
@@ -109,7 +111,10 @@ def _counts(row: ReaderRow, *, is_up: bool) -> bool:
 
 
 def _leave_choice_to_workers(found: Addressees) -> None:
-    """Address the message to all workers, who then agree which one takes it: an undeclared reader may be one too."""
+    """Address the message to the workers of each group, and let them agree which worker handles it.
+
+    The author cannot choose while it knows a subscriber of unknown kind, which may be a worker too.
+    """
     workers = {peer: None for each in found.workers.values() for peer in each}
     workers |= {peer: None for each in found.groups.values() for peer in each.standing_by}
     found.readers = list(dict.fromkeys(found.readers) | workers)

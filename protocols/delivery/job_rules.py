@@ -19,8 +19,10 @@ OFFERED_MAX: Final = 256
 
 
 class JobOffer(Struct, frozen=True, array_like=True):
-    """A busy member's offer to return waiting jobs. It starts none of them until their author has said which it takes
-    back."""
+    """A busy member's offer to give waiting jobs back to their author, who can assign them to idle workers.
+
+    The member starts none of these jobs until the author has said which jobs it takes back.
+    """
 
     lane: int
     jobs: Annotated[list[tuple[int, int]], Meta(max_length=OFFERED_MAX)]
@@ -38,7 +40,7 @@ def surplus(backlog: int, other_backlogs: Sequence[int]) -> int:
 
 
 class IdleMember(Struct, frozen=True, kw_only=True):
-    """A member that has jobs, and no running worker for them."""
+    """A member to which the author has assigned jobs, but which has no running worker for them."""
 
     peer: PeerId
     idle_s: float

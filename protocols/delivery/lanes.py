@@ -12,16 +12,16 @@ from msgspec import Struct
 from dep2p.types import PeerId
 
 MAIN_LANE: Final = 0
-"""Messages to handlers and queues."""
+"""The lane for reliable messages to handlers and queues, as opposed to topics."""
 CLIENT_LANE: Final = 1
-"""Messages that this node's MQTT clients have published."""
+"""The usual lane for the messages that this node's MQTT clients have published."""
 UNASKED_LANE: Final = 2
 """Spare copies of the messages that were accepted while the node could not know their readers. This lane is never
 sent."""
 TOPIC_LANES: Final = range(3, 19)
 """Messages that this node's programs have published. The receiver's subscriptions determine the lane of a topic."""
 PROGRAM_LANES: Final = range(19, 35)
-"""From a node to itself: received messages that wait for its programs, by their subscriptions."""
+"""The lanes from a node to itself. They store received messages until the node's own programs have handled them."""
 PARCEL_LANES: Final = range(35, 37)
 """Parcels that a holder forwards: one lane for the messages of programs, and one for those of MQTT clients."""
 RETIRED_LANES: Final = range(37, 101)
@@ -33,7 +33,7 @@ UNCAPTURED_LANE: Final = PRECAUTION_LANE + 1
 """Messages that the member has rejected because it no longer captures their topic. They wait for another capture, and
 this lane is never sent."""
 PASSING_LANES: Final = range(112, 120)
-"""Messages of MQTT clients that overtake the backlog of other clients in `CLIENT_LANE`."""
+"""Extra lanes in which the messages of an MQTT client can overtake other clients' backlog in `CLIENT_LANE`."""
 CLIENT_LANES: Final = (CLIENT_LANE, *PASSING_LANES)
 JOB_LANES: Final = range(128, 144)
 """Jobs (the messages of groups) that this node has assigned to a worker at the member."""
@@ -43,7 +43,7 @@ acknowledged them."""
 ALL_JOB_LANES: Final = range(JOB_LANES.start, HELD_JOB_LANES.stop)
 LINKS_MAX: Final = PARCEL_LANES.stop + len(PASSING_LANES) + len(ALL_JOB_LANES)
 LANE_SPAN: Final = 10**10
-"""The number in a message's id is its lane times this, plus its number in the lane."""
+"""Combines lane and message number in a message's id, as ``lane * LANE_SPAN + number``."""
 
 
 def lane_key(peer: PeerId, lane: int) -> str:
@@ -104,13 +104,17 @@ def _prefixes_of_topic(topic: str) -> list[str]:
 
 
 def free_lane(lanes: range, busy: Mapping[str, int]) -> int:
-    """Return a lane that is not in ``busy``. The first of ``lanes`` is reserved as the fallback when all others are."""
+    """Return a lane from ``lanes`` that is not among the values of ``busy``.
+
+    The first of ``lanes`` is the shared fallback, and is returned only when all others are busy.
+    """
     return next((lane for lane in lanes[1:] if lane not in busy.values()), lanes[0])
 
 
 def follow_lane(topics: Iterable[str], lane: int, busy: Mapping[str, int]) -> bool:
-    """Return True only if `choose_lane` would put all these topics into ``lane``, behind the messages that wait
-    there.
+    """Return True only if `choose_lane` would put all ``topics`` into ``lane``, behind the messages that wait there.
+
+    ``busy`` maps topic prefixes to the lanes in which their messages wait.
 
     >>> busy = {"sensors.": 4, "sensors.hall.": 5}
     >>> follow_lane(["sensors", "sensors.barn"], 4, busy), follow_lane(["sensors.barn", "sensors.hall"], 4, busy)

@@ -23,7 +23,7 @@ class WaitingRecord(Struct, frozen=True):
 
     record: TopicRecord
     accepted_s: float
-    """When the message was accepted, on the `AgeClock`."""
+    """When the author accepted the message, in seconds on the clock by which messages age (`AgeClock`)."""
     patience_s: float
     """The message was addressed to the subscribers that had been offline for less than this time."""
     captured_by: bytes
@@ -42,7 +42,7 @@ class RowSelection(Struct, array_like=True, frozen=True):
 
     rows: tuple[ReaderRow, ...]
     elsewhere: tuple[ReaderRow, ...] = ()
-    """The readers that other lanes serve. A topic that also matches one of them is left to those lanes."""
+    """The readers whose backfill goes into other lanes. A topic that matches such a reader is not selected here."""
 
     def of(self, topic: str) -> list[ReaderRow]:
         """Return the readers that get a topic through this lane."""
@@ -50,7 +50,7 @@ class RowSelection(Struct, array_like=True, frozen=True):
 
 
 class LateReaders(Struct, frozen=True, tag="readers"):
-    """Selects, for a member's newly learnt readers, the messages that this node accepted while it was cut off."""
+    """The backfill rule for a member's newly learnt readers: copy what this node published while it was cut off."""
 
     selection: RowSelection
     served: tuple[ReaderRow, ...]
@@ -59,7 +59,7 @@ class LateReaders(Struct, frozen=True, tag="readers"):
     """When the member with the ``served`` readers went offline; None if it was online."""
 
     def had_lapsed(self, waiting: WaitingRecord) -> bool:
-        """Whether the member had been away for too long to be sent a message."""
+        """Whether the member had been offline for so long when ``waiting`` was published that it got no copy."""
         return self.away_since_s is not None and waiting.accepted_s - self.away_since_s >= waiting.patience_s
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
@@ -77,12 +77,14 @@ class LateReaders(Struct, frozen=True, tag="readers"):
 
 
 class LateGroup(Struct, frozen=True, tag="group"):
-    """Selects, for the first known worker of a group, the messages that this node accepted while it was cut off."""
+    """The backfill rule for a group's first known worker: copy what this node published while it was cut off."""
 
     row: ReaderRow
     is_for_named: bool = False
-    """If True, select only the messages that list who already has them (`TopicRecord.served`); otherwise only the
-    rest."""
+    """True selects only replayed spare copies, and False only the other messages.
+
+    A replayed spare copy names the members that already have the message (`TopicRecord.served`).
+    """
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record = waiting.record
@@ -101,7 +103,7 @@ class LateGroup(Struct, frozen=True, tag="group"):
 
 
 class UnnamedReaders(Struct, frozen=True, tag="unnamed"):
-    """Selects the messages that list who already has them (`TopicRecord.served`), for a member that is not listed."""
+    """The backfill rule for replayed spare copies: copy a message unless `TopicRecord.served` lists the member."""
 
     selection: RowSelection
 
@@ -114,7 +116,7 @@ class UnnamedReaders(Struct, frozen=True, tag="unnamed"):
 
 
 class LateCaptures(Struct, frozen=True, tag="captures"):
-    """Selects, for a new capture, the messages that still wait for another capture."""
+    """The backfill rule for a new capture: copy the messages that still wait in the outbox for another capture."""
 
     selection: RowSelection
     other_mark: bytes
@@ -130,8 +132,10 @@ class LateCaptures(Struct, frozen=True, tag="captures"):
 
 
 class InheritingReaders(Struct, frozen=True, tag="inheriting"):
-    """Selects, for a replaced member's successor, the messages that wait for the old member's programs and MQTT
-    sessions."""
+    """The backfill rule for a member that replaces another.
+
+    It copies the messages that still wait for the old member's programs and MQTT sessions.
+    """
 
     selection: RowSelection
     awaiting: tuple[ReaderRow, ...]
@@ -139,7 +143,7 @@ class InheritingReaders(Struct, frozen=True, tag="inheriting"):
     served: tuple[ReaderRow, ...]
     """The successor's readers that have already had a backfill."""
     before_seqno: bytes | None
-    """Only lower seqnos are selected, because `LateReaders` copies the rest. None means no limit."""
+    """Only messages with a seqno below this are copied, because `LateReaders` copies the rest. None means no limit."""
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         record, topic = waiting.record, waiting.record.topic
@@ -152,8 +156,10 @@ class InheritingReaders(Struct, frozen=True, tag="inheriting"):
 
 
 class MisplacedPublishes(Struct, frozen=True, tag="misplaced"):
-    """Selects the publishes that release 0.5.0 stored in the lane of reliable sends, so that they can be moved. One
-    that a hub may hold under its present number stays."""
+    """The backfill rule that moves publishes out of `MAIN_LANE`, where release 0.5.0 stored them.
+
+    A message that a holder may already have under its present lane and number is not moved.
+    """
 
     def copy(self, waiting: WaitingRecord, member: PeerId, mark: bytes) -> TopicRecord | None:
         return None if waiting.record.run else waiting.record

@@ -12,7 +12,7 @@ class LostMessage:
 
     peer: str
     number: int
-    """The number in the message's id, which counts for each receiver."""
+    """The numeric part of the message's `id`. Each receiver's messages are numbered separately."""
     created_us: int
     """When the message was accepted, in Unix microseconds."""
     ended_us: int
@@ -29,7 +29,7 @@ class LostMessage:
     """``failed`` or ``expired``."""
     reason: str
     may_have_been_taken: bool
-    """Whether the receiver's handler may still have handled it."""
+    """Whether the receiver may have handled the message although no acknowledgement came. A replay may repeat it."""
 
     @property
     def id(self) -> str:
@@ -61,8 +61,11 @@ class LostMessages:
         return len(self._messages)
 
     def add(self, message: LostMessage, room_bytes: float = math.inf) -> list[LostMessage]:
-        """Add a message, and return those that are evicted to stay within the limits. An oversized message is evicted
-        too."""
+        """Add a message, and return the oldest messages that are evicted to stay within the limits.
+
+        ``room_bytes`` lowers the byte limit for this call. If the new message alone exceeds that limit, all messages
+        are evicted, including the new message.
+        """
         bytes_max = min(self._bytes_max, room_bytes)
         self.take(message.id)
         self._messages[message.id] = message

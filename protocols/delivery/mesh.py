@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class MeshAddress(ParcelAddress, array_like=True, frozen=True):
-    """An address that names its reader by a 6-byte short id, to save space: every member gets all addresses."""
+    """A `ParcelAddress` with a 6-byte short id instead of the reader's peer id, to save space with many readers."""
 
     reader: Annotated[bytes, Meta(min_length=6, max_length=6)]
 
@@ -35,7 +35,7 @@ class MeshParcel(Parcel, array_like=True, omit_defaults=True, frozen=True):
 
 
 class PassedParcel(Struct, array_like=True, frozen=True, tag=0):
-    """A parcel on its way from its author."""
+    """The mesh message that carries a parcel from its author towards its readers."""
 
     hops: _Hops
     author: Annotated[bytes, Meta(min_length=38, max_length=38)]
@@ -61,10 +61,11 @@ MeshMessage = PassedParcel | ReturnedCursor
 
 
 class ParcelLine(Generic[T]):
-    """A reordering buffer for the parcels of one author's lane and run.
+    """A reader's buffer that puts the parcels from the mesh back into order, for one lane and one run of an author.
 
-    Invariant: `take` returns a parcel only if every lower number was returned before, or its author has signed that it
-    is settled. So a mesh that drops or reorders parcels can stall a reader, but cannot make it skip a message.
+    Invariant: `take` returns a parcel only if every earlier message was returned before, or the author has signed that
+    it will not send that message again. So a mesh that drops or reorders parcels can stall a reader, but cannot make
+    the reader skip a message.
     """
 
     def __init__(self) -> None:

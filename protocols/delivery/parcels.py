@@ -23,7 +23,7 @@ ADDRESSES_MAX: Final = 64
 """The most lanes that one parcel or one upload may address."""
 CURSOR_BYTES_MAX: Final = 49_152
 PARCEL_RECORDS_MAX: Final = RECORDS_MAX - 1
-"""One less than a signature can cover, because the parcel as a whole is signed as a further record."""
+"""The most messages in a parcel. A signature covers `RECORDS_MAX` items, of which one is the parcel as a whole."""
 PARCEL_BYTES: Final = 32_768
 
 _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
@@ -40,13 +40,13 @@ class ParcelAddress(Struct, array_like=True, frozen=True):
     reader: _Member
     lane: _Lane
     first: _Count
-    """The number of the first record. The others follow without gaps."""
+    """The number that the parcel's first message has in this lane. The other messages are numbered consecutively."""
     settled: _Count
     """The author will not send any message up to this number again, as in `Hello.settled`."""
 
 
 class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
-    """Consecutive records for the same readers. On the wire it follows its author's signature."""
+    """A batch of one author's consecutive messages for the same readers. The author's signature precedes it."""
 
     addresses: Annotated[Sequence[ParcelAddress], Meta(min_length=1, max_length=ADDRESSES_MAX)]
     records: Annotated[list[TopicRecord], Meta(min_length=1, max_length=PARCEL_RECORDS_MAX)]
@@ -86,7 +86,7 @@ class LaneReport(Struct, array_like=True, omit_defaults=True):
     member: _Member
     lane: _Lane
     cursor: _Cursor = b""
-    """The reader's signature, and its `RunOutcomes.cursor`."""
+    """The reader's signature, followed by its acknowledgement of the lane's messages (`RunOutcomes.cursor`)."""
     held: tuple[bytes, _Count] | None = None
     """If the author has asked about this lane: the run and the number of the last message that the holder has
     stored."""
@@ -106,7 +106,7 @@ def decoded(data: bytes, kind: type[T]) -> T:
 
 
 def forwarding_frame(kind: FrameType, content: object, compression: Compression | None = None) -> bytes:
-    """Encode an upload or a list of reports."""
+    """Encode a frame of store and forward, whose ``content`` is a `ParcelUpload` or a list of `LaneReport`."""
     flags, body = compressed_body(compression, msgpack.encode(content))
     return HEADER.pack(VERSION, kind, flags, 0, len(body)) + body
 
@@ -136,10 +136,10 @@ def cursor_text(realm_id: str, author: str, lane: int, cursor: bytes) -> bytes:
 
 
 def shared_runs(pages: Mapping[K, Sequence[tuple[int, bytes, int]]]) -> Iterator[tuple[dict[K, int], int]]:
-    """Divide the next messages of several lanes into parcels, so that each message is in one, and no lane is reordered.
+    """Divide the next messages of several lanes into parcels, so that lanes share a parcel for their common messages.
 
-    A message is its number in the lane, its seqno and its size. Yields the index of a parcel's first message in each of
-    its lanes, and their count.
+    ``pages`` lists each lane's messages as (number in the lane, seqno, size). For each parcel, this yields the index of
+    its first message in the list of each lane that it serves, and how many messages it has. No lane is reordered.
 
     >>> list(shared_runs({"all": [(1, b"a", 9), (2, b"b", 9), (3, b"c", 9)], "some": [(7, b"b", 9), (8, b"c", 9)]}))
     [({'all': 0}, 1), ({'all': 1, 'some': 0}, 2)]

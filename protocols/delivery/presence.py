@@ -25,7 +25,7 @@ class ReceiverPresence:
         self.is_forwarded: bool = False
         """Whether the lane's messages now go through a holder or the mesh."""
         self.is_unreachable: bool = False
-        """Whether an attempt to open a link has failed after `RESTART_S`."""
+        """Whether a dial to the receiver has failed after the time that is allowed for a restart (`RESTART_S`)."""
         self.expected_until_s: float = -math.inf
         self.idle_at_s: float = -math.inf
         """When the receiver last sent an idle ACK, which says that it has reported all results."""
@@ -58,28 +58,33 @@ class ReceiverPresence:
         return now >= self._unserved.get(handler, math.inf)
 
     def on_idle(self, waiting: Counter[str], now: float) -> None:
-        """Handle an idle ACK. ``waiting`` counts, by name, the messages that the receiver has got and not settled."""
+        """Record which handlers and topics lack a program at the receiver, after an ACK with `Ack.is_idle`.
+
+        ``waiting`` counts, by handler name or topic, the messages that the receiver has got but not handled.
+        """
         until_s = now + RESTART_S if self.has_results else now
         self._unserved = {name: self._unserved.get(name, until_s) for name in waiting}
         self.idle_at_s = now
         self.waiting_for_programs = min(WAITING_ITEMS_MAX, waiting.total())
 
     def on_handled(self, names: Iterable[str]) -> None:
-        """Note that programs have taken messages of these names."""
+        """Record that the receiver has handled messages for these handler names or topics, so it has their programs."""
         for name in names:
             self._unserved.pop(name, None)
         if not self._unserved:
             self.waiting_for_programs = 0
 
     def on_first_answer(self) -> None:
-        """Note the first frame of a link."""
+        """Record that the receiver has sent its first frame on a new link, and forget which programs it lacked."""
         assert not self.has_answered
         self.has_answered, self._unserved, self.waiting_for_programs = True, {}, 0
         self.left_with = 0
 
     def on_left(self, now: float, unsettled: int) -> None:
-        """Record the end of a link on which the receiver had answered. It still had ``unsettled`` messages without a
-        result."""
+        """Record that a working link to the receiver has ended, and expect the receiver back within `RESTART_S`.
+
+        ``unsettled`` is the number of messages that the receiver had got, but had reported no result for.
+        """
         assert self.has_answered
         self.has_answered, self._unserved, self.waiting_for_programs = False, {}, 0
         self.expected_until_s, self.left_with = now + RESTART_S, unsettled

@@ -18,7 +18,7 @@ REASON_UNKNOWN: Final = "rejected; the reason is no longer known"
 
 
 class ReceiveWindow:
-    """The state of each message in one sender's lane, for one numbering (``epoch``)."""
+    """A receiver's record of which messages of one lane are handled, pending or rejected, within one ``epoch``."""
 
     def __init__(
         self,
@@ -30,14 +30,13 @@ class ReceiveWindow:
     ) -> None:
         self.epoch = epoch
         self.floor: int = floor
-        """Everything up to this number is settled."""
+        """The ack floor: each message up to this number was handled, or its sender will not send it again."""
         self._done: dict[int, None] = {}
         for low, high in done:
             self._done.update(dict.fromkeys(range(low, high + 1)))
         self._working: dict[int, None] = {}
         self._waiting: dict[int, bool] = {}
-        """The received messages that await a result outside a handler. The value is True if no program has the
-        message."""
+        """The numbers of pending messages that are in no handler: False after `wait`, and True after `leave`."""
         self._rejected: dict[int, str] = {}
         self._skipped: list[tuple[int, int]] = []
         """Sorted ranges, from 0 on, that cover every unhandled number up to the floor. Old ranges are merged, and may
@@ -53,8 +52,10 @@ class ReceiveWindow:
         """How many duplicates have arrived."""
 
     def on_hello(self, hello: Hello) -> None:
-        """Take a HELLO: the sender has settled everything up to a number. Raises :class:`ProtocolError` for another
-        epoch."""
+        """Raise the floor to ``hello.settled``, since the sender will not send the messages up to there again.
+
+        Raises :class:`ProtocolError` if the HELLO names another epoch than this window's.
+        """
         if hello.epoch != self.epoch:
             raise ProtocolError("a second HELLO changed the link's epoch")
         if hello.settled > self.floor:
@@ -89,22 +90,26 @@ class ReceiveWindow:
         self._merge_oldest_skipped()
 
     def has_handled(self, number: int) -> bool:
-        """Whether a handler is known to have taken a message, even if its sender has given it up since."""
+        """Whether the message with this number is known to be handled, even if its sender has given it up since."""
         if number > self.floor:
             return number in self._done
         return not any(low <= number <= high for low, high in self._skipped)
 
     def is_undecided(self, number: int) -> bool:
-        """Whether a message awaits its result, or may still arrive. Links keep order, so it cannot arrive after a later
-        one."""
+        """Whether the message with this number may yet be handled: it awaits its result, or may still arrive.
+
+        Links keep order, so a message cannot arrive once a later message was handled.
+        """
         if number in self._working or number in self._waiting:
             return not self._waiting.get(number)
         last_handled = next(reversed(self._done), self.floor)
         return number > last_handled and number not in self._rejected
 
     def begin_next(self, number: int) -> bool:
-        """The fast path of `begin`: start the message just above the floor if no other is pending. Otherwise return
-        False."""
+        """The fast path of `begin`: mark a message as being handled if it is next after the floor, and return True.
+
+        Returns False, and changes nothing, for any other number or while any other message is tracked.
+        """
         if number != self.floor + 1 or self._working or self._rejected or self._waiting or self._done:
             return False
         self._working[number] = None
@@ -148,7 +153,7 @@ class ReceiveWindow:
             self._finish_skipped(number)
 
     def reject(self, number: int, reason: str) -> None:
-        """Note that a message is rejected."""
+        """Record that a message is rejected, so that a duplicate is rejected too without being handled."""
         self._working.pop(number, None)
         self._waiting.pop(number, None)
         if number <= self.floor:  # the sender has settled it meanwhile
@@ -157,7 +162,7 @@ class ReceiveWindow:
         self._rejected[number] = reason if len(self._rejected) < _REASONS_MAX else REASON_UNKNOWN
 
     def abandon(self, number: int) -> None:
-        """Note that a handler was stopped before it ended: sent again, the message is handled again."""
+        """Forget a message whose handler was stopped early, so that the message is handled if it is sent again."""
         self._working.pop(number, None)
 
     def wait(self, number: int) -> None:
@@ -167,26 +172,29 @@ class ReceiveWindow:
         self._waiting[number] = False
 
     def leave(self, number: int) -> None:
-        """Like `wait`, for a message that no program has taken, so that only its sender still has it."""
+        """Mark a message as received, but accepted by no program. Only its sender keeps it, and must send it again."""
         self._working.pop(number, None)
         self._waiting[number] = True
 
     def forget_left(self, number: int) -> bool:
-        """Forget a message that its sender has given up, if it was marked by `leave`. Returns whether it was."""
+        """Forget a message that no program has accepted (see `leave`), because its sender has given it up.
+
+        Returns False, and changes nothing, if the message is in any other state.
+        """
         return self._waiting.get(number, False) and self._waiting.pop(number)
 
     @property
     def has_working(self) -> bool:
-        """Whether a message is with its handler, or waits for it."""
+        """Whether any received message has no result yet, because it is being handled or waits for a program."""
         return bool(self._working) or bool(self._waiting)
 
     @property
     def is_handling(self) -> bool:
-        """Whether a handler runs."""
+        """Whether any message of this lane is being handled now."""
         return bool(self._working)
 
     def reason(self, number: int) -> str:
-        """Return the reason of a rejection."""
+        """Return why the message with this number was rejected; empty if no rejection is remembered."""
         return self._rejected.get(number, "")
 
     def _raise_floor(self) -> None:
@@ -206,6 +214,8 @@ class ReceiveWindow:
         return as_ranges(self._rejected)
 
     def dump_unhandled(self) -> list[tuple[int, int]]:
-        """Return the skipped ranges up to the floor and then the rejected ones, to pass as ``rejected`` after a
-        restart."""
+        """Return the ranges of message numbers that were skipped or rejected, for storage.
+
+        After a restart, pass them to the constructor as ``rejected``.
+        """
         return [*self._skipped, *self.dump_rejected()]

@@ -18,7 +18,7 @@ from dep2p.protocols.wire.frame import COMPRESSED, HEADER, VERSION, Frame, Frame
 from dep2p.protocols.wire.payload import compressed_body
 
 RECORDS_MAX: Final = 256
-"""Records in one frame: as many as share a signature."""
+"""The most messages in one frame, which is as many as one signature can cover."""
 GAPS_MAX: Final = 16
 RECORD_OVERHEAD_BYTES: Final = 16_384
 """An upper bound on the bytes that a frame and a parcel add to the data and headers of a single record."""
@@ -42,35 +42,39 @@ class CopyPurpose(IntEnum):
     """Which readers at the receiving member a copy of a message is meant for."""
 
     READERS = 0
-    """All readers. A capture must store the copy if its headers name the member as capturing."""
+    """For all readers. The member's capture must store the message if the headers list the member as capturing."""
     ALSO_CAPTURES = 1
     """All readers, including a capture that the author learnt of after it had written the headers."""
     ONLY_CAPTURES = 2
     NO_CAPTURES = 3
-    """All readers but captures, which get a separate copy: this one overtakes earlier messages, or is inherited from a
-    replaced member."""
+    """For all readers except captures, which get a separate copy.
+
+    It is used for a message that overtakes earlier messages, or that is inherited from a replaced member.
+    """
     ONLY_SEATS = 4
     """Only subscriptions that already have a seat. A node stores such a copy for itself when a message arrives while no
     program runs."""
 
 
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
-    """One published message."""
+    """One published message, in the form in which the outbox stores it and a lane sends it."""
 
     topic: Annotated[str, Meta(min_length=1)]
     seqno: Annotated[bytes, Meta(min_length=8, max_length=8)]
     headers: bytes
-    """Encoded as in pub/sub."""
+    """The message's headers, in the same encoding as in gossip."""
     data: bytes
-    """The payload, sealed if its topic is."""
+    """The payload. On a sealed topic it is already encrypted."""
     is_from_client: bool = False
-    """Whether an MQTT client published it. Nobody holds a receipt then."""
+    """Whether an MQTT client published the message. No receipt waits for such a message."""
     author: str = ""
     """The original author, if that is not the sender: in a received message that a node keeps for its own programs, and
     when ``data`` is a forwarded parcel."""
     served: tuple[str, ...] | None = None
-    """In a spare copy that was lost before its author knew all readers: the members that got their own copy, which a
-    replay skips. This field is never sent."""
+    """The members that already got the message, and that `dep2p outbox replay` therefore skips.
+
+    It is set only in a spare copy that was lost before its author knew all readers, and is never sent.
+    """
     sent_to: bytes | None = None
     """The short ids (`mark_of`) of the members that get the message, among which a group chooses its worker. Empty if
     there is only one; None if they are not known."""
@@ -79,8 +83,10 @@ class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):
     (`RunOutcomes`)."""
     purpose: CopyPurpose = CopyPurpose.READERS
     group: Annotated[bytes, Meta(max_length=8)] | None = None
-    """The key of the group for which alone this copy is meant, or `NO_GROUP`. With None, each group chooses its worker
-    among ``sent_to``."""
+    """The key of the only group that gets this copy of the message, or `NO_GROUP` if no group does.
+
+    With None, every group gets the message, and chooses its worker among the members in ``sent_to``.
+    """
     served_groups: tuple[bytes, ...] | None = None
     """In a spare copy for unknown readers: the keys of the groups that already have the message; None if not recorded.
     This field is never sent."""
@@ -117,7 +123,7 @@ class GapSubject(Struct, frozen=True):
 
 
 class RecordBatch(Struct, array_like=True, omit_defaults=True):
-    """The payload of one frame."""
+    """The payload of a frame of published messages, which share one signature."""
 
     signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
     records: Annotated[list[TopicRecord], Meta(min_length=1, max_length=RECORDS_MAX)]
@@ -128,7 +134,7 @@ class RecordBatch(Struct, array_like=True, omit_defaults=True):
     gaps: GapCounts = {}
     """How many messages of each `GapSubject` the sender has given up for this receiver."""
     gaps_id: _Count = 0
-    """Stays the same when ``gaps`` is sent again, so that the receiver counts them once."""
+    """Identifies this report of ``gaps``. It stays the same in a resend, so that the receiver counts each loss once."""
     left_s: list[_Count] = []
     """Each record's remaining time to live. It has one entry if all are equal, and none if the sender does not state
     it."""
@@ -142,7 +148,10 @@ decode_topic_record: Final = msgpack.Decoder(TopicRecord).decode
 
 
 def encode_records(numbers: Sequence[int], batch: RecordBatch, compression: Compression | None) -> list[bytes]:
-    """Encode records with rising numbers as the pieces of one frame. The numbers replace ``batch.skipped``."""
+    """Encode a batch as the byte strings of one frame.
+
+    ``numbers`` are the records' numbers in their lane, in rising order. ``batch.skipped`` is computed from them.
+    """
     is_in_a_row = numbers[-1] - numbers[0] < len(numbers)
     skipped = [] if is_in_a_row else [after - before - 1 for before, after in pairwise(numbers)]
     ages_s = batch.ages_s if any(batch.ages_s) else []
@@ -153,7 +162,10 @@ def encode_records(numbers: Sequence[int], batch: RecordBatch, compression: Comp
 
 
 def decode_records(frame: Frame, zstd: Zstd | None) -> tuple[list[int], RecordBatch]:
-    """Return the numbers and the content of a frame, with the times of each record. Raises :class:`ProtocolError`."""
+    """Decode a frame of published messages, and return their numbers in the lane and the batch.
+
+    ``ages_s`` and ``left_s`` are expanded to one entry for each record. Raises :class:`ProtocolError`.
+    """
     if not frame.req_id or frame.flags & ~(0 if zstd is None else COMPRESSED):
         raise ProtocolError(f"a frame of records has the flags 0x{frame.flags:04x} and the req_id {frame.req_id}")
     try:

@@ -35,7 +35,7 @@ NOT_TAKEN: Final = "the receiver got it, but no program there accepted it within
 
 
 class DeliveryPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """The times of retries and of giving up (docs/spec/delivery.md). Times in seconds."""
+    """The timeouts and limits by which a sender retries a message or gives it up (docs/spec/delivery.md)."""
 
     ack_timeout_s: float = 5.0
     """Seconds of silence of a connected receiver, after which unacknowledged messages are sent again. A receiver is not
@@ -58,23 +58,24 @@ class Outgoing(msgspec.Struct, eq=False, weakref=True):
     flags: int
     body: bytes
     created_s: float
-    """When it was accepted, on the clock of `now`; for a message from an earlier run, before the node's start."""
+    """When the message was accepted, on the clock of the window's ``now``. It may precede the node's start."""
     is_restored: bool = False
-    """Whether an earlier run of this node accepted it."""
+    """Whether the message was accepted before this node last started, and was loaded from disk."""
     ttl_s: float = 0.0
-    """Seconds from acceptance until it expires; 0 uses the policy's value."""
+    """Seconds from acceptance until the message expires; 0 means `DeliveryPolicy.age_max_s`."""
     number: int = 0
     tries: int = 0
     sent_s: float = 0.0
     state: DeliveryState = DeliveryState.CREATED
     reason: str = ""
     was_refused: bool = False
-    """Whether the receiver has refused it."""
+    """Whether the receiver has rejected the message, as opposed to never answering."""
 
     @property
     def may_have_been_taken(self) -> bool:
-        """Whether it failed or expired, but the receiver's handler may still have handled it: it was sent, and no
-        response came back. Resending it may cause its effect twice.
+        """Whether the message has failed or expired, but the receiver may have handled it nevertheless.
+
+        That is so if it may have been sent, and no result came back. Resending it may cause its effect twice.
         """
         is_lost = self.state is _FAILED or self.state is _EXPIRED
         return is_lost and not self.was_refused and (self.tries > 0 or self.is_restored)
@@ -97,9 +98,10 @@ M = TypeVar("M", bound=Outgoing)
 
 
 class SendWindow(Generic[M]):
-    """All messages for one receiver. ``on_state(message)`` is called after each change of a message's state.
+    """The unacknowledged messages of one lane at their sender, with their retries and expiry.
 
-    Except that those of one ACK are given to ``on_acknowledged`` together, where there is one.
+    ``on_state(message)`` is called after each change of a message's state. If ``on_acknowledged`` is given, it is
+    called instead for acknowledged messages, once for all messages of an ACK.
     """
 
     def __init__(
@@ -114,13 +116,13 @@ class SendWindow(Generic[M]):
         self.epoch: bytes = epoch
         self.next_number: int = next_number
         self.unsettled: dict[int, M] = {}
-        """Unsettled messages by number, in rising order."""
+        """The messages in memory that are not yet acknowledged, failed or expired, by number in rising order."""
         self.reports_all = True
         """Whether `on_state` is also called for SENDING and DELIVERED. Those calls are a third of a message's cost."""
         self._held_from = _NONE_HELD
-        """The first number that must not be sent under this epoch."""
+        """Messages from this number on are held back until `begin_epoch`, because the epoch was restored from disk."""
         self.paged_from: int = NONE_PAGED
-        """The first number of the messages that are only on disk. They follow all in `unsettled`."""
+        """Messages from this number on are only on disk, and not yet in `unsettled`; `NONE_PAGED` if there are none."""
         self._in_transit_bytes = 0
         self._last_written = 0
         self._is_receiver_idle = False
@@ -152,14 +154,16 @@ class SendWindow(Generic[M]):
 
     @property
     def settled(self) -> int:
-        """Everything up to this number is settled. Reserved numbers are not: their messages may be on their way to the
-        disk."""
+        """The number up to which all messages are acknowledged, failed or expired.
+
+        It stays below the number of any message whose write to disk, or deletion from it, is not committed yet.
+        """
         first = next(iter(self.unsettled), self.next_number)
         return min(first, self.paged_from, next(iter(self._reserved), first), *self._leaving) - 1
 
     @property
     def is_full(self) -> bool:
-        """Whether the next number would be too far from the lowest unsettled one, or this epoch has none left."""
+        """Whether no message can be added: the window spans `WINDOW_MAX` numbers, or the epoch has no number left."""
         if self.next_number >= self.free_until:
             self.free_until = min(NUMBER_MAX, self.settled + WINDOW_MAX) + 1
         return self.next_number >= self.free_until
@@ -170,7 +174,7 @@ class SendWindow(Generic[M]):
         return not self.unsettled and not self._reserved and not self._leaving and self.paged_from == NONE_PAGED
 
     def renew(self, epoch: bytes) -> None:
-        """Begin a new numbering, when all is settled and the numbers have run out."""
+        """Restart the message numbers at 1 under a new epoch, when they have run out. All messages must be settled."""
         if not self.is_settled:
             raise LocalProtocolError("a new epoch while messages of the old one are unsettled")
         self.epoch = epoch
@@ -187,20 +191,25 @@ class SendWindow(Generic[M]):
 
     @property
     def is_epoch_over(self) -> bool:
-        """Whether it is time for `begin_epoch`: new messages are held back, and each restored one is settled or known
-        to wait for a program. Sooner is unsafe, because a receiver forgets an epoch when it sees the next."""
+        """Whether `begin_epoch` should be called now, to release the messages that are held back since a restart.
+
+        That is so once each message of the old epoch is settled, or is known to wait for a program at the receiver.
+        Sooner is unsafe, because a receiver forgets an epoch when it sees the next.
+        """
         if self._held_from == _NONE_HELD or next(reversed(self.unsettled), 0) < self._held_from:
             return False
         return self._is_receiver_idle or next(iter(self.unsettled)) >= self._held_from
 
     def begin_epoch(self, epoch: bytes) -> None:
-        """Move all unsettled messages to a new epoch, between two links. It must be on disk before the next link."""
+        """Move all unsettled messages to a new epoch, and stop holding any back.
+
+        Call this while the lane has no link, and store the new epoch before the next link opens.
+        """
         self.epoch = epoch
         self._held_from = _NONE_HELD
 
     def reserve(self) -> int:
-        """Reserve the next number, for a message that is added when it is on disk. It may stay unused: gaps are
-        allowed."""
+        """Reserve and return the next message number. Call `add` once the message is on disk, or else `release`."""
         number = self.next_number
         self.next_number = number + 1
         self._reserved[number] = None
@@ -220,7 +229,7 @@ class SendWindow(Generic[M]):
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the removal of a message is not on disk yet."""
+        """Whether some failed or expired message still waits for its deletion from disk to be committed."""
         return bool(self._leaving)
 
     def left(self, number: int) -> None:
@@ -264,7 +273,7 @@ class SendWindow(Generic[M]):
         self._queue_unsettled()
 
     def make_older(self, accepted_until_s: float, by_s: float) -> None:
-        """Add to the age of the messages that were accepted up to a time."""
+        """Add ``by_s`` seconds to the age of each unsettled message that was accepted up to ``accepted_until_s``."""
         for message in self.unsettled.values():
             if message.created_s <= accepted_until_s:
                 message.created_s -= by_s
@@ -295,7 +304,7 @@ class SendWindow(Generic[M]):
     # For the link
 
     def link_up(self, now: float) -> None:
-        """Begin a link: everything unsettled goes out again, in order, behind a HELLO."""
+        """Record that a new link has opened. `take` then returns a HELLO and all unsettled messages again, in order."""
         self._linked = True
         self._heard_s = now
         self._is_receiver_idle = False
@@ -309,7 +318,7 @@ class SendWindow(Generic[M]):
         self._reported_settled = -1
 
     def link_down(self) -> None:
-        """End a link: its unsettled messages are sent again on the next one."""
+        """Record that the link has ended, and queue its unsettled messages to be sent again on the next link."""
         if not self._linked:
             return
         self._linked = False
@@ -356,7 +365,7 @@ class SendWindow(Generic[M]):
         return hello, taken
 
     def on_ack(self, ack: Ack, now: float) -> None:
-        """Take an acknowledgement. Numbers that are settled are ignored (a duplicate, an old one).
+        """Apply an ACK: mark messages as delivered, acknowledged or rejected. Settled messages are ignored.
 
         Raises :class:`ProtocolError` for a number that was never sent.
         """
@@ -393,7 +402,7 @@ class SendWindow(Generic[M]):
         )
 
     def _settle_handled(self, ack: Ack) -> list[M]:
-        """Return the messages that this ACK newly reports as handled."""
+        """Mark the unsettled messages that this ACK reports as handled as acknowledged, and remove and return them."""
         unsettled = self.unsettled
         acknowledged: list[M] = []
         for low, high in ack.handled:
@@ -427,7 +436,7 @@ class SendWindow(Generic[M]):
         self._heard_s = now
 
     def next_deadline(self) -> float | None:
-        """Return when `on_deadline` has work to do."""
+        """Return when `on_deadline` must next be called to retry or expire a message; None if `unsettled` is empty."""
         if not self.unsettled:
             self._set_expiry(_NEVER)
             return None

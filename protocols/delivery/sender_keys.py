@@ -27,14 +27,17 @@ def will_id_for(client: str, unique: int) -> int:
 
 
 class SenderKeys(Struct, frozen=True, gc=False):
-    """The hashes of a message's MQTT client and topic. It should stay behind waiting messages with either hash."""
+    """The hashes of a message's MQTT client id and topic, which identify the messages that it should not overtake."""
 
     client: int
     topic: int
 
 
 class StoredSenders(Struct, array_like=True):
-    """The stored form of `LaneSenders`: bitmaps of the keys. Without message numbers, only a new key needs a write."""
+    """The stored form of `LaneSenders`: bitmaps of the hashes of clients and topics.
+
+    Message numbers are left out, so that only a new hash needs a write.
+    """
 
     clients: bytearray
     topics: bytearray

@@ -1,6 +1,6 @@
 """Lets an author ask whether a reader has handled messages that failed or expired without an acknowledgement. Pure.
 
-Those that it has handled are no losses (docs/spec/delivery.md §5).
+A message that the reader has handled does not count as lost (docs/spec/delivery.md §5).
 """
 
 from typing import Annotated, Final
@@ -15,8 +15,10 @@ _Name = Annotated[bytes, Meta(max_length=EPOCH_BYTES)]
 
 
 class SentPlace(Struct, array_like=True, frozen=True):
-    """Identifies a sent message. The reader looks it up by ``epoch`` if it came directly, and by ``run`` if in a
-    parcel."""
+    """Identifies a sent message by its lane and number, so that its reader can look up whether it was handled.
+
+    The reader uses ``epoch`` for a message that came directly, and the author's ``run`` for a message in a parcel.
+    """
 
     lane: Annotated[int, Meta(ge=0, le=255)]
     number: Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
@@ -43,6 +45,6 @@ class PlacesHandled(Struct, array_like=True, frozen=True):
     is_final: bool
     """False while a lane in the request has an open link, whose handlers may still finish."""
     has_read_gaps: bool = False
-    """Whether the request's gaps had arrived before, and have since left the buffers of their subscriptions."""
+    """Whether the reader already knew the request's ``gaps``, and they have left its subscriptions' buffers."""
     undecided: Annotated[list[int], Meta(max_length=ASKED_MAX)] = []
     """The indexes of the messages that may still arrive on an open link, or have arrived and have no result yet."""

@@ -23,12 +23,12 @@ WINDOW_MAX: Final = 65_536
 """How far a message's number may be above the lowest unsettled one. This bounds the memory of a receiver."""
 REASON_BYTES_MAX: Final = 256
 RANGES_MAX: Final = 4_096
-"""Ranges in one ACK."""
+"""The most ranges of handled messages in one ACK frame, and also the most rejections."""
 
 BATCH_ITEMS_MAX: Final = 1_024
-"""Messages in one ACK_REQUESTS."""
+"""The most messages in one ACK_REQUESTS frame."""
 BATCH_BYTES_MAX: Final = 65_536
-"""Bytes of the payload of one ACK_REQUESTS. Every receiver accepts this much, whatever size it allows one message."""
+"""The largest payload of an ACK_REQUESTS frame. Every receiver accepts it, whatever its size limit for one message."""
 
 _COUNT: Final = struct.Struct(">H")
 _HELLO: Final = struct.Struct(">8sI")
@@ -44,22 +44,22 @@ _ONE_RANGE: Final = struct.Struct(">BBHIIIHHII")
 
 
 def delivery_protocol(realm_id: str) -> str:
-    """The id of the protocol in a realm."""
+    """Return the id of the stream protocol that carries reliable messages in a realm."""
     return f"/dep2p/app/{realm_id}/delivery/1.0.0"
 
 
 def delivery_message_id(epoch: bytes, number: int) -> bytes:
-    """Return the id of a reliable message in the traces of both ends: the sender's numbering, and the number."""
+    """Return the id under which sender and receiver trace a reliable message: its lane's epoch, then its number."""
     return epoch + number.to_bytes(8, "big")
 
 
 class Hello(Struct, frozen=True):
-    """The first frame of a link, and again whenever ``settled`` has moved far."""
+    """The sender's first frame on a lane's link. It is sent again as ``settled`` grows."""
 
     epoch: bytes
     """The id of the sender's current sequence of message numbers for this receiver."""
     settled: int
-    """Everything up to this number is settled: it will not be sent again, so the receiver may forget it."""
+    """The sender will not send any message up to this number again, so the receiver may forget those messages."""
     lane: int = 0
 
 
@@ -68,11 +68,14 @@ class Ack:
     """A receiver's acknowledgement of messages, by their numbers on this link."""
 
     received: int = 0
-    """Every message of this link up to this number has come; 0: nothing new. Also a sign of life while handlers run."""
+    """All messages sent on this link up to this number have arrived, though not necessarily been handled.
+
+    0 reports no new arrival. The receiver also sends it as a heartbeat while handlers run.
+    """
     handled: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
-    """Inclusive ranges of numbers whose handlers took them."""
+    """The numbers of the messages that were handled successfully, as inclusive ranges."""
     rejected: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
-    """Numbers that will not be handled, and why."""
+    """The number of each message that the receiver refuses for good, with the reason."""
     is_idle: bool = False
     """Whether the receiver has reported all results and runs no handler. Its other received messages wait for a
     program."""

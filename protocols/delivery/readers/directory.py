@@ -30,7 +30,7 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
     """A member's entry (*listing*) in the directory: its readers and its presence. The default is an unknown member."""
 
     table: ReaderTable = ReaderTable()
-    """The table as it was received. A hub's excerpt for a leaf has no signature."""
+    """The member's table of readers as this node received it. The excerpt that a leaf gets has no signature."""
     rows: tuple[ReaderRow, ...] = ()
     """The readers in effect: those of the table that the member's rights allow, and none once the member is gone."""
     away_since_s: float | None = None
@@ -73,14 +73,16 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
         return frozenset(root for root in of_programs if readers[root] > 1)
 
     def programs_of(self, subject: GapSubject) -> list[ReaderRow]:
-        """Return the subscriptions and workers that must be told of a gap; none if the member has never declared a
-        table."""
+        """Return the member's subscriptions and workers that are affected by lost messages of ``subject``.
+
+        The list is empty if the member has never declared a table of readers.
+        """
         rows = rows_of_topic(self.rows, subject.topic) if self.table.version else []
         programs = [each for each in rows if each.kind in (ReaderKind.PROGRAM, ReaderKind.WORKER)]
         return [each for each in programs if subject.concerns(each.group_key if each.is_worker else NO_GROUP)]
 
     def shares_lane(self, topic: str) -> bool:
-        """Whether the lane of a topic serves a program and another reader."""
+        """Whether a program's subscription shares the topic's lane with another of the member's readers."""
         return bool(self._shared_roots) and self.lane_prefixes.root_of(topic) in self._shared_roots
 
     def within(self, scope: Sequence[str]) -> tuple[ReaderRow, ...]:
@@ -101,7 +103,7 @@ class ReaderDirectory:
         self.viewing: dict[PeerId, None] = {}
         self.size_bytes: int = 0
         self.version: int = 0
-        """Grows with each change."""
+        """A counter that grows with each change of the directory, so that a caller can tell when its cache is stale."""
         self._index: FilterIndex[PeerId] = FilterIndex()
 
     def get(self, member: PeerId) -> MemberReaders:

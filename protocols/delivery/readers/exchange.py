@@ -43,7 +43,7 @@ class TableHolder(Protocol):
         ...
 
     def away_s(self, member: PeerId) -> int | None:
-        """Return for how long a member has been down."""
+        """Return for how many seconds a member has been offline; None if it is online."""
         ...
 
     def lineage(self, member: PeerId) -> Lineage:
@@ -55,7 +55,7 @@ class TableHolder(Protocol):
         ...
 
     def take_table(self, member: PeerId, news: TableNews) -> None:
-        """Keep a signed table if it is newer. Raises ProtocolError."""
+        """Store a member's signed table of readers if it is newer than the known table. Raises ProtocolError."""
 
     def take_excerpt(self, member: PeerId, news: TableNews) -> None:
         """On a leaf, store the part of a member's table that the hub has sent."""
@@ -75,7 +75,7 @@ def _digest(by_member: Mapping[PeerId, object]) -> bytes:
 
 
 class ReadersExchange(ABC):
-    """The base class of the three kinds of exchange. It queues their outgoing messages."""
+    """One end of the link on which two neighbours synchronise tables of readers. This base class queues the output."""
 
     def __init__(self, node: TableHolder, peer: PeerId) -> None:
         self._node = node
@@ -87,7 +87,7 @@ class ReadersExchange(ABC):
 
     @abstractmethod
     def handle(self, message: ReadersMessage) -> None:
-        """Take a message of the neighbour. Raises :class:`ProtocolError`."""
+        """Process a message from the neighbour, and queue any answer for `take`. Raises :class:`ProtocolError`."""
 
     def tell(self, member: PeerId) -> None:
         """Queue an update about a member's readers for the neighbour."""

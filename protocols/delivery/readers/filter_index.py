@@ -10,7 +10,7 @@ H = TypeVar("H")
 
 
 class FilterIndex(Generic[H]):
-    """Maps topics and patterns to their owners (``holder``), such as members. They must have passed `check_filter`."""
+    """An index from topics and patterns to their owners (``holder``). Each filter must have passed `check_filter`."""
 
     def __init__(self) -> None:
         self._filters: dict[H, dict[str, None]] = {}

@@ -54,13 +54,15 @@ class OwnRows:
         return tuple(sorted(islice(rows, ROWS_MAX)))
 
     def keep_closed(self, row: ReaderRow, until_s: float) -> None:
-        """Keep a closed subscription declared until its seat expires: a machine's programs may drain for long before
-        its node stops."""
+        """Keep declaring a closed subscription until ``until_s``, the time at which its seat expires.
+
+        When a machine shuts down, its programs may stop long before its node does.
+        """
         if row in self._closed_until_s:
             self._closed_until_s[row] = max(self._closed_until_s[row], until_s)
 
     def next_change_s(self) -> float:
-        """Return when the next closed or expected reader times out."""
+        """Return when `update` must next be called to drop a closed or expected reader; infinity if there is none."""
         returning_s = self._returning_until_s if self._returning else math.inf
         return min([returning_s, *self._closed_until_s.values()])
 

@@ -11,8 +11,10 @@ from dep2p.base.topic_patterns import has_wildcard, matches, pattern_tokens
 from dep2p.protocols.rights.right_set import overlap
 
 ROWS_MAX: Final = 4_096
-"""The most rows in a table. A node has fewer: 1,056 filters, each for programs and for MQTT sessions, besides groups
-and closed rows."""
+"""The most rows in a table of readers.
+
+A real table is smaller: 1,056 filters for programs, as many for MQTT sessions, and rows for groups and closed readers.
+"""
 VERSION_MAX: Final = 2**62
 PREDECESSORS_MAX: Final = 4
 GROUP_KEY_BYTES: Final = 6
@@ -46,7 +48,7 @@ class ReaderKind(IntEnum):
 
 WORKER_KINDS: Final = frozenset({ReaderKind.WORKER, ReaderKind.SHARE})
 ORDERED_KINDS: Final = frozenset(ReaderKind) - {*WORKER_KINDS, ReaderKind.VIEWER, ReaderKind.NOBODY}
-"""The readers that get every message, in order."""
+"""The kinds of reader that get every message of their topics, in order."""
 
 
 class RowState(IntEnum):
@@ -54,25 +56,28 @@ class RowState(IntEnum):
 
     OPEN = 0
     RETURNING = 1
-    """A worker whose node has restarted, or whose clients are away. It gets new jobs only if its group has no other."""
+    """A worker that is expected back: its node has restarted, or its MQTT clients are disconnected.
+
+    It gets new jobs only while its group has no running worker.
+    """
     CLOSED = 2
     """The reader has just ended. If its node goes offline before the row is removed, that counts as a reboot, and the
     reader is expected back."""
 
 
 def check_filter(name: str) -> None:
-    """Raise ``ValueError`` unless this is a topic or a pattern."""
+    """Raise ``ValueError`` if ``name`` has a wildcard and is not a valid pattern."""
     if has_wildcard(name):
         pattern_tokens(name)
 
 
 def filters_overlap(one: str, other: str) -> bool:
-    """Whether some topic matches both."""
+    """Whether some topic matches both filters."""
     return bool(overlap(one.split("."), other.split(".")))
 
 
 class ReaderRow(Struct, array_like=True, frozen=True, order=True, omit_defaults=True, gc=False):
-    """One reader. All of a member's programs with the same filter share a row."""
+    """One reader in a member's table. All of the member's programs with the same filter share a row."""
 
     filter: str
     kind: ReaderKind = ReaderKind.PROGRAM
@@ -123,7 +128,7 @@ def rows_of_topic(rows: Iterable[ReaderRow], topic: str) -> list[ReaderRow]:
 
 
 class Lineage(Struct, array_like=True, frozen=True, omit_defaults=True):
-    """What the ledger says about a member's replacement. A leaf, which lacks the ledger, has it from its hub."""
+    """Whether a member was replaced, and which members it has replaced. A leaf has no ledger, so its hub tells it."""
 
     is_replaced: bool = False
     predecessors: Annotated[tuple[str, ...], Meta(max_length=PREDECESSORS_MAX)] = ()

@@ -12,7 +12,7 @@ from dep2p.protocols.wire.frame import Frame, FrameType, encode_frame
 from dep2p.types import PeerId, peer_id_from_bytes
 
 FRAME_BYTES_MAX: Final = 5 << 20
-"""Room for a table of the most rows, with the longest names."""
+"""The size limit of a frame. It fits a table of `ROWS_MAX` readers with filters of the greatest length."""
 ASKED_MAX: Final = 256
 
 _Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
@@ -21,7 +21,7 @@ _Filter = Annotated[str, Meta(max_length=65_536)]
 
 
 def readers_protocol(realm_id: str) -> str:
-    """The id of the protocol in a realm."""
+    """Return the id of the stream protocol on which a realm's members exchange their tables of readers."""
     return f"/dep2p/realm/{realm_id}/readers/1.0.0"
 
 
@@ -54,7 +54,7 @@ class HeldStamps(Struct, array_like=True, tag=2):
 
 
 class TableNews(Struct, array_like=True, omit_defaults=True, tag=3):
-    """A member's signed table, or for a leaf an excerpt of it."""
+    """An update about one member: its signed table of readers (an excerpt, for a leaf), and how long it is offline."""
 
     member: _Member
     table: ReaderTable
