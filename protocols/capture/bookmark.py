@@ -5,8 +5,10 @@ from typing import NamedTuple, Self
 
 
 class Bookmark(NamedTuple):
-    """An offset in one copy's log, with that message's time. At another copy, the reader can resume only by the
-    time."""
+    """The point from which a reader resumes: a message's offset in one copy's log, and that message's time.
+
+    Offsets differ between copies, so at another copy the reader can resume only by the time.
+    """
 
     log: int
     run: int
@@ -16,7 +18,7 @@ class Bookmark(NamedTuple):
     since_ms: int
     """The subscription's start time (`Position.since_s`), in Unix milliseconds."""
     at_ms: int
-    """When the message at this place was first stored."""
+    """When the message at the offset ``seq`` was first stored, in Unix milliseconds."""
 
     def text(self) -> str:
         """Encode the bookmark as the text that a reader sends back when it reconnects."""
@@ -24,7 +26,7 @@ class Bookmark(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self | None:
-        """Return the bookmark of a `text`, or None for anything else."""
+        """Decode a string that `Bookmark.text` has returned; None if the string has another form."""
         if not re.fullmatch(r"[0-9a-f]{1,16}(-[0-9a-f]{1,16}){5}", text):
             return None
         return cls(*[int(each, 16) for each in text.split("-")])

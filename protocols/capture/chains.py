@@ -1,4 +1,4 @@
-"""Counts what a reader of history lacks. Pure.
+"""Counts the messages that a reader of history has missed, from the indexes that their authors have signed. Pure.
 
 An author's captured messages form two *chains*: those of its programs, and those of its MQTT clients. Each has its own
 lane to a capture, so one may pass the other's backlog. A message states its signed index in its chain.
@@ -12,8 +12,10 @@ from typing import Final
 from msgspec import Struct, field
 
 _AUTHORS_MAX: Final = 4_096
-"""The most authors that a position tracks, so that it fits into one request. The least recently read are dropped; a
-reader still notices their losses, but cannot count them."""
+"""The most authors that a position tracks, so that the position fits into one request.
+
+The least recently read authors are dropped. A reader still notices their lost messages, but cannot count them.
+"""
 _KEY_BYTES: Final = 8
 
 
@@ -24,14 +26,16 @@ class ChainPlace(Struct, frozen=True, gc=False):
     seqno: int
     is_from_client: bool
     index: int
-    """Its index in its chain, from 1. It is 0 unless the subscription is to one topic or to a captured pattern, since
-    authors count only those."""
+    """The message's index in its chain, from 1.
+
+    It is 0 unless the subscription is to a single topic or to a captured pattern, since authors keep no other counts.
+    """
     previous: int
-    """The seqno of the latest earlier message that the subscription is known to get; 0: none is known."""
+    """The seqno of the author's latest earlier message that is known to match the subscription; 0 if none is known."""
     may_pass_previous: bool
     """Whether ``previous`` is in the author's other chain, and may therefore arrive after this message."""
     is_mixed: bool
-    """Whether its predecessor, on its topic or under any captured pattern, is in the author's other chain."""
+    """Whether the author's previous message, on this topic or under a captured pattern, is in its other chain."""
 
 
 class _ChainEnd(Struct, array_like=True, omit_defaults=True, gc=False):
@@ -40,12 +44,12 @@ class _ChainEnd(Struct, array_like=True, omit_defaults=True, gc=False):
     seqno: int = 0
     index: int = 0
     is_cut: bool = False
-    """Whether retention has removed unread messages since that one."""
+    """Whether retention has removed unread messages that may have followed the last read message of this chain."""
 
 
 class _AuthorChains(Struct, array_like=True, omit_defaults=True):
     ends: list[_ChainEnd] = field(default_factory=lambda: [_ChainEnd(), _ChainEnd()])
-    """The end of the programs' chain, and that of the MQTT clients' chain."""
+    """The last read message from the author's programs, and the last from its MQTT clients."""
     is_mixed: bool = False
 
 
@@ -87,12 +91,18 @@ class ReadChains(Struct, omit_defaults=True):
         return self._end(place).is_cut
 
     def may_follow_unread(self, place: ChainPlace) -> bool:
-        """Whether its previous message may be from before the reader's start. In a counted chain that the reader has
-        begun, the indexes decide."""
+        """Whether the predecessor of the message at ``place`` may be unread only because the reader started later.
+
+        It is False once the reader has read a message of a chain with indexes, which then show what is missing.
+        """
         return not (place.index and self._end(place).seqno)
 
     def missing_before(self, place: ChainPlace, *, lacks_previous: bool, is_log_whole: bool) -> int:
-        """Return how many messages of a chain are certainly missing directly before the one at ``place``."""
+        """Return how many messages of a chain are certainly missing directly before the message at ``place``.
+
+        ``lacks_previous``: the reader has not had the message ``place.previous``. ``is_log_whole``: the log has all its
+        history, so a chain that begins above index 1 has lost messages.
+        """
         end = self._end(place)
         if place.previous == end.seqno:
             return 0
@@ -104,7 +114,7 @@ class ReadChains(Struct, omit_defaults=True):
         return max(skipped, int(lacks_previous))
 
     def read(self, place: ChainPlace) -> None:
-        """Record a message as the last one that was read of its chain, unless a later one was."""
+        """Advance a chain's read position to the message at ``place``, unless a later message was already read."""
         key = place.stream[-_KEY_BYTES:]
         author = self.authors.pop(key, None) or _AuthorChains()
         self.authors[key] = author

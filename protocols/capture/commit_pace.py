@@ -1,8 +1,8 @@
-"""When a capture commits, so that occasional senders share a commit. Pure.
+"""Decides when a capture commits, so that the messages of occasional senders share one write to disk. Pure.
 
 A commit writes at least a page and syncs the disk, whatever it holds. Invariant: a message waits at most `TICK_S`, and
-only for the messages of others. A sender does not wait if its last commit was its alone, or if it is back within
-`PROMPT_S` of that commit, which marks it as a sender whose rate depends on its receipts.
+only for the messages of other senders. A sender does not wait if its last commit had no other sender, or if it sends
+again within `PROMPT_S` of that commit, which shows that it awaits each receipt before it goes on.
 """
 
 import math
@@ -20,15 +20,15 @@ class CommitPace:
 
     def __init__(self) -> None:
         self.next_s: float = -math.inf
-        """The time of the next regular commit. Pending messages wait until then, unless `is_urgent` holds for one."""
+        """The time of the next regular commit. Pending messages wait until then, unless `is_urgent` returns True."""
         self._prompt_until: dict[bytes, float] = {}
 
     def is_urgent(self, author: bytes, waiting_items: int, now_s: float) -> bool:
-        """Whether an author's new messages, and with them all that wait, are committed at once."""
+        """Whether to commit all ``waiting_items`` pending messages at once, now that ``author`` has added some."""
         return waiting_items >= _FULL_ITEMS or now_s <= self._prompt_until.get(author, -math.inf)
 
     def committed(self, authors: Iterable[bytes], now_s: float) -> None:
-        """Record which authors the last commit has served, and schedule the next one."""
+        """Record the authors whose messages were just committed, and set the time of the next regular commit."""
         self.next_s = now_s + TICK_S
         self._prompt_until = {author: until for author, until in self._prompt_until.items() if until >= now_s}
         distinct = dict.fromkeys(authors)

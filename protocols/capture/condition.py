@@ -16,11 +16,14 @@ class CaptureCondition(NamedTuple):
 
 
 class ChannelTrouble(NamedTuple):
-    """A channel that waits for another copy of its capture, or would not survive the loss of its own."""
+    """A problem with a channel of a capture, for `dep2p check`.
+
+    For example, the channel's copy is offline, or no other copy could continue the channel if that copy were lost.
+    """
 
     kind: Literal["down", "undecided", "twin", "incomplete", "removed", "untrusted", "too many"]
     channel: str
     host: str
     """The member with the other copy."""
     stale_host: str = ""
-    """For twins: the member whose channel should be deleted."""
+    """If two copies have the same channel by mistake (``twin``): the member whose channel should be deleted."""

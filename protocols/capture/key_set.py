@@ -1,4 +1,6 @@
-"""An ordered set of keys of one size, which gives the fingerprint of any range cheaply, and may live on disk. Pure.
+"""An ordered set of fixed-size keys, with which copies compare their contents. It may be partly on disk. Pure.
+
+A key's *rank* is its index in the set, and the *fingerprint* of a range is the sum of its keys' hashes.
 
 It is a B-tree. Each node knows the count of the keys below it, the sum of their hashes, and bounds of their values, so
 a rank or a fingerprint costs one descent. A leaf packs its keys into bytes, because Python objects would take five
@@ -34,8 +36,10 @@ _SPARE_PAGES: Final = 512
 """The number of pages that may be loaded or stored before `evict` frees any."""
 PAGE_BITS: Final = 37
 _CHANGING: Final = 1 << PAGE_BITS - 1
-"""Added to the numbers of pages that will soon be replaced, so that deleting them leaves no holes among the lasting
-pages."""
+"""A bit in the number of each page that will probably be rewritten soon, which is any but a full leaf of the tree.
+
+It keeps such pages apart in the store, so that deleting them leaves no holes among the lasting pages.
+"""
 _LOW: Final = attrgetter("low")
 
 
@@ -61,7 +65,7 @@ class NodeLink(NamedTuple):
 
 
 class StoredKeys(NamedTuple):
-    """All that it takes to open a stored set."""
+    """What is needed to reopen a `KeySet` from disk: the link to its root page, and its counter of page numbers."""
 
     root: NodeLink
     last_page: int
@@ -72,8 +76,10 @@ _LINKS: Final = msgpack.Decoder(list[NodeLink])
 
 class _Node(Struct, eq=False, gc=False):
     low: bytes = b""
-    """A key that is above all keys of the node's earlier siblings, and above none of its own. A first child's is
-    unused."""
+    """The separator key: greater than all keys of earlier siblings, and at most this node's lowest key.
+
+    It is unused in a first child.
+    """
     is_leaf: bool = True
     size: int = 0
     total: int = 0
@@ -84,9 +90,12 @@ class _Node(Struct, eq=False, gc=False):
     page: int = 0
     """The number of the node's page on disk; 0 until a snapshot first includes the node."""
     content: "bytes | list[_Node] | None" = None
-    """A leaf's entries, which are deflated if they are shorter than its size says; the children; or None if on disk."""
+    """The children of an inner node, or the packed entries of a leaf; None while the node is only on disk.
+
+    A leaf's bytes are compressed if they are shorter than ``size`` entries would be.
+    """
     changed: int = 0
-    """The number of the first snapshot that has its present content."""
+    """The number of the first snapshot that includes this node's latest change."""
     is_used: bool = True
 
     def link(self) -> NodeLink:
@@ -96,7 +105,7 @@ class _Node(Struct, eq=False, gc=False):
 
 
 class PageNeededError(Exception):
-    """A call needs a page that is not in memory."""
+    """A method of `KeySet` needs a page that is only on disk. Read the page, `supply` it, and repeat the call."""
 
     def __init__(self, keys: "KeySet", node: _Node) -> None:
         self.keys: KeySet = keys
@@ -113,7 +122,7 @@ class PageNeededError(Exception):
         return self._node.content is None and self._node.changed == self._changed
 
     def supply(self, page: bytes) -> None:
-        """Bring the page into memory."""
+        """Give the key set the bytes of the missing page, as read from disk. `is_open` must be true."""
         assert self.is_open
         self._node.content = page if self._node.is_leaf else [_Node(*each) for each in _LINKS.decode(page)]
         self.keys.spare_pages += 1
@@ -129,7 +138,7 @@ class KeySnapshot(NamedTuple):
 
 
 class KeySet:
-    """Keys in the order of their bytes. Each has a local value below 2**56, which fingerprints do not include."""
+    """A sorted set of keys of ``key_bytes`` bytes. Each key maps to an integer below 2**56, which is not hashed."""
 
     def __init__(self, key_bytes: int, stored: StoredKeys | None = None) -> None:
         self.key_bytes: Final = key_bytes
@@ -178,7 +187,7 @@ class KeySet:
             done = end
 
     def _bound_after(self, path: list[_Node]) -> bytes:
-        """Return the bound from which keys belong to later leaves; empty for the last leaf."""
+        """Return the lowest key that belongs after the tree's leaf at the end of ``path``; empty for the last leaf."""
         for child, parent in pairwise(reversed(path)):
             children = self._children(parent)
             if child is not children[-1]:
@@ -233,8 +242,10 @@ class KeySet:
         self.discard_all([key])
 
     def discard_all(self, keys: Sequence[bytes]) -> None:
-        """Remove keys that are in ascending order, ignoring absent ones. In a stored set, read them first, so that
-        their pages are loaded."""
+        """Remove ``keys``, which must be in ascending order. Absent keys are ignored.
+
+        If the set is on disk, look the keys up first, so that no missing page interrupts the removal.
+        """
         done = 0
         while done < len(keys):
             path, entries, start = self._find(keys[done])
@@ -268,7 +279,7 @@ class KeySet:
     # Ranges
 
     def items(self, low: bytes = b"") -> Iterator[tuple[bytes, int]]:
-        """Yield the keys from a bound on, with their values. The set must not change meanwhile."""
+        """Yield the keys from ``low`` upwards, each with its value. The set must not change meanwhile."""
         for entries in self._leaves(self._root, low, range(_VALUE_END)):
             yield from self._decoded(entries, self._offset(entries, low))
 
@@ -304,7 +315,7 @@ class KeySet:
         return self._entries(leaf)[at : at + self.key_bytes]
 
     def fingerprint(self, start: int, end: int) -> int:
-        """Return the sum of the hashes of the keys from one rank to before another."""
+        """Return the 64-bit sum of the hashes of the sorted keys from index ``start`` up to, but without, ``end``."""
         return (self._sum_below(end) - self._sum_below(start)) & _FINGERPRINT_MASK
 
     def _sum_below(self, rank: int) -> int:
@@ -317,7 +328,7 @@ class KeySet:
         return before + leaf.total - self._sum(entries[at:])
 
     def _place(self, rank: int) -> tuple[_Node, int, int]:
-        """Return the leaf of a rank, its offset there, and the sum of the hashes before the leaf."""
+        """Return the leaf with the key at index ``rank``, the key's byte offset, and the hash sum of earlier leaves."""
         node, before = self._root, 0
         while not node.is_leaf:
             children, at = self._children(node), 0
@@ -329,7 +340,10 @@ class KeySet:
         return node, rank * self._width, before
 
     def _find(self, bound: bytes) -> tuple[list[_Node], bytes, int]:
-        """Return the path to a leaf, its entries, and the offset at which a key would be inserted."""
+        """Return the path from the root to the leaf for the key ``bound``, that leaf's entries, and a byte offset.
+
+        The offset is where the key is among the entries, or where it would be inserted.
+        """
         node = self._root
         path = [node]
         while not node.is_leaf:
@@ -399,14 +413,14 @@ class KeySet:
         return node.link()
 
     def stored(self, snapshot: KeySnapshot) -> None:
-        """Note that the last snapshot is committed."""
+        """Record that the latest snapshot is on disk, so that its pages may be evicted and are not written again."""
         assert snapshot.number == self._next_snapshot - 1
         self._stored_snapshot, self._last_stored_page = snapshot.number, snapshot.head.last_page
         self._freed = [page for page in self._freed if snapshot.pages.get(page, b"") is not None]
         self.spare_pages += len(snapshot.pages)
 
     def evict(self) -> None:
-        """If many pages have come into memory, drop those that are stored, and were not used since the last time."""
+        """If many pages are in memory, free the pages that are on disk and were not used since the last eviction."""
         if self.spare_pages > _SPARE_PAGES:
             self.spare_pages = 0
             self._evict(self._root)

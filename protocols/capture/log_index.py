@@ -25,7 +25,10 @@ _PLACE_BYTES: Final = _SEQ_BYTES + 16 + 8
 _TOPICS_MAX: Final = (1 << 15) - 1
 _LATE: Final = 1 << 15
 _SEQ_SHIFT: Final = 16
-"""A key's value packs the message's offset, a bit for having arrived after a later message, and its topic's number."""
+"""The bit position of a message's offset in its index value.
+
+The lower bits hold the topic's number, and the flag `_LATE` for a message that arrived after a later message.
+"""
 _REMOVED_RUNS_MAX: Final = 20_000
 _REMOVED_TOPICS_MAX: Final = 4_096
 _FLOORS_MAX: Final = 16_384
@@ -64,19 +67,21 @@ class Removals(Struct):
     trimmed: int = 0
     """The offset up to which removals from the start of the log are recorded here."""
     topics: dict[str, Place] = {}
-    """The last removed message of each topic."""
+    """The offset, stream and seqno of the last removed message of each topic."""
     unknown_until: int = 0
     """Up to this offset, messages may have been removed whose topics are not known."""
     highest: int = 0
     forgotten_us: int = 0
-    """Messages that were first stored before this Unix time may have been removed without raising a floor."""
+    """Messages that were first stored before this Unix time may have been removed without an entry in ``floors``."""
     runs: dict[bytes, list[tuple[int, int]]] = {}
-    """For each reliable stream: the latest ranges of removed seqnos. Unlike a floor, they prove that the copy once had
-    a message."""
+    """For each author's reliable stream: the latest ranges of seqnos that were removed from the log.
+
+    Unlike ``floors``, these ranges prove that the copy once had each of their messages.
+    """
 
 
 class RepairedRun(Struct, array_like=True):
-    """Consecutive repaired messages that were first stored at about the same time."""
+    """A range of offsets that repair has filled with messages of about the same age, which expire together."""
 
     low: int
     high: int
@@ -85,7 +90,7 @@ class RepairedRun(Struct, array_like=True):
 
 
 class PruneStep(NamedTuple):
-    """The outcome of `LogIndex.prune_stream`."""
+    """The result of `LogIndex.prune_stream`. ``goes_on_at`` is the next call's ``start``, or None at the end."""
 
     kept: int
     """How many of the examined keys stay, because their messages are still stored."""
@@ -166,7 +171,7 @@ class LogIndex:
         return seqno <= self._highest.get(stream, -1) and key_of(stream, seqno) in self.keys
 
     def has_had(self, stream: bytes, seqno: int) -> bool:
-        """Return whether a message is indexed, or is known to have been."""
+        """Return whether a message is in the index, or is known to have been stored here and removed since."""
         runs = self.removals.runs.get(stream)
         if runs and (at := bisect_right(runs, seqno, key=itemgetter(0))) and seqno <= runs[at - 1][1]:
             return True
@@ -212,8 +217,11 @@ class LogIndex:
             self._highest[stream] = seqnos[-1]
 
     def _note_overtakers(self, stream: bytes, seqnos: list[int], is_repaired: bool) -> None:
-        """For messages that arrive late, mark the next higher message of their stream, so that readers fetch them
-        before it."""
+        """Record the overtakers of ``seqnos``, which have arrived after later messages of their stream.
+
+        Each overtaker is the indexed message with the next higher seqno. A reader that reaches it first fetches the
+        late messages.
+        """
         at = 0
         while at < len(seqnos) and (following := next(self._stream(stream, seqnos[at]), None)):
             later, its_value = following
@@ -330,8 +338,10 @@ class LogIndex:
         return bool(gone)
 
     def prune_topics(self, is_gone: Callable[[int], bool], trimmed: int) -> Iterator[int]:
-        """After all streams are pruned, drop removed messages from the tables by topic. Each step yields how many
-        offsets it has kept."""
+        """Drop removed messages from the index by topic. Call this after `prune_stream` has finished for all streams.
+
+        It yields after compacting each topic, so that the caller can pause. The value is the number of offsets kept.
+        """
         self.removals.trimmed = trimmed
         if self._has_blocks:  # no start builds this index again, so it must reuse the numbers of past topics
             for topic, number in list(self._topic_numbers.items()):

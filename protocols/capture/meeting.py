@@ -1,7 +1,8 @@
 """Decides at which copy of a capture a worker consumes its channel (docs/spec/capture.md §7). Pure.
 
-A channel is at one copy. It continues at another only when its own is gone for good, and all remaining copies answer:
-a silent one may have continued it already. Every worker then asks the oldest copy first, so all of them meet there.
+A channel exists at one copy. It moves only when that copy is gone for good and all remaining copies answer, since a
+silent copy may have continued the channel already. Every worker then asks the oldest copy first, so all workers end up
+at the same copy.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,7 +15,7 @@ from dep2p.types import PeerId
 
 
 class ChannelQuery(NamedTuple):
-    """What a worker looks for."""
+    """The channel that a worker wants to consume, and what the worker knows of where that channel was before."""
 
     queue: str
     channel: str
@@ -52,7 +53,7 @@ class AwaitCopy(Struct, frozen=True):
 
 
 class RivalChannels(Struct, frozen=True):
-    """Several copies have, or had, independent channels of that name."""
+    """The worker cannot choose, because the copies at ``hosts`` have, or had, independent channels of the same name."""
 
     hosts: list[PeerId]
 
@@ -62,7 +63,7 @@ Meeting = UseChannel | ContinueChannel | AwaitCopy | RivalChannels | None
 
 
 class _Lineage(NamedTuple):
-    """The latest known place of one channel."""
+    """The latest known location of one channel, which may have moved between copies."""
 
     host: PeerId
     sighting: ChannelSighting
@@ -97,7 +98,7 @@ def meeting_of(query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silen
 def _before_creating(
     query: ChannelQuery, places: Mapping[PeerId, ChannelPlace], silent: Sequence[PeerId]
 ) -> AwaitCopy | None:
-    """Return a silent copy that may know the channel, although none of the answering ones does."""
+    """Return a silent copy to wait for, since it may know the channel; None if the worker may create the channel."""
     origin = query.origin
     if origin is not None and origin not in places and silent:
         return AwaitCopy(origin, "home") if origin in silent else AwaitCopy(min(silent), "other")
@@ -124,7 +125,11 @@ def _lineages(places: Mapping[PeerId, ChannelPlace]) -> list[_Lineage]:
 
 
 def _wanted(query: ChannelQuery, found: list[_Lineage], silent: Sequence[PeerId]) -> list[_Lineage]:
-    """Return the channels that fit a worker best."""
+    """Return the channels in ``found`` that best match a worker's query.
+
+    The channel that the worker has consumed so far is preferred, then channels whose copies still exist, and then the
+    channel at ``query.origin``.
+    """
     same = [each for each in found if each.sighting.lineage == query.lineage]
     same = same or [each for each in found if each.host == query.origin and each.is_held]  # it was created again
     if query.lineage and (same or not query.is_named):

@@ -97,16 +97,19 @@ class Reconciliation:
         self._keys = keys
         self._is_unwanted = is_unwanted
         self._pending = deque([RangeSummary(b"", b"", 0, 0)])
-        """The other member's ranges that differ, in order. One with keys waits for the ranges before it."""
+        """The other member's key ranges that differ from this member's, in key order.
+
+        A range whose keys are already listed stays here until the earlier ranges are resolved.
+        """
 
     def question(self) -> list[RangeSummary]:
-        """Return the next ranges to ask about; none at the end."""
+        """Return this member's summaries of the next ranges to compare; an empty list when the comparison is done."""
         return [summary(self._keys, each.low, each.high) for each in islice(self._pending, RANGES_MAX) if not each.keys]
 
     def take(self, parts: Sequence[RangeSummary]) -> list[bytes]:
-        """Take the answer to `question`, and return the next missing keys. Raises ProtocolError.
+        """Process the other member's answer to `question`, and return the next keys that this member lacks.
 
-        Nothing has changed if it raises, as when the set needs a page.
+        Raises ProtocolError for a malformed answer, and `PageNeededError`. In both cases nothing has changed.
         """
         pending, size = self._pending.copy(), self._keys.key_bytes
         front = [pending.popleft() for _ in range(min(len(pending), RANGES_MAX))]

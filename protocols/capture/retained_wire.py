@@ -31,26 +31,26 @@ class ValuePrepared(Struct, frozen=True):
     """The stamp of the topic's current value or deletion; 0 if there is none."""
     now_us: Number
     refusal: str = ""
-    """The limit that the value would exceed."""
+    """Describes the keeper's limit that the value would exceed; empty if the value fits."""
 
 
 class PutValues(Struct, frozen=True, tag_field="op", tag="put"):
-    """Commit those of the values that are later than the stored ones."""
+    """Ask a keeper to store retained values. It keeps each value that is newer than its topic's stored value."""
 
     rows: list[ValueRow]
     is_repair: bool = False
-    """Whether another keeper has accepted them already."""
+    """Whether the values were already accepted elsewhere and are only being copied, as opposed to newly published."""
 
 
 class ValuesPut(Struct, frozen=True):
     """The reply to `PutValues`."""
 
     refusal: str = ""
-    """The limit that one of the values would have exceeded."""
+    """Describes the keeper's limit that a value would have exceeded; empty if all values fit."""
 
 
 class DescribeValues(Struct, frozen=True, tag_field="op", tag="describe", omit_defaults=True):
-    """Describe the keeper's copy."""
+    """Ask a keeper for the id of its run, the number of its latest change, and a digest of its retained values."""
 
     wants_news: bool = False
     """Set by a leaf that subscribes to values and seldom polls. It asks the keeper to send one `ValuesChanged` when
@@ -58,7 +58,7 @@ class DescribeValues(Struct, frozen=True, tag_field="op", tag="describe", omit_d
 
 
 class ValuesChanged(Struct, frozen=True, tag_field="op", tag="changed"):
-    """From a keeper to a leaf: a value that it subscribes to has come without its live message."""
+    """Tells a leaf to read its retained values again, because the keeper has got a value by repair and not live."""
 
 
 class ValuesDescribed(Struct, frozen=True):
@@ -71,7 +71,7 @@ class ValuesDescribed(Struct, frozen=True):
 
 
 class ReadValues(Struct, frozen=True, tag_field="op", tag="read"):
-    """Return the values and deletions of a topic or pattern that changed after a number."""
+    """Ask a keeper for the values and deletions of a topic or pattern since its change number ``after`` in ``run``."""
 
     topic: _Topic
     run: Number
@@ -87,13 +87,13 @@ class ValuesPage(Struct, frozen=True):
 
 
 class CompareValues(Struct, frozen=True, tag_field="op", tag="compare"):
-    """Compare two copies, and send later changes to the caller."""
+    """Ask a keeper to compare ranges of its values' keys with the caller's, and to send the caller later changes."""
 
     ranges: Ranges
     is_first: bool = False
     """Whether a comparison begins with this request."""
     is_mutual: bool = False
-    """Whether the keeper is to ask the caller in turn."""
+    """Whether the keeper should also compare in the other direction, to get the values that only the caller has."""
     scope: Annotated[list[_Topic], Meta(max_length=1_024)] | None = None
     """From a leaf, in the first request: the names and patterns whose values it keeps."""
 
@@ -111,13 +111,13 @@ class ValuesCompared(Struct, frozen=True, omit_defaults=True):
 
 
 class WantValues(Struct, frozen=True, tag_field="op", tag="want"):
-    """Send the caller the values with these keys."""
+    """Ask a keeper to send the retained values with these keys to the caller, in separate `PutValues` requests."""
 
     keys: Annotated[list[bytes], Meta(max_length=4_096)]
 
 
 class FetchValues(Struct, frozen=True, tag_field="op", tag="fetch"):
-    """Return the values with these keys. The page's ``after`` is the number of keys that it covers."""
+    """Ask a keeper for the retained values with these keys. The reply's ``after`` is how many keys it covers."""
 
     keys: Annotated[list[bytes], Meta(max_length=4_096)]
     skips_logged: bool = False
@@ -131,7 +131,7 @@ _REQUESTS: Final = msgspec.msgpack.Decoder(KeeperRequest)
 
 
 def decode_keeper_request(raw: bytes) -> KeeperRequest:
-    """Raises ProtocolError."""
+    """Decode a request about retained values. Raises ProtocolError if it is malformed."""
     try:
         request: KeeperRequest = _REQUESTS.decode(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

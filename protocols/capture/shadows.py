@@ -54,11 +54,11 @@ class Shadow:
     def __init__(self, stored: StoredShadow) -> None:
         self.terms: ChannelTerms = stored.terms
         self.pending: Ranges = Ranges(stored.pending)
-        """The messages that the channel is not known to have finished, as of the last `observe`."""
+        """The offsets of the messages that the channel is not known to have finished, as of the last `observe`."""
         self.is_complete: bool = stored.is_complete
-        """Whether at least one report has been mapped to this copy's offsets in full."""
+        """Whether at least one report of the channel's progress has been fully mapped to this copy's offsets."""
         self.is_orphan: bool = stored.is_orphan
-        """Whether the channel's member has another log now, because its queue was created again."""
+        """Whether the channel's copy no longer exists, because its member has created the queue anew."""
         self.is_dismissed: bool = stored.is_dismissed
         """Whether an operator has deleted the shadow. It stays as a tombstone, so that other copies do not bring it
         back."""
@@ -80,7 +80,7 @@ class Shadow:
         return self.lacks_oldest or self.has_removed
 
     def observe(self, log: ShadowedLog) -> None:
-        """Add the log's new messages to the pending ones, and notice those that it has removed."""
+        """Add the log's new offsets to `pending` and drop the removed offsets. Set `has_removed` if any was pending."""
         kept = Ranges(part for span in self.pending for part in log.stored(*span))
         self.has_removed |= kept.items < self.pending.items or log.removed > self._seen_until
         for low, high in log.stored(self._seen_until + 1, log.visible):
@@ -151,8 +151,11 @@ class ShadowTable:
         return shadow.is_orphan or not self._has_copy(shadow.terms.host)
 
     def review(self, host: str, log: int, reports: Sequence[ChannelReport], *, is_all: bool) -> None:
-        """Mark the shadows of a member's earlier log as orphans. If ``is_all``, also delete those whose channels are
-        missing from its ``reports``."""
+        """Drop or mark the shadows that the latest ``reports`` of the member ``host`` show to be out of date.
+
+        Shadows of an earlier log of that member get `Shadow.is_orphan`. If the reports list all channels of its current
+        ``log`` (``is_all``), the shadows of that log's other channels are deleted.
+        """
         held = {each.terms.key for each in reports if each.terms.log == log}
         for key, shadow in list(self.shadows.items()):
             if shadow.terms.log != log:
@@ -193,7 +196,10 @@ def are_twins(one: ChannelTerms, other: ChannelTerms) -> bool:
 
 
 def next_page(untranslated: Iterable[tuple[int, int]]) -> tuple[int, int] | None:
-    """Return the next range of another log whose keys some shadow needs."""
+    """Return the next inclusive range of another copy's offsets for which to fetch message keys; None if none is left.
+
+    ``untranslated`` has the finished ranges of that copy which the shadows have not yet mapped to local offsets.
+    """
     if not (spans := joined(sorted(untranslated))):
         return None
     first = spans[0][0]
@@ -201,8 +207,10 @@ def next_page(untranslated: Iterable[tuple[int, int]]) -> tuple[int, int] | None
 
 
 def reported_part(finished: Spans, most: int, turn: int) -> Spans:
-    """Return at most ``most`` finished ranges for one report: always the newest, and with each ``turn`` another part of
-    the older ones."""
+    """Choose at most ``most`` of a channel's finished offset ranges for a report to another copy.
+
+    The newest ranges are always included. The older ranges rotate as ``turn`` counts up, so all are reported in time.
+    """
     if len(finished) <= most:
         return finished
     size = most // 2
