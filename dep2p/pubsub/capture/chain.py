@@ -1,8 +1,9 @@
-"""The signed headers of a reliable publish that queues capture.
+"""Writes and reads the signed headers by which a reader of history detects missing reliable publishes.
 
-One lists the members to which the author brings it. They ignore the copy that pub/sub brings, which could overtake
-earlier messages in the author's outbox. Another names the author's previous such messages, so that a subscriber
-notices when one member's log lacks a message, and asks another. A third counts them; see `ReadChains`.
+``CAPTURED_BY`` lists the capturing members that get the message from the author's outbox. They ignore the copy that
+gossip brings, which could overtake earlier messages. ``PREVIOUS`` has the seqnos of the author's previous captured
+messages, so that a subscriber notices when one copy lacks a message, and asks another copy. ``CHAIN_INDEXES`` numbers
+the messages, so that a loss can be counted; see `ReadChains`.
 """
 
 import struct
@@ -33,13 +34,16 @@ _INDEX: Final = struct.Struct(">I")
 _SWITCHED: Final = 1 << 31
 """The bit of an index which says that the previous message on that topic or pattern is in the author's other chain."""
 _WITHOUT_TOPIC_INDEX: Final = _SWITCHED << 32 | 0xFFFF_FFFF
-"""A mask for the two indexes of a topic and one pattern. It keeps the pattern's index, and `_SWITCHED` of both."""
+"""A mask for a message's two packed chain indexes, on its topic and under one pattern.
+
+It clears the topic's index, and keeps the pattern's index and both `_SWITCHED` bits.
+"""
 _STORED: Final = struct.Struct(">Q?II")
 _MQTT_QOS: Final = int(OwnHeader.MQTT_QOS)
 
 
 class ChainStore(Protocol):
-    """Small values that are committed with the outbox."""
+    """The outbox's notes, in which an author keeps the ends of its chains across restarts."""
 
     notes: dict[str, bytes]
 
@@ -48,7 +52,7 @@ class ChainStore(Protocol):
 
 
 def is_brought_to(headers: MessageHeaders, mark: bytes) -> bool:
-    """Return whether the author sends the message from its outbox to the capturing member with this ``mark``."""
+    """Return whether the author's outbox delivers the message to the capturing member with the short id ``mark``."""
     marks = headers.own.get(OwnHeader.CAPTURED_BY)
     return isinstance(marks, bytes) and mark in marks
 
@@ -91,7 +95,7 @@ def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: 
 
 
 def continuing(place: ChainPlace, pattern: str, messages: Iterable[RpcMessage]) -> Iterator[RpcMessage]:
-    """Yield the first messages for as long as each is the very next of a chain under a captured pattern."""
+    """Yield the leading ``messages`` that continue the chain of a captured pattern after ``place`` without a gap."""
     chain, previous, template = (zlib.crc32(pattern.encode()), place.is_from_client), place.seqno.to_bytes(8), None
     for index, message in enumerate(messages, place.index + 1):
         if type(headers := message.headers) is not ChainedHeaders:
@@ -132,7 +136,7 @@ class _Published(Struct, gc=False):
         return _INDEX.pack(index + _SWITCHED if is_counted and is_from_client != self.is_from_client else index)
 
     def advance(self, seqno: int, is_from_client: bool) -> None:
-        """Make a publish the last one, and add it to the length of its chain."""
+        """Record ``seqno`` as the latest publish, and count it in the chain of MQTT clients or of programs."""
         self.seqno, self.is_from_client = seqno, is_from_client
         if is_from_client:
             self.by_clients = (self.by_clients + 1) % _SWITCHED
@@ -140,7 +144,7 @@ class _Published(Struct, gc=False):
             self.by_programs = (self.by_programs + 1) % _SWITCHED
 
     def withdraw(self, refused: _Refused, is_from_client: bool) -> None:
-        """Undo `advance`. A later publish that may yet be accepted stays the last."""
+        """Undo `advance` for a publish whose commit has failed. If a later publish has followed, ``seqno`` stays."""
         if self.refused is not None and self.refused.seqno == refused.previous:
             refused = structs.replace(self.refused, seqno=refused.seqno)
         self.refused = refused
@@ -159,8 +163,10 @@ _NONE_YET: Final = _Published()
 
 
 class Chain:
-    """The last captured reliable publishes, by topic and by captured pattern. They are stored, so that a subscriber
-    also notices the loss of the last messages before a restart."""
+    """An author's record of its latest captured publish on each topic and pattern, to which the next publish links.
+
+    The record is stored, so that a subscriber also notices the loss of the last messages before a restart.
+    """
 
     def __init__(self, now_us: Callable[[], int], store: ChainStore) -> None:
         self._now_us = now_us
@@ -182,7 +188,10 @@ class Chain:
     def headers(
         self, given: MessageHeaders, topic: str, patterns: Sequence[str], members: Iterable[PeerId]
     ) -> MessageHeaders:
-        """Return the headers of the next publish. Raises ``ValueError`` when they are too large."""
+        """Return ``given`` plus the headers that link the next publish to its chains and list the capturing members.
+
+        Raises ``ValueError`` when the headers are too large.
+        """
         is_from_client, last = _MQTT_QOS in given.own, self._last.get(topic, _NONE_YET)
         previous, indexes = [last.seqno], last.next_index(is_from_client)
         for pattern in patterns[:_PATTERNS_MAX]:
@@ -203,9 +212,10 @@ class Chain:
     def extend(
         self, given: MessageHeaders, topics: Sequence[str], first: int, pattern: str, members: Iterable[PeerId]
     ) -> list[bytes]:
-        """Do `headers` and `published` for a batch with seqnos from ``first`` on; return the encoded headers.
+        """Append a batch of publishes to the chains, and return the encoded headers of each message.
 
-        Only ``pattern`` captures its topics. The messages share one signed time.
+        ``topics`` has each message's topic, and the seqnos count up from ``first``. ``pattern`` must be the only
+        captured pattern that matches these topics. The messages share one signed time.
         """
         marks, is_from_client = b"".join(map(mark_of, members)), _MQTT_QOS in given.own
         encode = chained_encoder(given, marks, zlib.crc32(pattern.encode()), self._now_us())
@@ -222,7 +232,7 @@ class Chain:
         return encoded
 
     def _recently_used(self, names: Iterable[str]) -> dict[str, _Published]:
-        """Return the chains of some topics and patterns, and make them the last to be forgotten."""
+        """Return the chains of these topics and patterns, creating any that are new, and mark them as recently used."""
         by_name = self._last
         chains = {name: by_name.pop(name) if name in by_name else _Published() for name in dict.fromkeys(names)}
         by_name.update(chains)

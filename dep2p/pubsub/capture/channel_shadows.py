@@ -64,7 +64,7 @@ class ChannelShadows:
         self._members = members
         self._reporter = ChannelReporter(engine, queue, history.copy, members.own, history.page_bytes // 2)
         self._noticed: dict[PeerId, list[ChannelTrouble]] = {}
-        """What was wrong with the last reports of each member."""
+        """The problems found in each member's latest reports on its channels, for `dep2p check`."""
         self.table: ShadowTable = ShadowTable(self._log, self._stored(), lambda host: members.has_copy(PeerId(host)))
 
     def _stored(self) -> Iterator[StoredShadow]:
@@ -93,9 +93,9 @@ class ChannelShadows:
     # Reports
 
     async def reports(self, end: int, turn: int) -> ChannelReports | None:
-        """Report on this copy's channels, and on the shadowed channels whose own copies are offline or gone.
+        """Return the progress of this copy's channels, and of shadowed channels whose copies are offline or gone.
 
-        Return None if the dead letters cannot be read in time: the other copies must still get this one's messages.
+        Return None if the store fails or is too slow, so that the other copy can still repair its messages from here.
         """
         absent = [each for each in self.table.active() if each.is_orphan or not self._reports_itself(each.terms.host)]
         with trio.move_on_after(_REPORT_S), suppress(StoreError):
@@ -106,7 +106,10 @@ class ChannelShadows:
         return self._members.is_up(PeerId(host)) and self._members.has_copy(PeerId(host))
 
     def take(self, peer: PeerId, state: Compared) -> list[TakenReport]:
-        """Learn which channels another copy has. Return the reports to `translate` once its messages are here."""
+        """Create or update the shadows of the channels that ``peer`` has reported in ``state``.
+
+        Returns the accepted reports. Pass them to `translate` once repair has fetched that member's messages.
+        """
         taken = self._take(peer, state)
         if peer not in compared_with(self._queue) and not self._queue.is_deleted:
             note_compared(self._queue, peer)

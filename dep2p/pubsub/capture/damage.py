@@ -20,10 +20,12 @@ from dep2p.pubsub.capture.log_copy import LogCopy
 from dep2p.queues.broker.engine import QueueEngine
 
 _PATIENCE_S: Final = 60.0
-"""For so long after damage is found, readers use another copy, or wait for one. Then they get a gap."""
+"""The seconds after damage is found in which readers retry or use another copy. After that they get a gap."""
 _LATE_US: Final = 60_000_000
-"""A restored message that is this much older than its predecessor in the log had come by repair, and is marked as such
-again."""
+"""A restored message that is this much older than its predecessor in the log is marked as fetched by repair.
+
+The original mark was lost with the damaged message, so it is inferred from the age.
+"""
 
 
 class Replacement(NamedTuple):
@@ -48,8 +50,7 @@ class LogDamage:
         self.findings: int = 0
         """How often new damage was found."""
         self.has_copies: Callable[[], bool] = lambda: False
-        """Returns whether repair has caught up with another copy. It has then fetched anew any damaged messages that
-        the index lacks."""
+        """Returns whether a round of repair has completed. A round refetches damaged messages that are not indexed."""
         self.is_sought: Callable[[], bool] = lambda: False
         """Returns whether repair has yet to ask some other copy for the most recently found damaged messages."""
 
@@ -79,8 +80,10 @@ class LogDamage:
         return not self.has_copies() or await self._is_indexed(seqs)
 
     async def may_return(self, seqs: list[int]) -> bool:
-        """Return whether a reader should retry these damaged offsets, because they are or may be restored. If not, they
-        count as skipped."""
+        """Return whether a reader should retry these damaged offsets, because their messages are or may be restored.
+
+        False also records that a reader has skipped messages, so the loss stays reported even after a later repair.
+        """
         self.collect()
         if await self._is_indexed(seqs):
             was_mended = self._queue.has_blocks and seqs[0] not in self._seqs

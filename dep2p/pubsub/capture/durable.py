@@ -68,7 +68,10 @@ class Durable:
         first: Position,
         found: Iterable[SavedPosition],
     ) -> None:
-        """Go on from the latest of the positions that were ``found``, or from ``first``. Raises ProtocolError."""
+        """Resume from the newest of the saved positions in ``found``. Raises ProtocolError if that is malformed.
+
+        A name that is new or was deleted starts at ``first``.
+        """
         self._sources = sources
         self._name = catch_up.durable
         self._token = catch_up.token
@@ -87,9 +90,9 @@ class Durable:
         self._steps: deque[tuple[Step | StepRun, Sequence[bytes]]] = deque()
         """Pending advances of the position, each with the ids of the messages that the program must handle first."""
         self._taken = 0
-        """How many messages of the first pending step are already confirmed."""
+        """How many messages of the first entry of `_steps` are already confirmed and included in the position."""
         self.unhandled: int = 0
-        """The number of pending messages, and of pending steps without one."""
+        """How many messages were read but are not in the position yet. An advance without a message counts as 1."""
         self._handled: set[bytes] = set()
         self._waits_since_s = 0.0
         self._changed = trio.Event()
@@ -98,8 +101,10 @@ class Durable:
         """Limits how often a loss to retention is recorded, since a slow reader may lose messages continuously."""
 
     def claim(self, own: PeerId) -> None:
-        """Record this member as the name's holder, and warn if another had it: that one gets no error if it is
-        offline."""
+        """Record that this member now uses the durable name, and count the start in `fruitless_runs`.
+
+        Log a warning if another member used the name last, since that member gets no error while it is offline.
+        """
         self._position.fruitless_runs += 1
         before, self._position.holder = self._position.holder, own
         if before and before != own:
@@ -113,11 +118,14 @@ class Durable:
 
     @property
     def fruitless_runs(self) -> int:
-        """How many subscriptions in a row, with this one, have finished no message although one was waiting."""
+        """How many consecutive starts of this subscription, including the current, have finished no waiting message.
+
+        A high count shows a program in a crash loop.
+        """
         return self._position.fruitless_runs
 
     def note_idle(self) -> None:
-        """Stop counting the run as fruitless, if no message waits for its program."""
+        """Reset `fruitless_runs` if no message is pending, since an idle program is not in a crash loop."""
         if self._position.fruitless_runs and not self._steps:
             self._position.fruitless_runs = 0
             self._count += 1
@@ -128,15 +136,14 @@ class Durable:
         return SavedPosition(self._epoch, self._count, encode(self._position.for_saving()))
 
     def taken(self) -> SubscriptionTakenError:
-        """Return the error for a subscription that has lost the name."""
+        """Return the error for a subscription whose durable name was taken over, reset or deleted."""
         return SubscriptionTakenError(
             f"another subscription has taken the durable name {self._name!r} of {self._topic!r}: give each a name of "
             "its own. This also happens when the name is reset or deleted"
         )
 
     def read(self, step: Step | StepRun, message_ids: Sequence[bytes]) -> None:
-        """Queue a step of the reader. The position takes it once the program has confirmed these messages and all
-        earlier ones."""
+        """Queue an advance of the position, to apply once ``message_ids`` and all earlier messages are confirmed."""
         self._steps.append((step, message_ids))
         self.unhandled += len(message_ids) or 1
         if len(self._steps) == 1:
@@ -144,8 +151,7 @@ class Durable:
             self._move_on()
 
     def waiting(self) -> tuple[str, float]:
-        """Return the name, and for how many seconds its oldest unconfirmed message has kept the position from
-        moving."""
+        """Return the durable name, and for how many seconds its position has waited for an unconfirmed message."""
         return self._name, trio.current_time() - self._waits_since_s if self._steps else 0.0
 
     def handled(self, *message_ids: bytes) -> None:
@@ -203,7 +209,10 @@ class Durable:
             self._changed.set()
 
     async def keep_saving(self, sources: Sequence[CaptureSource]) -> None:
-        """Save each change until cancelled; ``sources`` may change meanwhile. Raises SubscriptionTakenError."""
+        """Save the position at the copies in ``sources`` whenever it changes, until cancelled.
+
+        The caller may change ``sources`` meanwhile. Raises SubscriptionTakenError.
+        """
         while True:
             if self._saved_count == self._count:
                 self._changed = trio.Event()
@@ -212,7 +221,10 @@ class Durable:
             await trio.sleep(_RETRY_S if self._has_failed else max(_SAVE_INTERVAL_S, size / _SAVE_BYTES_PER_S))
 
     async def save(self, sources: Sequence[CaptureSource]) -> int:
-        """Save the position if it has changed; return its bytes. Raises SubscriptionTakenError."""
+        """Save the position at the copies in ``sources``, and return its size in bytes; 0 if it had not changed.
+
+        If no copy answers, that is logged and the next call tries again. Raises SubscriptionTakenError.
+        """
         if self._saved_count == self._count:
             await trio.lowlevel.checkpoint()
             return 0

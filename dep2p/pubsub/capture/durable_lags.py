@@ -25,11 +25,10 @@ _PAUSE_S: Final = 5.0
 _PAUSE_MAX_S: Final = 120.0
 _MESSAGES_PER_S: Final = 200
 _NAMES_PER_S: Final = 20
-"""The pause between two counts grows by a second for each so many messages that were read, and for each so many
-names."""
+"""The pause after counting the lags grows by a second per `_MESSAGES_PER_S` messages read, and per this many names."""
 _SEARCH_PAGES: Final = 16
 _NEARLY: Final = 0.8
-"""A message is at risk when it has used this share of any bound of the retention."""
+"""An unread message counts as at risk once it has reached this share of a retention limit on age, count or bytes."""
 
 Search = Callable[[str, int], Awaitable[tuple[list[QueuedMessage], int]]]
 """Returns a page with a topic's next messages after an offset, and the offset up to which it has searched."""
@@ -41,9 +40,9 @@ class DurableLag(NamedTuple):
     queue: str
     info: DurableInfo
     oldest_s: float
-    """The age of its oldest unread message; 0 without one."""
+    """The age in seconds of the durable name's oldest unread message; 0 if none was found."""
     is_at_risk: bool
-    """Whether retention is about to remove that message."""
+    """Whether retention is about to remove the durable name's oldest unread message."""
 
 
 class _Unread(NamedTuple):
@@ -106,7 +105,7 @@ class DurableLags:
         return [self._lag(each.info, oldest) for each, oldest in self._counted]
 
     def crash_loops(self) -> list[CrashLoop]:
-        """Return the names that keep failing. Their latest run may still succeed, and does not count."""
+        """Return the durable names with unread messages whose programs keep restarting without finishing any."""
         unread = [each for each, _ in self._counted if each.info.lag]
         return [CrashLoop(each.info.name, each.fruitless_runs) for each in unread if each.fruitless_runs > RUNS_MIN]
 

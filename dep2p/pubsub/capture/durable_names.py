@@ -31,11 +31,11 @@ _Tail = dict[str, list[tuple[Step, float]]]
 
 
 class NameBacklog(NamedTuple):
-    """A name, and where its unread messages begin."""
+    """A durable name with its lag, and the offsets from which to search for its oldest unread message."""
 
     info: DurableInfo
     search_after: list[int]
-    """Ascending offsets. After each of them, the next message that matches the name's filter is unread."""
+    """Ascending offsets at which a search may start: the next message that matches the name's filter is unread."""
     fruitless_runs: int
 
 
@@ -52,14 +52,14 @@ class DurableNames:
         self._positions = positions
         self._log_id = log_id
         self.messages_read: int = 0
-        """The messages that were read in order to count lags."""
+        """How many messages have been read from the log in order to count lags, as a measure of that work's cost."""
 
     def state(self) -> object:
         """Return a value that changes whenever the lag of any name may have changed."""
         return self._log.trimmed, self._log.visible, summary(self._positions.keys)
 
     async def page(self, after: str) -> DurablePage:
-        """Describe the names whose ids follow ``after``."""
+        """Return one page of durable names with their lags, sorted by id and beginning after the id ``after``."""
         ids = sorted(each for each in self._positions.ids() if each > after)
         found = tuple(each.info for each in await self._backlogs(ids[:_PAGE_NAMES]))
         return DurablePage(durables=found, after=ids[_PAGE_NAMES - 1] if len(ids) > _PAGE_NAMES else "")
@@ -148,7 +148,10 @@ class DurableNames:
         ]
 
     async def move(self, durable: str, to: str | float | None) -> None:
-        """Move a name to a position of the log, or with None delete it. Raises QueueMessageNotFoundError."""
+        """Reset a durable name to ``to``, such as ``"start"`` or a Unix time, or delete the name if ``to`` is None.
+
+        ``durable`` is the name or its id. Raises QueueMessageNotFoundError if it is unknown or ambiguous.
+        """
         position = Position() if to is None or to == "start" else await self._position_at(to)
         name_id, note = self._find(durable)
         wall_us = self._engine.wall_us()
@@ -157,7 +160,7 @@ class DurableNames:
         await self._engine.flush()
 
     async def _position_at(self, to: str | float) -> Position:
-        """Return a position that is exact in this log, and goes by time in those of other members."""
+        """Return the position for a reset to ``to``: an exact offset in this copy, and a time for other copies."""
         engine, log = self._engine, self._log
         cursor = (await LogReader(engine.inspector, self._queue).ack_floors(to))[log.id]
         following = await engine.inspector.page(log, cursor + 1, 1, 1) if cursor < log.visible else []

@@ -40,7 +40,7 @@ _ENVELOPE_KEY: Final = encode_text(CAPTURED_HEADER)
 _CAPTURED_BY: Final = int(OwnHeader.CAPTURED_BY)
 _CHECKED_TOGETHER: Final = 128
 AUTHOR_KEY_BYTES: Final = 15
-"""The name of an author's stream begins with this many of the last bytes of its id."""
+"""How many bytes from the end of an author's peer id form the start of its streams' names (`stream_of`)."""
 
 _TEXT_HEADS: Final = [head(TEXT, size) for size in range(256)]
 _BYTES_HEADS: Final = [head(BYTES, size) for size in range(1_024)]
@@ -49,7 +49,7 @@ sender_of: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 
 
 def envelope_of(message: RpcMessage) -> bytes:
-    """Return the envelope of a message that has its signature and its own proof."""
+    """Encode the envelope of a signed message. If it was signed in a batch, its ``proof`` must already be set."""
     topic = message.topic.encode()
     front = ENVELOPE_FRONT.pack(message.author, message.seqno, message.signature, len(message.proof), len(topic))
     return b"".join((front, message.proof, topic, message.headers.encoded))
@@ -173,12 +173,12 @@ def headers_in(envelope: bytes) -> MessageHeaders:
 
 
 def seqno_in(row: Row) -> int:
-    """Return the seqno that a row claims, before any check; 0 if it is malformed."""
+    """Return the unverified seqno of a message in a page of history; 0 if its envelope is too short."""
     return describe(row[2])[2] if len(row[2]) >= ENVELOPE_FRONT.size else 0
 
 
 def message_in(row: Row) -> RpcMessage | None:
-    """Return the message of a row, or None if it is malformed."""
+    """Decode a row of a page of history, without checking its signature; None if it is malformed."""
     try:
         return message_of(row[2], row[3])
     except ProtocolError:
@@ -186,7 +186,10 @@ def message_in(row: Row) -> RpcMessage | None:
 
 
 def authentic(rows: Sequence[Row], check: Callable[[RpcMessage], object]) -> Iterator[tuple[Row, RpcMessage | None]]:
-    """Yield each row with its message, or with None if ``check`` returns a fault of its signature."""
+    """Yield each row of a page of history with its decoded message, or with None if it is malformed or forged.
+
+    ``check`` verifies a message's signature, and returns None if that is valid.
+    """
     for start in range(0, len(rows), _CHECKED_TOGETHER):
         step = [(row, message_in(row)) for row in rows[start : start + _CHECKED_TOGETHER]]
         # The check of a message without a proof uses no cache, so it is safe in a second thread.

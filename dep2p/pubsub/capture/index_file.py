@@ -84,7 +84,7 @@ class IndexFile:
         await self._engine.call(self.blocks.save_index, self._partition, {kind << PAGE_BITS: _encoded(value)}, False)
 
     async def load(self, index: LogIndex, needed: PageNeededError) -> bool:
-        """Bring a page of an index into memory. Return False if it is damaged."""
+        """Read the index page that ``needed`` asks for into memory. Return False if the page is missing or damaged."""
         raw = await self._page(PageKind.KEYS if needed.keys is index.keys else PageKind.OVERTAKERS, needed.page)
         if needed.is_open and raw is not None:
             needed.supply(raw)

@@ -41,7 +41,7 @@ def life_ms(body: bytes, headers: MessageHeaders) -> int:
 
 
 class CapturedVersion(NamedTuple):
-    """Orders the captured messages of a topic, including those that are not retained and so have no `stamp_of`."""
+    """The facts that decide which captured message of a topic is its last value, whether or not it was retained."""
 
     at_us: int
     """When the message was published; without a credible publish time, when it was first stored."""
@@ -131,7 +131,7 @@ class LastValues(Generic[V]):
         del self._order[:count]
 
     def note_removed(self, seq: int, topic: str) -> None:
-        """Note that a message has left the log."""
+        """Record, for `removed_until`, that the message of ``topic`` at the offset ``seq`` was removed from the log."""
         if seq < self.of(topic):
             self._removed[topic] = max(seq, self._removed.get(topic, 0))
         else:  # no later value of the topic leads `removed_until` to it
@@ -154,7 +154,7 @@ class LastValues(Generic[V]):
         return self._by_topic.get(topic, (0,))[0]
 
     def version_at(self, seq: int) -> V | None:
-        """Return the version of a message if it is the last of its topic."""
+        """Return the version of the message at the offset ``seq``; None unless it is its topic's last value."""
         return self._by_topic[self._topics[seq]][1] if seq in self._topics else None
 
     def find(self, after: int, until: int, count: int, is_wanted: Callable[[str], object]) -> tuple[list[int], int]:
@@ -175,10 +175,11 @@ class StoredLastValues(Struct):
 
 
 class LastOfHistory(LastValues[CapturedVersion]):
-    """The last values of a log that keeps replaced messages.
+    """The index of last values for a capture that also keeps each topic's earlier messages.
 
-    If an author's clock goes back, its new message replaces its old one, but may be older than another author's. All
-    copies agree only if they compare the latest message of each author, so this remembers those.
+    If an author's clock goes back, its new message replaces its old message, but may be older than another author's.
+    All copies agree only if they compare the latest message of each author, so the index remembers each author's
+    latest.
     """
 
     def __init__(self) -> None:
@@ -192,7 +193,7 @@ class LastOfHistory(LastValues[CapturedVersion]):
         return StoredLastValues(self.after, self._by_topic, self._latest)
 
     def restore(self, stored: StoredLastValues) -> None:
-        """Begin with a stored state."""
+        """Load the state that `for_storing` returned before a restart. The index must still be empty."""
         assert not self.after
         self.after: int = stored.after
         self._by_topic, self._latest = stored.by_topic, stored.latest

@@ -37,8 +37,10 @@ class LatestSeqnos:
         self._following = trio.Lock()
 
     def include_earlier(self, highest: Mapping[bytes, int]) -> None:
-        """Add the authors' highest seqnos from the part of the log that is not scanned. `has` cannot rule out messages
-        up to those."""
+        """Record each stream's highest seqno in the earlier part of the log, which is not scanned.
+
+        Up to that seqno, `has` then returns None (unknown) instead of False.
+        """
         for stream, seqno in highest.items():
             self._forget_until(stream[:AUTHOR_KEY_BYTES], seqno)
 

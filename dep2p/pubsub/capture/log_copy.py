@@ -43,7 +43,10 @@ _PERIODS: Final = 64
 _EXPIRED_PER_TICK: Final = 8_192
 _UNSAVED_BLOCKS: Final = 2
 _UNSAVED_PER_STREAM: Final = 16
-"""The index is saved after so many blocks, or messages for each stream: a save writes some pages for each."""
+"""The index is saved once its unsaved changes reach both `_UNSAVED_BLOCKS` blocks and this many for each stream.
+
+A save writes some pages for each stream, so an index with many streams is saved less often.
+"""
 _LONG_BACKLOG: Final = 32_768
 _SHORT_BACKLOG: Final = 1_024
 """Writers wait until a backlog of up to `_LONG_BACKLOG` messages is indexed. While a longer one is indexed, they wait
@@ -105,8 +108,11 @@ class LogCopy:
         """The offset up to which no message is left to be packed into blocks."""
         self.covered: dict[int, int] = {}
         self.left_out: dict[int, int] = {}
-        """The current `Page.covered` and `Page.left_out`. Repair assigns new dictionaries, so a request can keep the
-        old ones."""
+        """By the run of each other copy: that copy's last offset whose message this copy may never have stored.
+
+        ``covered`` has the offset up to which each copy was fetched. Repair replaces both dictionaries instead of
+        changing them, so a request can keep a snapshot.
+        """
         self.is_catching_up: bool = False
         """Whether this copy is fetching a long backlog from another."""
         self.on_direct: Callable[[int], None] = lambda _count: None
@@ -145,12 +151,15 @@ class LogCopy:
             self._engine.changed()
 
     def copied_until(self, peer: str, log: int) -> int:
-        """Return the offset of another copy's log up to which little or nothing is left to fetch."""
+        """Return the offset up to which repair has copied the log ``log`` of ``peer``; 0 if none is recorded.
+
+        A few earlier messages may still be missing, which a comparison of keys finds.
+        """
         copied = self._note(_COPIED_NOTE + peer, _Copied(0, 0))
         return copied.until if copied.log == log else 0
 
     def note_copied(self, peer: str, log: int, until: int) -> None:
-        """Store `copied_until` with the next commit."""
+        """Store with the next commit that repair has copied the ``log`` of ``peer`` up to the offset ``until``."""
         if not self._queue.is_deleted:
             self._queue.set_note(_COPIED_NOTE + peer, encode(_Copied(log, until)))
 
@@ -180,7 +189,7 @@ class LogCopy:
         return self.backlog > (_SHORT_BACKLOG if self._latest else _LONG_BACKLOG)
 
     def run_ends(self) -> dict[int, int]:
-        """Return the last offset that the log has kept of each run that it knows."""
+        """Return, by run id, the log's last offset at the end of each remembered run, or now for the current run."""
         ends = [*(end for _, end in self._starts[1:]), self._log.visible]
         return {run: end for (run, _), end in zip(self._starts, ends, strict=True)}
 
@@ -204,9 +213,9 @@ class LogCopy:
             self.indexed = first_seq + len(messages) - 1
 
     async def repeats(self, messages: Sequence[RpcMessage], *, may_wait: bool = True) -> set[bytes]:
-        """Return the ids of the messages that the log has had.
+        """Return the ids of the duplicates among ``messages``, which the log has stored before.
 
-        Unless it ``may_wait``, it ignores the part of a long log that is not indexed yet.
+        If ``may_wait`` is False while a long index is being built, the part of the log that is not indexed is ignored.
         """
         streams: dict[bytes, dict[int, bytes]] = {}
         for each in messages:
@@ -241,7 +250,7 @@ class LogCopy:
         return {key: seq for key, seq in found.items() if not self._log.is_gone(seq)}
 
     async def update(self) -> None:
-        """Index what the log has now. A cancelled call keeps its progress."""
+        """Index the log up to its current end. A cancelled call keeps its progress."""
         until = self._log.visible
         while self.indexed < until:
             if self._latest and self.is_building:  # receipts wait for this, so it goes first
@@ -319,13 +328,16 @@ class LogCopy:
     # Repaired and removed messages
 
     async def note_repair(self) -> None:
-        """Commit that the log is about to get messages from another copy."""
+        """Store the flag that repair adds messages to this log, before it first does. `update_if_repaired` reads it."""
         if _REPAIRED_NOTE not in self._queue.notes:
             self._queue.set_note(_REPAIRED_NOTE, b"\x01")
             await self._engine.flush()
 
     async def update_if_repaired(self) -> None:
-        """Do `update`, unless the log was never repaired: its authors and readers need not wait after a start."""
+        """Index the log up to its end, but only if repair has ever added messages to it.
+
+        The authors and readers of any other log need not wait for its index after a start.
+        """
         if _REPAIRED_NOTE in self._queue.notes:
             await self.update()
 
@@ -366,7 +378,10 @@ class LogCopy:
             await self.prune()
 
     def _expire(self) -> None:
-        """Remove repaired messages by their first time: the queue's retention counts from their arrival here."""
+        """Remove the messages fetched by repair that have expired, counting from when any copy first stored them.
+
+        The queue's own retention would keep them too long, since it counts from their arrival here.
+        """
         log, room = self._log, _EXPIRED_PER_TICK
         expiry, age_max_s, wall_us = self._queue.expiry, self.age_max_s, self._engine.wall_us()
         if self._repaired:
@@ -381,7 +396,7 @@ class LogCopy:
         self._repaired = [each for each in self._repaired if log.stored(each.low, each.high)]
 
     async def prune(self) -> None:
-        """Take removed messages out of the index, and store that they must not come back."""
+        """Drop the messages that have left the log from the index, and record that repair must not fetch them again."""
         log, queue = self._log, self._queue
         async with self._pruning:
             if (state := (log.trimmed, log.gaps.items)) == self._pruned:
@@ -410,7 +425,7 @@ class LogCopy:
             self._prune_at_s = trio.current_time() + pause_s
 
     def _store_removals(self) -> int:
-        """Put new removals into the next commit; return the bytes that this writes."""
+        """Add the record of removed messages to the next commit, and return its size in bytes; 0 if none is due."""
         if not self._has_new_removals or self._queue.is_deleted:
             return 0
         self._has_new_removals = False
@@ -419,8 +434,11 @@ class LogCopy:
         return len(raw)
 
     async def removed(self, after: int, end: int, is_wanted: Callable[[str], object]) -> tuple[bool, list[Place]]:
-        """Return whether wanted messages may have been removed from a range of offsets, and the last removed one of
-        each topic if known."""
+        """Check whether messages of wanted topics were removed above the offset ``after``, up to ``end``.
+
+        Returns whether any may have been, and the offset, stream and seqno of each such topic's last removed message.
+        The list is empty if the topics of the removed messages are unknown.
+        """
         removals = self.index.removals
         if max(after, removals.trimmed) < self._log.trimmed:
             await self.prune()

@@ -33,9 +33,9 @@ class ReadAhead:
         """For each author's stream (`stream_of`): the sorted ranges of seqnos that the capturing member has yet to
         search."""
         self._listed: dict[bytes, deque[int]] = {}
-        """By stream: the offsets that the search has found, in the author's order."""
+        """For each stream: the offsets of the overtaken messages that are still to be delivered, in seqno order."""
         self._fetched: dict[int, Row | None] = {}
-        """Messages fetched from beyond the page, by offset. None stands for one that the subscription does not get."""
+        """Messages fetched from beyond the page, by offset. None marks an offset with nothing for this subscription."""
 
     def unplanned_end(self, stream: bytes) -> int | None:
         """Return the highest seqno among a stream's out-of-order messages in this page; None once `plan` was called for
@@ -43,7 +43,7 @@ class ReadAhead:
         return None if stream in self._ranges else self._highest[stream]
 
     def plan(self, stream: bytes, ranges: list[tuple[int, int]]) -> None:
-        """Set the seqnos among which a stream's unread messages may be."""
+        """Set the ranges of seqnos, as (start, exclusive end), in which to search for a stream's overtaken messages."""
         self._ranges[stream] = deque((start, end) for start, end in ranges if start < end)
         self._listed[stream] = deque()
 

@@ -16,7 +16,7 @@ _UNKNOWN_S: Final = 0.005
 
 
 class RealmClock:
-    """The median of the clocks of this node and its connected members. A leaf goes by the others alone."""
+    """The median of the clocks of this node and its connected members. A connected leaf leaves out its own clock."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership

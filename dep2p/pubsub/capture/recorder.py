@@ -59,12 +59,12 @@ class _Entry(Struct, gc=False):
     message: RpcMessage
     attributes: bytes
     stored_us: int
-    """For a message from another copy, when it was first stored."""
+    """For a message fetched by repair: when a copy first stored it, in Unix microseconds. Otherwise 0."""
 
 
 @dataclass(slots=True, eq=False)
 class _Brought:
-    """The messages of one call of `Recorder.store`."""
+    """The messages of one call of `Recorder.store` while they wait for their commit, and the errors to return."""
 
     entries: list[_Entry] = field(default_factory=list[_Entry])
     errors: dict[bytes, Dep2pError] = field(default_factory=dict[bytes, Dep2pError])
@@ -135,7 +135,7 @@ class Recorder:
         self._came.set()
 
     async def run(self) -> None:
-        """Write until cancelled."""
+        """Write the messages from `append` and `store` to the queue. When cancelled, fail the pending `store` calls."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._write_brought)
@@ -299,10 +299,10 @@ class Recorder:
         return _Entry(message, attributes_of(message, stored_us), stored_us)
 
     async def _write(self, entries: Sequence[_Entry], *, is_live: bool = False) -> list[_Entry]:
-        """Commit the messages that are not duplicates, and return those.
+        """Commit the ``entries`` that are not duplicates, and return the committed entries.
 
-        ``is_live``: they came by gossip and nobody would resend them, so they do not wait while a long log is being
-        indexed.
+        ``is_live``: the messages came by gossip and nobody would resend them, so they do not wait while a long log is
+        being indexed.
         """
         copy, log = self._copy, self._log
         if not (is_live or copy.is_building):

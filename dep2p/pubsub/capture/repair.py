@@ -81,7 +81,7 @@ class _Other:
     """The state of the repair from one other copy."""
 
     own_end: int
-    """The end of this copy's log before the last complete round, or when it learnt of the other."""
+    """This copy's last offset when the last complete round began, or else when it learnt of the other copy."""
     left_out: int = 0
     """The last offset in the other copy whose message this copy may never have stored: see `Page.left_out`."""
     behind: int = 0
@@ -146,7 +146,7 @@ class Repair:
         self._damage.has_copies = lambda: any(each.aligned_s is not None for each in self._others.values())
 
     def copies(self) -> tuple[CopyInfo, ...]:
-        """Say how far this copy is behind each other one."""
+        """Return, for each other copy, how many of its messages this copy lacks, and the state of the repair."""
         now = trio.current_time()
         return tuple(
             CopyInfo(
@@ -159,7 +159,7 @@ class Repair:
         )
 
     def lagging(self) -> list[CopyInfo]:
-        """Return the copies that are up, and that this one has been trying to catch up with for a while."""
+        """Return the reachable copies that this copy has failed to catch up with for two intervals of repair."""
         since_s = trio.current_time() - 2 * INTERVAL_S
         slow = {source.peer for source, other in self._reachable() if other.trying_since_s < since_s}
         return [each for each in self.copies() if each.node in slow and (each.behind or each.problem)]
@@ -171,7 +171,7 @@ class Repair:
         return [each for each in pairs if self._sources.is_connected(each[0])]
 
     async def run(self) -> None:
-        """Compare with each member that is up, until cancelled."""
+        """Run a round of repair with each reachable copy, every `INTERVAL_S` or on demand, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 self._wanted = trio.Event()
@@ -186,7 +186,7 @@ class Repair:
                     await self._wanted.wait()
 
     async def compare_now(self) -> None:
-        """Do a new round with each member that is up, and wait some seconds for its end."""
+        """Start a round of repair with each reachable copy, and wait up to `_COMPARE_NOW_S` for the rounds to end."""
         began = self._round
         with trio.move_on_after(_COMPARE_NOW_S):
             while any(each.finished <= began for _, each in self._reachable()):
@@ -194,7 +194,10 @@ class Repair:
                 await self._ended.park()
 
     async def before_storing(self, message: RpcMessage) -> None:
-        """Try briefly to fetch the author's earlier messages first, which keeps the log in the author's order."""
+        """If the author's previous message is missing here, wait briefly for repair to fetch it before ``message``.
+
+        That keeps the log in the author's order.
+        """
         if not self._others or self._capture.is_last_only or trio.current_time() < self._impatient_until_s:
             return
         if self._copy.is_building or self._copy.is_catching_up:

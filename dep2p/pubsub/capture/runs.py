@@ -33,7 +33,7 @@ class MessageRun(NamedTuple):
 
 
 class RunFilter(NamedTuple):
-    """What a subscription accepts from one author."""
+    """The conditions on topic, author's rights and storage time that each message of a run must meet."""
 
     subscribed: str
     is_wanted: Callable[[str], object]
@@ -42,7 +42,7 @@ class RunFilter(NamedTuple):
 
 
 def messages_of(unread: CheckedRows) -> Iterator[RpcMessage]:
-    """Yield the messages up to the first without a valid signature."""
+    """Yield the decoded messages of a page, stopping before the first message that lacks a valid signature."""
     for _, message in unread:
         if message is None:
             return
@@ -50,7 +50,7 @@ def messages_of(unread: CheckedRows) -> Iterator[RpcMessage]:
 
 
 def without_own_headers(messages: Iterator[RpcMessage]) -> Iterator[RpcMessage]:
-    """Yield messages until one has any of dep2p's own headers, and so is more than an ordinary unreliable publish."""
+    """Yield the leading messages that have none of dep2p's own headers, and so are ordinary unreliable publishes."""
     return takewhile(lambda each: not each.headers.own_keys, messages)
 
 

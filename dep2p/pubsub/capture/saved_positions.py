@@ -36,7 +36,7 @@ _UNUSED_S: Final = 30 * 86_400
 
 
 class PositionOwner(NamedTuple):
-    """The member that asks for a position."""
+    """The member that reads or saves a durable name's position, with the facts that decide which names it owns."""
 
     member: PeerId
     is_administrator: bool
@@ -66,7 +66,7 @@ class SavedPositions:
         self._bytes: Counter[str] = Counter()
         """The stored bytes of each owner's positions. Like `_names`, it is keyed by `_account`."""
         self._topics: dict[str, Counter[str]] = {}
-        """By name: the topics or patterns of its positions, of all owners."""
+        """For each durable name: how many positions it has on each topic or pattern, over all owners."""
         self._all_bytes = 0
         self._swept_us: int | None = None
         self.keys: KeySet = KeySet(_NAME_BYTES + 16)
@@ -75,10 +75,10 @@ class SavedPositions:
             self._count(key, 1)
 
     def get(self, owner: PositionOwner, request: Open) -> SavedPosition | None:
-        """Return the latest position that the owner continues from.
+        """Return the newest saved position from which ``owner`` may resume the requested durable name, or None.
 
-        That may be one of a device that it replaced, one that it saved when it had other rights, or one that dep2p 0.3
-        stored without an owner. `put` leaves those as they are.
+        The position may have been saved by a member that the owner has replaced, by the owner when it had other rights,
+        or by dep2p 0.3 without an owner. `put` does not overwrite such inherited positions.
         """
         members = (owner.member, *owner.predecessors)
         notes = [self._note(_key(request.durable, request.topic, member, request.token)) for member in members]
@@ -100,15 +100,17 @@ class SavedPositions:
         return [topic for topic, saved in found.items() if saved is not None and not saved.is_deleted][:_TOPICS_NAMED]
 
     def held_elsewhere(self, owner: PositionOwner, request: TakeOver) -> PositionNote | None:
-        """Return the record of a name that the owner shares with the other administrators, if one of them saved it
-        last."""
+        """Return a durable name's record if ``owner`` is an administrator and another saved it last; otherwise None."""
         shared = self._note(_key(request.durable, request.topic, "", request.token))
         if not owner.is_administrator or shared is None or shared.member in ("", owner.member):
             return None
         return shared
 
     def collides(self, owner: PositionOwner, request: Open) -> bool:
-        """Return whether the owner had the name to itself, and now shares it with another member that uses it."""
+        """Return whether becoming an administrator has made ``owner`` share a durable name with another member.
+
+        That is so if the owner has a private position under the name, and another member has saved the shared position.
+        """
         own, shared = (
             self._note(_key(request.durable, request.topic, member, request.token)) for member in (owner.member, "")
         )
@@ -181,7 +183,7 @@ class SavedPositions:
             return None
 
     def _exceeded_limit(self, key: str, raw: bytes, account: str) -> str:
-        """Describe the limit that storing a note would exceed; return "" if it fits."""
+        """Describe the quota that storing the encoded position ``raw`` would exceed; return "" if it fits."""
         notes = self._queue.notes
         is_new, growth = key not in notes, len(raw) - len(notes.get(key, b""))
         for names, size, names_max, bytes_max, whose in (
@@ -243,15 +245,18 @@ def _account_of(key: str, note: PositionNote) -> str:
 
 
 def _account(member: str, token: str) -> str:
-    """Return whose limits a position counts against. ``member`` is empty for an administrator.
+    """Return the key of the quota that a position counts against. ``member`` is empty for an administrator.
 
-    Any other member has one account together with its tokens, because it could invent tokens to get more room.
+    Any other member shares one quota with all its API tokens, because it could invent tokens to get more room.
     """
     return member or f"token {token}"
 
 
 def _key(name: str, topic: str, member: str, token: str) -> str:
-    """Return the key of a note. Without member and token, it is the key that dep2p 0.3 uses for everyone."""
+    """Return the key of the queue's note that stores a durable name's position.
+
+    Without member and token, it is the key that dep2p 0.3 uses for everyone.
+    """
     owner = f"@{member} {len(token)} {token}" if member or token else ""
     text = f"{owner}{len(name)} {name}{topic}"
     return _PREFIX + hashlib.sha256(text.encode()).hexdigest()[:32]

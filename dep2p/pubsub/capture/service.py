@@ -113,7 +113,7 @@ _author_of: Final = lru_cache(maxsize=4_096)(peer_id_from_bytes)
 
 
 class QueueStoreOfNode(Protocol):
-    """The node's queues."""
+    """What captures need from the node's queue service: its engine, its access rights, and a place to register."""
 
     rights: Rights
     captures: dict[str, "CaptureHost"]
@@ -178,7 +178,7 @@ class Captures:
     # Life
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled."""
+        """Run this node's capturing queues and answer members' requests for history, until cancelled."""
         serving = ExitStack()
         self._store.captures[self._realm_id] = self
         try:
@@ -221,7 +221,7 @@ class Captures:
                 await trio.sleep(_POLL_S)
 
     def counters(self) -> dict[str, int]:
-        """Monotonic counts by name."""
+        """Return the event counters of this realm's captures, such as ``messages_stored``, by name."""
         return dict(self._counts)
 
     def stats(self) -> dict[str, int]:
@@ -229,7 +229,7 @@ class Captures:
         return {"queues": len(self._running), "readers": len(self._readers)}
 
     def copies_of(self, name: str) -> "tuple[CopyInfo, ...]":
-        """Say how far a queue of this node is behind the other copies of its capture."""
+        """Return how far the local queue ``name`` lags behind each other copy; empty if it is not capturing."""
         return next((each.repair.copies() for queue, each in self._running.items() if queue.name == name), ())
 
     def history_fits_s(self, name: str) -> float | None:
@@ -242,7 +242,7 @@ class Captures:
         return sum([each.unindexed for each in self.conditions() if each.queue == name])
 
     def lagging(self) -> "list[tuple[str, CopyInfo]]":
-        """Return the queues that stay behind a copy on a member that is up, with that copy."""
+        """Return (queue name, other copy) for each reachable copy that a local queue has failed to catch up with."""
         return [(queue.name, copy) for queue, each in self._running.items() for copy in each.repair.lagging()]
 
     def short_histories(self) -> "list[ShortHistory]":
@@ -250,11 +250,11 @@ class Captures:
         return [each.history.shortfall for each in self._running.values() if each.history.shortfall]
 
     def conditions(self) -> list[CaptureCondition]:
-        """Describe the queues of this node."""
+        """Return the health of each capturing queue of this node, for `dep2p check` and `dep2p queue info`."""
         return [each.history.condition() for each in self._running.values()]
 
     def channel_troubles(self) -> list[tuple[str, ChannelTrouble]]:
-        """Return the channels that need their operator, each with the name of its queue here."""
+        """Return the problems with captures' channels that an operator should see, each with its local queue's name."""
         return [(queue.name, trouble) for queue, each in self._running.items() for trouble in each.shadows.troubles()]
 
     def durable_lags(self) -> "list[DurableLag]":
@@ -262,7 +262,7 @@ class Captures:
         return [lag for each in self._running.values() for lag in each.history.lags.latest()]
 
     def crash_loops(self) -> list[CrashLoop]:
-        """Return the failing readers of this node's programs and of its captures."""
+        """Return the subscriptions, durable names and channels here whose programs keep failing without progress."""
         found = self._crash_loops.recent()
         for queue, each in self._running.items():
             found += each.history.lags.crash_loops()
@@ -303,7 +303,7 @@ class Captures:
             )
 
     def durable_names(self, name: str) -> "DurableNameAdmin":
-        """Return the durable names of a queue. Raises QueueNotFoundError."""
+        """Return the object that lists, resets and deletes a queue's durable names. Raises QueueNotFoundError."""
         for queue, running in self._running.items():
             if queue.name == name:
                 return running.history.names
@@ -315,7 +315,7 @@ class Captures:
         return self._own
 
     def shadowed_channels(self, queue: "Queue") -> "ChannelHeir | None":
-        """Return what a queue knows of the other copies' channels; None while it is not capturing."""
+        """Return the object by which ``queue`` finds and continues other copies' channels; None until it is ready."""
         return self._running[queue].heir if queue in self._running and self._membership.is_loaded else None
 
     def _has_copy(self, capture: Capture, peer: PeerId) -> bool:
@@ -330,7 +330,7 @@ class Captures:
             self._counts["publishes_stranded"] += count
 
     async def review(self) -> None:
-        """Start and stop capturing, to match the queues of the store."""
+        """Start capturing for each new capturing queue, stop for each deleted queue, and announce the result."""
         await self._review()
         self._needs_review.set()
 
@@ -421,7 +421,7 @@ class Captures:
                 await self._membership.look_up(query)
 
     async def learn_authors(self, authors: Sequence[PeerId]) -> bool:
-        """Have a leaf fetch the certificates of stored messages' authors; return whether it has all answers."""
+        """On a leaf, fetch the certificates of ``authors`` from the hub. Return False if an answer is missing."""
         admission = self._membership.admission
         await admission.need(dict.fromkeys(authors))
         return all(map(admission.knows, authors))
@@ -436,7 +436,7 @@ class Captures:
         return [_capture_of(each) for each in self._queues()]
 
     def announced(self) -> dict[PeerId, list[Capture]]:
-        """Return the captures in the members' records."""
+        """Return the captures that each member announces in its member record, and this node's running captures."""
         found: dict[PeerId, list[Capture]] = {}
         for peer, pattern, is_last_only in self._captures(bool, with_lapsed=True):
             found.setdefault(peer, []).append(Capture(pattern, is_last_only))
@@ -465,8 +465,11 @@ class Captures:
         )
 
     def can_fetch(self, peer: PeerId, topic: str, holders: Sequence[PeerId]) -> bool:
-        """Return whether ``peer`` reads a topic only with captures that can fetch its messages from ``holders`` by
-        repair."""
+        """Return whether ``peer`` can get a topic's message by repair from ``holders``, the members that have it.
+
+        That is so if no program of the peer subscribes to the topic, and each of its captures of the topic has a copy
+        among those members.
+        """
         sources = self._sources(lambda pattern: matches(pattern, topic))
         groups = [set(self._copies(each.capture)) for each in sources if each.peer == peer]
         is_repaired = all(peer in copies and not copies.isdisjoint(holders) for copies in groups)
@@ -510,7 +513,10 @@ class Captures:
         return any(all(map(matcher(queue.options.capture), topics)) for queue in self._running)
 
     async def store(self, messages: Sequence[RpcMessage]) -> dict[bytes, Dep2pError]:
-        """Commit verified messages to each queue that captures them; return the first error of each by its id."""
+        """Commit verified messages to each local queue that captures them.
+
+        Returns the first error of each message that some queue could not store, by message id.
+        """
         self._pace.note_live(len(messages))
         if self._readers:
             self._verified.add(messages)
@@ -528,8 +534,7 @@ class Captures:
         return errors
 
     async def has_stored(self, topic: str, message_id: bytes) -> bool:
-        """Wait briefly until each capture of the topic here has committed a gossiped message, and return whether they
-        have."""
+        """Return whether all local captures of the topic have committed a gossiped message, after a brief wait."""
         with trio.move_on_after(_COPY_WAIT_S):
             while not all(each.recorder.has(message_id) for each in self._capturing(topic)):  # noqa: ASYNC110  (rare)
                 await trio.sleep(_POLL_S)
@@ -572,8 +577,10 @@ class Captures:
         return page
 
     async def _ask_holder(self, request: TakeOver, note: "PositionNote | None") -> HandedOver:
-        """Ask the member that last used a shared durable name to hand it over. Only a capturing member knows which one
-        that is."""
+        """Ask the member that last saved a shared durable name to stop using it, so that the requester can take over.
+
+        The request passes through this node because only a capturing member knows who saved the name last.
+        """
         if note is None:
             return HandedOver()
         holder = CaptureSource(PeerId(note.member), request.capture)

@@ -44,8 +44,11 @@ class CopyClock(NamedTuple):
         return cls(theirs_us - answered_us, theirs_us, trio.current_time())
 
     def local_us(self, stored_us: int) -> int:
-        """Convert a timestamp of the member to this node's clock. One in the member's future is left as it is: it dates
-        from before that clock was set back."""
+        """Convert a timestamp of the capturing member to this node's clock.
+
+        If the member's clock is behind, a timestamp in its future is returned unchanged: it dates from before that
+        clock was set back.
+        """
         if self.lead_us < 0 and stored_us - self.read_us > (trio.current_time() - self.read_at_s) * 1e6 + SAME_CLOCK_US:
             return stored_us
         return stored_us - self.lead_us
@@ -57,7 +60,7 @@ class CopyClock(NamedTuple):
 
 
 class Sources(Protocol):
-    """The captures of a realm, as a subscription uses them."""
+    """The interface through which readers of history and repair find a realm's captures and send them requests."""
 
     def covering(self, topic: str) -> list[CaptureSource]:
         """Return the captures that include a topic or pattern."""
@@ -76,7 +79,7 @@ class Sources(Protocol):
     def is_connected(self, source: CaptureSource) -> bool: ...
 
     async def ask(self, source: CaptureSource, request: CaptureRequest, reply: type[S]) -> S:
-        """Send a request. Raises Dep2pError."""
+        """Send a request to a capturing member, and return its answer as the type ``reply``. Raises Dep2pError."""
         ...
 
 

@@ -11,7 +11,7 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.trace_sink import RouterTrace
 
 _READ_AHEAD_ITEMS: Final = 2_048
-"""Two pages of history keep a fast program busy. More would only take memory, since the capture has the rest."""
+"""The most messages that a subscription buffers. Two pages keep a fast program busy, and the capture has the rest."""
 
 
 class Feeder(Protocol):
@@ -21,7 +21,7 @@ class Feeder(Protocol):
     def is_durable(self) -> bool: ...
 
     async def start(self) -> None:
-        """Find the position, and begin to read."""
+        """Determine where in the history the subscription starts, and begin to fetch messages."""
         ...
 
     async def stop(self) -> None:
@@ -42,7 +42,7 @@ class Feeder(Protocol):
 
 
 class _Owner:
-    """A `SubscriptionOwner` for which a full buffer only stops the reading."""
+    """Passes a subscription's confirmations to its reader, and wakes the reader when the buffer has room again."""
 
     def __init__(self, feeder: Feeder) -> None:
         self._feeder = feeder
@@ -82,7 +82,7 @@ class HistorySubscription(Subscription):
         self.taken: SubscriptionTakenError | None = None
         """The error with which this subscription has ended, if it has lost its durable name."""
         self.released: trio.Event = trio.Event()
-        """Set when its program will handle no further message, so that the position is final."""
+        """Set when the subscription's program will handle no further message, so that the position is final."""
         self._buffer_owner = _Owner(feeder)
         super().__init__(self._buffer_owner, min(buffer_items, _READ_AHEAD_ITEMS), buffer_bytes, "pause")
 
@@ -104,8 +104,7 @@ class HistorySubscription(Subscription):
             await self._feeder.stop()
 
     def _reports(self, failure: TopicFailure) -> bool:
-        """Whether to report a handler's failure. A deliberate one is no loss, and no receipt waits for a reader of
-        history."""
+        """Whether to report a handler's failure. A deliberate rejection is no loss, and no receipt waits for it."""
         return not failure.is_deliberate
 
     def _is_leaving(self) -> bool:
@@ -132,7 +131,7 @@ class HistorySubscription(Subscription):
             self.released.set()
 
     async def save_position(self) -> None:
-        """Save what the program has confirmed so far."""
+        """Save the durable name's position now, up to the messages that the program has confirmed."""
         await self._feeder.save()
 
     async def room(self) -> None:
@@ -150,12 +149,12 @@ class HistorySubscription(Subscription):
                 self.put(message)
 
     def put_caught_up(self) -> None:
-        """Tell the program that the history ends here."""
+        """Append a `CaughtUp` to the buffer, which tells the program that the history ends and live messages follow."""
         self._items.append(CaughtUp(0))
         self._lot.unpark()
 
     def put_gap(self, reason: str, count: int = 1) -> None:
-        """Tell the program that at least so many messages are missing here."""
+        """Tell the program that at least ``count`` messages are missing, by a `HistoryGap` at the buffer's end."""
         self.lagged_total += count
         last = self._items[-1] if self._items else None
         if isinstance(last, HistoryGap) and last.reason == reason:

@@ -65,12 +65,12 @@ class Upkeep:
             self._is_due.set()
 
     def refused(self) -> None:
-        """Note that the disk had no room for new messages."""
+        """Record that a write has failed on a full disk, and start maintenance at once to delete old history."""
         self._budget.stopped()
         self._is_due.set()
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Pack blocks, free disk space, save the index and check for corruption whenever due, until cancelled."""
         while True:
             with trio.move_on_after(_TICK_S):
                 await self._is_due.wait()
