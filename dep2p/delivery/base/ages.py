@@ -13,13 +13,13 @@ from dep2p.protocols.timing.age_clock import AgeClock, AgeClockState
 
 _NOTE: Final = "clock"
 _LOOK_S: Final = 0.001
-"""The interval for reading the machine's clocks."""
+"""Timestamping a message checks for a suspend or a change of the system clock at most this often."""
 _STORE_S: Final = 60.0
 """While messages are accepted, the time is stored this often, so that the next start notices a clock that went back."""
 
 
 class MessageAges:
-    """Runs an `AgeClock` on the machine's clocks, and stores its state.
+    """Measures the ages of stored messages with an `AgeClock`, which runs across restarts and ignores clock changes.
 
     If the node turns out to have been off for longer than assumed, ``on_downtime`` is called with the extra seconds.
     """
@@ -42,11 +42,11 @@ class MessageAges:
 
     @property
     def is_clock_behind(self) -> bool:
-        """Whether the machine's clock has shown an earlier time than in the last run, and is not known to be right."""
+        """Whether the system clock went backwards across a restart, and has not been corrected or confirmed since."""
         return self._clock.state.right_offset_s is not None
 
     def now_s(self) -> float:
-        """Return the time of the `AgeClock`."""
+        """Return the current time on the clock for message ages, which continues across restarts."""
         return self._clock.time_s(trio.current_time() + self._asleep_s)
 
     def stamp_us(self, created_s: float) -> int:
@@ -59,7 +59,7 @@ class MessageAges:
         return int(self._clock.time_s(created_s + self._asleep_s) * 1e6)
 
     def age_s(self, stamp_us: int, now: float) -> float:
-        """Return the age of a stored message."""
+        """Return the age of the message with the stored timestamp ``stamp_us``, at the time ``now`` on trio's clock."""
         return self._clock.age_s(stamp_us / 1e6, now + self._asleep_s)
 
     def review(self, members_offset_s: float | None = None) -> None:
@@ -73,7 +73,10 @@ class MessageAges:
             self.store(members_offset_s)
 
     def store(self, members_offset_s: float | None = None) -> None:
-        """Update the `AgeClock`, and store its state with the next commit."""
+        """Compare the clock for message ages with the system clock, and store its state with the next commit.
+
+        ``members_offset_s`` is how far the other members' clocks are ahead of this machine's, if that is known.
+        """
         self._stored_s, self._asleep_s, unix_s = trio.current_time(), asleep_s(), time.time()
         members_unix_s = None if members_offset_s is None else unix_s + members_offset_s
         off_s = self._clock.observe(self._stored_s + self._asleep_s, unix_s, members_unix_s)

@@ -12,7 +12,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper, suspend
 _NEVER: Final = float("inf")
 
 Attempt = Callable[[Hashable | None], Hashable | None]
-"""Tries to append a message. Returns None when the attempt is over, or else the full lane to wait for.
+"""Tries to append a message. Returns the full lane to wait for, or None if the message was appended or refused.
 
 The argument is the lane whose waiting line the message heads, or None on the first try. It must not raise.
 """
@@ -25,7 +25,10 @@ class _Waiter(Struct, eq=False):
 
 
 class LogAdmission:
-    """Appends waiting messages in FIFO order on behalf of their tasks, which trio would wake in any order."""
+    """Queues the messages that wait for room in the outbox, and appends them in FIFO order as room appears.
+
+    The waiting tasks do not append their own messages, because trio would wake them in any order.
+    """
 
     def __init__(self) -> None:
         self.lines: dict[Hashable, deque[_Waiter]] = {}
@@ -34,7 +37,7 @@ class LogAdmission:
         self._is_admitting = False
 
     async def wait(self, lane: Hashable, attempt: Attempt) -> None:
-        """Wait in a lane's line until ``attempt`` has succeeded."""
+        """Queue for room in a full lane, and return once ``attempt`` has appended or refused the message."""
         waiter = _Waiter(attempt, trio.lowlevel.current_task(), lane)
         self.lines.setdefault(lane, deque()).append(waiter)
         try:
@@ -44,7 +47,10 @@ class LogAdmission:
             raise
 
     async def sleep(self, lane: Hashable, attempt: Attempt, sleeper: Sleeper) -> None:
-        """Join a lane's existing waiting line, and return only when the message's commit wakes ``sleeper``."""
+        """Queue for room like `wait`, but return only when ``sleeper`` is woken, usually by the message's commit.
+
+        That saves the sending task one wake-up. Other messages must already be waiting for ``lane``.
+        """
         self.lines[lane].append(waiter := _Waiter(attempt, None, lane))
         try:
             await sleeper.wait()
@@ -77,11 +83,11 @@ class LogAdmission:
         self._is_admitting = False
 
     def admit_soon(self, at: float) -> None:
-        """Set a deadline for the next `admit`."""
+        """Ask for the messages that wait for room to be retried no later than the time ``at``."""
         self._admit_at = min(self._admit_at, at)
 
     def next_deadline(self) -> float | None:
-        """Return when waiting messages try again at the latest."""
+        """Return when to retry the messages that wait for room, or None if no retry is scheduled."""
         return self._admit_at if self._admit_at < _NEVER else None
 
     def on_deadline(self, now: float) -> None:

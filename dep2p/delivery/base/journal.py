@@ -43,7 +43,7 @@ class Addition(Protocol):
 
     @property
     def rows(self) -> Sequence[OutboxRow]:
-        """One row for each reader."""
+        """The outbox rows to write: one for each lane that the message enters."""
         ...
 
     @property
@@ -53,12 +53,16 @@ class Addition(Protocol):
 
     @property
     def refusals(self) -> Sequence[Exception] | None:
-        """A list of errors shared by messages that must stay in order. Once it has one, the unwritten messages fail."""
+        """The commit errors of a sequence of messages that must stay in order, or None outside such a sequence.
+
+        The messages share this list. Once it holds an error, those not yet written fail too, so that none overtakes the
+        failed message.
+        """
         ...
 
     @property
     def may_spend(self) -> bool:
-        """See `DeliveryBatch.may_spend`."""
+        """Whether the rows may use the space that is reserved for a full disk, because they help to drain a backlog."""
         ...
 
     def windows(self) -> Mapping[tuple[str, str], SendWindowRow]:
@@ -80,7 +84,7 @@ class _PendingCommit:
 
     def __init__(self) -> None:
         self.batch: DeliveryBatch = DeliveryBatch()
-        """All changes but the additions."""
+        """The commit's changes other than new messages, such as deletions, receive windows and notes."""
         self.additions: list[Addition] = []
         self.removed: list[Callable[[], None]] = []
         self.due_s = math.inf
@@ -89,7 +93,7 @@ class _PendingCommit:
 
 
 class _Changes:
-    """Collects changes into batches for a `GroupCommit`, and reports each batch's outcome to those that wait."""
+    """Collects outbox changes into batches for a `GroupCommit`, and reports each commit's result to waiting tasks."""
 
     def __init__(self) -> None:
         self.pending = _PendingCommit()
@@ -101,7 +105,7 @@ class _Changes:
         return bool(self.pending.additions or self.preparations) or not self.pending.batch.is_empty
 
     def due_s(self) -> float:
-        """Return the time until which the pending changes may wait."""
+        """Return the latest time at which to commit the pending changes; minus infinity means at once."""
         due_s = self.pending.due_s
         return -math.inf if self.pending.additions or due_s == math.inf else due_s
 
@@ -135,7 +139,10 @@ class _Changes:
         taken.done.set()
 
     def uncertain(self, batch: DeliveryBatch, error: Exception) -> None:
-        """Release the callers of a commit that is past its deadline. If it succeeds later, its messages are sent."""
+        """Wake the tasks that wait for a commit that has timed out, with ``error``.
+
+        If the commit succeeds later, its messages are still delivered.
+        """
         taken = self._taken
         if not taken.done.is_set:
             for addition in taken.additions:
@@ -153,8 +160,10 @@ class _Changes:
         refused.done.set()
 
     def failed(self, batch: DeliveryBatch, error: Exception, *, publishes: list[int] | None = None) -> None:
-        """Handle a failed batch, of which nothing was written. Refuse the additions at the positions ``publishes``;
-        write the rest once more."""
+        """Handle a commit that has failed and written nothing: refuse new messages, and requeue the other changes.
+
+        ``publishes`` has the indexes of the new messages to refuse. None refuses all of them.
+        """
         taken, following = self._taken, self.pending
         refused = dict.fromkeys(range(len(taken.additions)) if publishes is None else publishes)
         following.additions[:0] = [each for at, each in enumerate(taken.additions) if at not in refused]
@@ -197,7 +206,7 @@ class _JournalCommit(GroupCommit[DeliveryBatch]):
 
 
 class Journal:
-    """Writes to a `DeliveryStore` in a worker thread. A store in memory is written at once."""
+    """Batches the outbox's changes, and commits them in a worker thread. An in-memory store needs no thread."""
 
     def __init__(self, store: DeliveryStore, on_loss: OnLoss = log_loss) -> None:
         self.store = store
@@ -214,7 +223,7 @@ class Journal:
         return self._commits.counters
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled; `aclose` writes the pending changes then."""
+        """Commit changes until cancelled. Call `aclose` afterwards to write the changes that are still pending."""
         await self._commits.run(task_status=task_status)
 
     async def aclose(self) -> None:
@@ -222,22 +231,25 @@ class Journal:
         await self._commits.aclose()
 
     async def load(self, realm: str, items_max: int = NUMBER_MAX, bytes_max: int = NUMBER_MAX) -> StoredDelivery:
-        """See `DeliveryStore.load`."""
+        """Load a realm's stored delivery state, with the oldest messages of each lane. Raises StoreError.
+
+        ``items_max`` limits the messages of each lane, and ``bytes_max`` their size over all lanes.
+        """
         if self._commits.is_prompt:  # the node may have left this realm a moment ago
             await self.commit()
         return await self._commits.open(lambda: self.store.load(realm, items_max, bytes_max))
 
     async def read(self, realm: str, lane: str, numbers: range, items_max: int, bytes_max: int) -> list[OutboxRow]:
-        """See `DeliveryStore.read`."""
+        """Read a lane's first messages within ``numbers``, up to the limits but at least one. Raises StoreError."""
         return await self._commits.read(lambda: self.store.read(realm, lane, numbers, items_max, bytes_max))
 
     async def last_numbers(self, realm: str) -> dict[str, int]:
-        """Return the highest stored number of each lane. Raises StoreError."""
+        """Return the number of the last stored message in each lane, by the lane's key. Raises StoreError."""
         stored = await self._commits.read(lambda: self.store.load(realm, 1, 0))
         return {key: last for key, (_count, last) in stored.backlogs.items()}
 
     async def read_lost(self, realm: str, peer: str, after: int) -> list[LostMessage]:
-        """See `DeliveryStore.read_lost`."""
+        """Read a page of the lost messages for ``peer`` whose numbers are above ``after``. Raises StoreError."""
         return await self._commits.read(lambda: self.store.read_lost(realm, peer, after))
 
     async def stage_backup(self) -> BinaryIO:
@@ -249,7 +261,10 @@ class Journal:
         return await stage_copy(self.store, self._commits.read_in_steps)
 
     def _changed(self, *, is_lazy: bool = False) -> DeliveryBatch:
-        """Ask for a commit, and return its batch."""
+        """Schedule a commit, and return the batch to which the caller adds its change.
+
+        With ``is_lazy``, the commit may wait up to `_LAZY_S` for further changes.
+        """
         pending = self._changes.pending
         if pending.due_s == math.inf or not is_lazy:
             pending.due_s = trio.current_time() + _LAZY_S if is_lazy else -math.inf
@@ -286,7 +301,10 @@ class Journal:
         self._changes.pending.removed.append(removed)
 
     def remove_all(self, realm: str, lane: str, numbers: Iterable[int]) -> None:
-        """Remove acknowledged messages soon. If a crash brings them back, their receiver recognises them."""
+        """Delete acknowledged messages with a non-urgent commit.
+
+        If a crash comes first, the messages are resent, and their receiver discards them as duplicates.
+        """
         self._changed(is_lazy=True).removed += [(realm, lane, number) for number in numbers]
 
     def keep_lost(self, realm: str, message: LostMessage) -> None:
@@ -305,7 +323,7 @@ class Journal:
             self._changed().forgotten += keys
 
     def note(self, realm: str, key: str, value: bytes | None) -> None:
-        """Store a small value soon; None removes it."""
+        """Store a key-value entry with a non-urgent commit. A value of None deletes the key."""
         if self.is_durable:
             self._changed(is_lazy=True).notes[realm, key] = value
 
@@ -315,12 +333,15 @@ class Journal:
             self._changed(is_lazy=True).notes.update({(realm, key): value for key, value in values.items()})
 
     async def note_epoch(self, realm: str, lane: str, window: SendWindowRow) -> bool:
-        """Write a lane's new epoch. Returns when it is on disk; False when that failed."""
+        """Store a lane's new epoch, wait for the commit, and return whether it succeeded."""
         self._changed().epochs[realm, lane] = window
         return await self.commit()
 
     async def note_handled(self, realm: str, lane: str, row: InboxRow) -> bool:
-        """Write a receive window. Returns when it is on disk; False when that failed and is tried again."""
+        """Store a lane's receive window, wait for the commit, and return whether it succeeded.
+
+        After a failure, the window stays queued for the next commit.
+        """
         self.note_soon(realm, lane, row)
         return await self.commit()
 
@@ -337,7 +358,7 @@ class Journal:
         return pending.error is None
 
     async def flush(self) -> None:
-        """Wait until nothing has to be written."""
+        """Wait until all pending changes have been written."""
         if self.is_durable:
             if self._changes.has_changes:
                 self._changed()

@@ -40,7 +40,7 @@ class SignedRecords:
 
 
 def sign_records(author: bytes, records: Sequence[TopicRecord], sign: Callable[[bytes], bytes]) -> SignedRecords:
-    """Sign this node's records."""
+    """Sign a batch of messages that this node has published, with one signature for the whole batch."""
     signed = SignedRecords(author, records)
     signed.signature = sign(BATCH_SIGN_PREFIX + signed.root())
     return signed
