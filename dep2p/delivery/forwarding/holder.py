@@ -40,11 +40,11 @@ _CURSOR_S: Final = 0.1
 _SMALL_CURSOR_BYTES: Final = 512
 
 _Lane = tuple[PeerId, int]
-"""A reader, and the number of the author's lane to it."""
+"""Identifies one of an author's lanes, by the reader's peer id and the lane's number."""
 
 
 class _AuthorLink:
-    """One stream of an author, which sends an upload only after the answer to the last one."""
+    """The holder's end of an upload stream. The author must await each response before it sends the next upload."""
 
     def __init__(self, log: MessageLog, stream: ByteStream) -> None:
         self.uploads: deque[Frame] = deque()
@@ -91,7 +91,7 @@ class ParcelKeeper:
     # Authors
 
     async def serve(self, stream: ByteStream) -> None:
-        """Serve an author's stream until it ends."""
+        """Store the parcels that an author uploads on ``stream``, and answer each upload, until the stream ends."""
         links = self._links.setdefault(author := stream.connection.peer, [])
         if len(links) >= _LINKS_MAX:
             stream.reset()
@@ -143,7 +143,11 @@ class ParcelKeeper:
         inlet.answer()
 
     async def _forget(self, author: PeerId, reader: PeerId, number: int) -> bool:
-        """Delete the parcels of an author's lane. Returns whether that was committed while none could be in flight."""
+        """Delete the held parcels of the lane ``number`` from ``author`` to ``reader``.
+
+        Returns True if none can still be delivered: there were none, or the deletion is committed and no link to the
+        reader is open.
+        """
         lane = self._log.lanes.get(lane_key(reader, PARCEL_LANES[number == CLIENT_LANE]))
         if lane is None:
             return True
@@ -164,7 +168,11 @@ class ParcelKeeper:
     async def _store(
         self, author: PeerId, reports: dict[_Lane, LaneReport], encoded: list[bytes], parcels: list[Parcel]
     ) -> list[RecordEntry]:
-        """Append parcels in one step, so that they share a commit. Raises as `MessageLog.append`, and StoreError."""
+        """Append an upload's parcels to their readers' lanes, await the commit, and return the outbox entries.
+
+        A lane whose author or reader lacks the right to a topic is marked as refused in ``reports``. Raises StoreError,
+        and the errors of `MessageLog.append`.
+        """
         entries, last, allows = list[RecordEntry](), dict[_Lane, tuple[bytes, int]](), self._rights.allows
         for data, parcel in zip(encoded, parcels, strict=True):
             topics, lanes = {each.topic for each in parcel.records}, list[PeerSender]()
@@ -191,11 +199,11 @@ class ParcelKeeper:
     # Readers
 
     def topics_of(self, body: bytes) -> set[str]:
-        """See `HeldParcels`."""
+        """Return the topics of the messages in a held parcel, given the parcel's body in the outbox."""
         return {each.topic for each in decoded(decode_topic_record(body).data[SIGNATURE_BYTES:], Parcel).records}
 
     def on_cursor(self, reader: PeerId, frame: Frame) -> None:
-        """See `HeldParcels`."""
+        """Store the signed cursors in a reader's frame, and pass them on to connected authors. Raises ProtocolError."""
         for each in decoded(frame.payload, list[LaneReport]):
             author, lane = author_id(each.member), (reader, each.lane)
             links, key = self._links.get(author, []), _key(reader, author, each.lane)
@@ -209,7 +217,7 @@ class ParcelKeeper:
                 links[-1].link.wake()
 
     def on_failure(self, reader: PeerId) -> None:
-        """See `HeldParcels`."""
+        """Drop all parcels for a reader after one has failed, to keep their order. The authors upload them again."""
         if reader not in self._failing and self._context.start(partial(self._start_over, reader)):
             self._failing.add(reader)
 

@@ -1,4 +1,7 @@
-"""Chooses a full member's holder, which serves readers that are away, or several that are reached through its hub."""
+"""Chooses the holder to which a full member uploads its publishes.
+
+The holder delivers them to readers that are offline, or to several readers that are all reached through the hub.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -15,12 +18,15 @@ from dep2p.types import PeerId
 
 HOLDER_NOTE: Final = "holder"
 _RETURN_S: Final = 3.0
-"""How long a lane waits for the holder's next result, before it sends a returning reader a second copy."""
+"""How long a lane waits for a confirmation through the holder, before it resends to a returned reader directly."""
 
 
 class Handover:
-    """A full member's `HolderChoice`. It changes holders only for a better one, since the current one may have
-    cursors."""
+    """Chooses a full member's holder, and runs the uploads to it. Implements `HolderChoice`.
+
+    A connected holder is replaced only by a member that may read more of the pending topics, because the current holder
+    may have readers' cursors for this node.
+    """
 
     def __init__(self, log: MessageLog, known: SeenSubscribers, is_wanted: Callable[[PeerSender], bool]) -> None:
         self._is_wanted = is_wanted
@@ -52,16 +58,16 @@ class Handover:
     # For the parcels
 
     def holder(self) -> Connection | None:
-        """See `HolderChoice`."""
+        """Return the direct connection to the chosen holder, or None if there is no holder or no such connection."""
         name = self._context.notes.get(HOLDER_NOTE)
         return None if name is None else self._connection_to(PeerId(name.decode()))
 
     def is_holder_expected(self) -> bool:
-        """See `HolderChoice`."""
+        """Return False: a full member never delays dialing a reader in order to wait for a holder."""
         return False
 
     def needs_holder(self, lane: PeerSender) -> bool:
-        """See `HolderChoice`."""
+        """Whether a lane that was queued for upload still needs the holder, as the callback ``is_wanted`` decides."""
         return self._is_wanted(lane)
 
     def review(self) -> None:

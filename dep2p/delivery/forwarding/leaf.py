@@ -22,12 +22,12 @@ from dep2p.types import PeerId
 _NOTE: Final = "hub"
 _STARTING_S: Final = 1.0
 _WAKING_S: Final = 4.0
-"""Readers are looked up only this long after the start, so a leaf that wakes briefly spends no traffic on that."""
+"""A leaf delays looking up its readers' addresses until this long after its start, to save traffic in a short run."""
 _LOOKUPS_MAX: Final = QUERIES_MAX // 4
 
 
 class LeafUploads:
-    """A leaf's `LaneUploads` and `HolderChoice`: its holder is always its hub."""
+    """Routes a leaf's reliable publishes through its hub as holder. Implements `LaneUploads` and `HolderChoice`."""
 
     def __init__(self, log: MessageLog, known: SeenSubscribers, membership: Membership) -> None:
         self.parcels: ParcelUploads = ParcelUploads(log, known, self)
@@ -38,7 +38,7 @@ class LeafUploads:
         self._own = membership.rights.own
         self._looked_up: set[PeerId] = set()
         self._is_forwarding = False
-        """False while the hub is the only reader, which a lane's own link serves at half the cost."""
+        """Whether messages are uploaded as parcels. While the hub is the only reader, sending directly is cheaper."""
         self._started_s = trio.current_time()
 
     def _state(self, lane: PeerSender) -> UploadedLane:
@@ -51,23 +51,27 @@ class LeafUploads:
     # For the log
 
     def run_for(self, lanes: Sequence[PeerSender]) -> bytes:
-        """See `LaneUploads`."""
+        """Return the run id that lets the hub forward a new message, or empty bytes while only the hub reads."""
         if not self._is_forwarding and (hub := self._context.notes.get(_NOTE, b"").decode()):
             self._is_forwarding = any(each.peer not in (hub, self._own) for each in lanes)
         return self._context.current_run() if self._is_forwarding else b""
 
     def stored(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
-        """Do nothing: a leaf uses the same route for all copies."""
+        """Do nothing: a leaf's route does not depend on how many readers a message has."""
 
     def reaches(self, peer: PeerId) -> bool:
-        """See `LaneUploads`."""
+        """Whether messages for ``peer`` are expected to reach it through the hub.
+
+        False if the hub is disconnected, failing or has refused a lane to ``peer``, or if ``peer`` is connected
+        directly.
+        """
         is_refused = any(self._state(each).direct_until_s > -math.inf for each in self._log.lanes_of(peer))
         is_connected = self._membership.verified_connection(peer) is not None
         bypasses_hub = is_refused or is_connected or self.parcels.is_failing
         return not bypasses_hub and self.holder() is not None
 
     def added(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Schedule the upload of a lane's new messages to the hub, unless the hub is the only reader so far."""
         if lane.link is None:
             first = self._state(lane).first
             if not self._is_forwarding and first is not None:  # new messages must not wait behind earlier runs
@@ -76,43 +80,46 @@ class LeafUploads:
             self.parcels.route(lane)
 
     def recall(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Ask the hub to delete a lane's parcels because messages were dropped, and upload the rest again."""
         self.parcels.recall(lane)
 
     def paged_in(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Apply the reader's last cursor to the messages that a lane has just loaded from disk."""
         self._state(lane).confirm()
 
     def is_sending(self, lane: PeerSender) -> bool | None:
-        """See `LaneUploads`."""
+        """Whether shutdown should wait for a lane: True during an upload, and False once the hub holds all of it.
+
+        None means that shutdown waits only while the lane's own link makes progress.
+        """
         if self.parcels.is_uploading(lane):
             return True
         return False if self.parcels.is_held(lane) else None
 
     async def until_direct(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Wait while the hub delivers a lane's messages, until the lane is empty or needs its own link."""
         self.added(lane)
         await self.parcels.until_direct(lane)
 
     # For the parcels
 
     def holder(self) -> Connection | None:
-        """See `HolderChoice`."""
+        """Return the connection to this leaf's hub, or None if the hub is not connected."""
         hubs = self._topology.hubs()
         return self._membership.verified_connection(hubs[0]) if hubs else None
 
     def is_holder_expected(self) -> bool:
-        """See `HolderChoice`."""
+        """Whether no hub is connected but one is expected soon, so that lanes should not dial their readers yet."""
         if any(map(self._membership.verified_connection, self._topology.hubs())):
             return False
         return trio.current_time() < self._started_s + _STARTING_S or self._topology.expects_hub()
 
     def needs_holder(self, lane: PeerSender) -> bool:
-        """See `HolderChoice`."""
+        """Return True: a leaf uploads a lane to its hub even if the reader is online."""
         return True
 
     def review(self) -> None:
-        """See `HolderChoice`."""
+        """Store the peer id of the current hub, unless it is disconnected or uploads to it are failing."""
         if (hub := self.holder()) is not None and not self.parcels.is_failing:
             self._context.note(_NOTE, hub.peer.encode())
 

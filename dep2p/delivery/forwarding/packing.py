@@ -22,10 +22,11 @@ Pages = dict[UploadedLane, list[tuple[Receipt, TopicRecord]]]
 
 
 def first_to_go(pages: Pages) -> Pages:
-    """Choose the lanes' pages for the next upload, so that a small message does not wait for an unrelated backlog.
+    """Choose the lanes for the next upload, so that a small message does not wait for an unrelated backlog.
 
-    Small pages always go. A large page goes only if it shares a message with the first page. If there are small pages
-    and none of them does, they go alone.
+    ``pages`` has each lane's next messages, and the result is a subset of it. Small pages are always chosen. A large
+    page is chosen only if it shares a message with the first page, and is put off even then if there are small pages
+    and none of them shares a message with the first page.
     """
     seqnos = {record.seqno for _, record in next(iter(pages.values()), ())}
     small = {lane: page for lane, page in pages.items() if sum(len(each.body) for each, _ in page) <= _SMALL_BYTES}
@@ -55,7 +56,10 @@ def pack_parcels(log: MessageLog, pages: Pages) -> tuple[list[bytes], dict[Uploa
 
 
 def _sharing_key(log: MessageLog, state: UploadedLane, record: TopicRecord) -> bytes:
-    """Return a key that is equal for copies that may share a parcel. A reader's gaps name topics, so it shares none."""
+    """Return a key that is equal for the copies of a message in different lanes if one parcel can carry them all.
+
+    A reader with unreported losses gets its own parcel, because the report names topics that others must not see.
+    """
     private = state.lane.key if log.context.gaps.has(state.lane.peer) else ""
     return record.seqno + msgpack.encode((record.run, record.purpose, record.group, private))
 
@@ -92,7 +96,7 @@ def sign_parcel(log: MessageLog, parcel: Parcel) -> bytes:
 
 
 def note_sent(log: MessageLog, messages: Sequence[Receipt]) -> None:
-    """Note that messages leave in a parcel, so that their readers may have them from now on."""
+    """Mark messages as sent in a parcel, so that from now on they count as possibly delivered."""
     for each in messages:
         each.tries = each.tries or 1
         if log.watchers:

@@ -49,7 +49,10 @@ class UploadLink:
         self._on_end(self)
 
     async def request(self, upload: ParcelUpload) -> list[LaneReport]:
-        """Return the holder's answer. Raises StreamClosedError, also when the transfer has made no progress."""
+        """Send an upload, and return the holder's report on each lane in it.
+
+        Raises StreamClosedError if the stream ends, or if the holder does not answer in time and the transfer stalls.
+        """
         context, link, frame = self._context, self.link, forwarding_frame(FrameType.REQUEST, upload, self._compression)
         timeout_s = context.gate.topology.timeout_s(2 * context.limits.delivery_ack_timeout_s, 4)
         link.out.put_urgent(frame)

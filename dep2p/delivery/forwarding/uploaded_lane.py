@@ -28,10 +28,10 @@ class UploadedLane:
     def __init__(self, log: MessageLog, lane: PeerSender) -> None:
         self.lane = lane
         self.held: int | None = None
-        """The holder has all unacknowledged messages up to this number. None until the author has asked."""
+        """The holder has all unacknowledged messages up to this number. None if the holder must be asked first."""
         self.numbering: int = lane.numbering
         self.direct_until_s: float = -math.inf
-        """After a refusal, the lane uses its own link until this time."""
+        """The lane sends on its own link until this time, because the holder has refused it or the mesh has stalled."""
         self.refusals: int = 0
         self.stalled_s: float = -math.inf
         self.progress_s: float = -math.inf

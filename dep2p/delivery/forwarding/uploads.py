@@ -29,12 +29,12 @@ from dep2p.pubsub.access import author_id
 from dep2p.types import PeerId, peer_id_bytes
 
 STALL_S: Final = 15.0
-"""A lane tries its own link when the holder has held its messages for so long without a result."""
+"""A lane tries its own link when the reader has confirmed nothing through the holder for this long."""
 _DIRECT_S: Final = 60.0
 """How long a lane stays on its own link after a stall, or after the holder's first refusal."""
 _RETRY_S: Final = 1.0
 _PATIENCE_S: Final = 0.3
-"""How long an upload waits for a running one to end. That keeps lanes in step, so that they can share parcels."""
+"""How long a new upload waits for the previous upload to finish, so that lanes stay in step and share parcels."""
 _UPLOADS_MAX: Final = 4
 
 
@@ -50,11 +50,11 @@ class HolderChoice(Protocol):
         ...
 
     def needs_holder(self, lane: PeerSender) -> bool:
-        """Whether a lane that was offered is still worth uploading."""
+        """Whether a lane that was queued for upload still needs the holder; its reader may have reconnected."""
         ...
 
     def review(self) -> None:
-        """Reconsider the choice after a connection has opened or closed."""
+        """Choose the holder again after a connection has opened or closed."""
 
     def confirmed(self, reader: PeerId) -> None:
         """Called when a valid cursor of this reader has arrived through the holder."""
@@ -81,7 +81,7 @@ class ParcelUploads:
         self._sleeper = Sleeper()
 
     def state(self, lane: PeerSender) -> UploadedLane:
-        """Return what is known about a lane at the holder."""
+        """Return a lane's upload state, which tracks what the holder has of it. The state is created on first use."""
         if not self.has(lane):
             self._lanes[lane.key] = UploadedLane(self._log, lane)
         state = self._lanes[lane.key]
@@ -116,13 +116,13 @@ class ParcelUploads:
         self.offer(lane)
 
     def recall(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Ask the holder to delete a lane's parcels because messages were dropped, and upload the rest again."""
         self._log.recalls.add(lane)
         self.state(lane).held = None  # so a page that was read before is not uploaded
         self.offer(lane)
 
     def is_held(self, lane: PeerSender) -> bool:
-        """Whether the holder has a whole lane, and no result is expected within moments."""
+        """Whether the holder has all of a lane's publishes, and no confirmation from the reader is expected soon."""
         state = self.state(lane)
         is_complete = state.held is not None and state.held >= lane.last_topic_number and not self._is_direct(state)
         return is_complete and (state.is_absent or trio.current_time() > state.progress_s + _RETRY_S)
@@ -134,7 +134,10 @@ class ParcelUploads:
         return is_pending and self._choice.holder() is not None and not self._failures
 
     async def until_direct(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Wait while the holder delivers a lane's messages, until the lane is empty or needs its own link.
+
+        The lane needs that link if there is no holder, or if the holder refuses the lane, fails or makes no progress.
+        """
         state = self.state(lane)
         state.progress_s = trio.current_time()
         lane.receiver.is_forwarded = not (state.is_absent or self._is_direct(state))
@@ -161,7 +164,7 @@ class ParcelUploads:
         return self._record_for(holder.peer, first) is None
 
     def _record_for(self, holder: PeerId, message: Receipt) -> TopicRecord | None:
-        """Return a message's record if the holder may see it."""
+        """Decode a message for an upload. Returns None if it cannot be forwarded, or ``holder`` may not read it."""
         if message.head or not self._context.gate.rights.allows(holder, RightKind.SUBSCRIBE, message.topic):
             return None
         record = decode_topic_record(message.body)
@@ -170,7 +173,7 @@ class ParcelUploads:
     # Uploads
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Upload the lanes' new messages to the holder, until cancelled."""
         ends = self._topology.subscribe(self.review), self._context.gate.subscribe_verified(self.review)
         try:
             self.review()
@@ -230,9 +233,10 @@ class ParcelUploads:
             self._sleeper.wake()
 
     async def _exchange(self, holder: Connection, lanes: list[UploadedLane]) -> None:
-        """Send the holder pending recalls, and then either a query of what it has or the next parcels.
+        """Perform one upload for ``lanes``: ask the holder which messages it has, or else send the next parcels.
 
-        Lanes that are left for another upload are removed from ``lanes``.
+        Pending requests to delete parcels are sent first. Lanes that are put off until a later upload are removed from
+        ``lanes``.
         """
         if recalled := [each for each in lanes if self._log.recalls.is_due(each.lane)]:
             await self._recall(holder, recalled)
@@ -277,7 +281,10 @@ class ParcelUploads:
         return state.lane.link is None and not is_refused and self._choice.needs_holder(state.lane)
 
     def _must_ask(self, state: UploadedLane) -> bool:
-        """Whether to query the holder first: it may have part of the lane, or a cursor for messages listed as lost."""
+        """Whether the author must ask the holder about a lane before it uploads.
+
+        The holder may already have part of the lane, or a cursor that confirms messages which are listed as lost.
+        """
         first = state.first
         if state.held is None and not self._context.gaps.has(state.lane.peer):
             if not (state.lane.backlog if first is None else first.tries or first.is_restored):
