@@ -71,7 +71,7 @@ class _Job(Struct, eq=False):
     came_at_s: float
     worker: _WorkerPace | None = None
     is_offered: bool = False
-    """Whether its author may be taking it back, so that no worker may begin it."""
+    """Whether the job is being offered back to its author. No worker may start it until the author has answered."""
 
     @property
     def size_bytes(self) -> int:
@@ -79,7 +79,7 @@ class _Job(Struct, eq=False):
 
 
 class _GroupJobs:
-    """The unsettled jobs of one group. It is the `MessageOutcomes` of its workers."""
+    """Distributes one group's unfinished jobs among its local workers, and reports their results to the authors."""
 
     def __init__(
         self,
@@ -117,9 +117,10 @@ class _GroupJobs:
         return self._paces[worker].has_room(tasks) and worker.has_room(len(job.message.body))
 
     def spare_jobs(self) -> dict[LaneSource, list[_Job]]:
-        """Return the jobs to offer back, by link: the newer half of those waiting, once the oldest is `_OFFER_S` old.
+        """Return the waiting jobs to offer back to their authors, grouped by the link on which they arrived.
 
-        The older half keeps the local workers busy.
+        Once the oldest job has waited for `_OFFER_S`, the newer half is offered. The older half keeps the local workers
+        busy.
         """
         spare: dict[LaneSource, list[_Job]] = {}
         if not self.waiting or trio.current_time() < self.waiting[0].came_at_s + _OFFER_S:

@@ -1,9 +1,11 @@
 """Keeps a spare copy of each job at an MQTT site until a client acknowledges it, in case that site is lost.
 
-A site confirms a job once it is on its disk, which is what a receipt promises. Whoever gave it the job then keeps a
-copy in one of the `HELD_JOB_LANES`, from which `JobMoves` takes it if the site is lost. Invariant: such a lane only
-asks about jobs and never brings one, so a copy that is repeated or dropped neither repeats nor loses a job. A node that
-stops offers its copies to another site of the same subscription, which then keeps them in its place.
+A site confirms a job once the job is on its disk, which is what a receipt promises. The sender then keeps a copy in one
+of the `HELD_JOB_LANES`, and `JobMoves` reassigns that copy if the site is lost. A node that stops offers its copies to
+another site of the same subscription, which keeps them in its place.
+
+Invariant: these lanes only ask a site whether a job is finished, and never deliver a job to a client. So resending or
+dropping a copy neither repeats nor loses a job.
 """
 
 from collections.abc import Sequence
@@ -27,7 +29,7 @@ from dep2p.protocols.delivery.records import PASSED_ON, TopicRecord, decode_topi
 from dep2p.types import PeerId
 
 _TTL_S: Final = 1.5 * SITE_GONE_S
-"""A spare copy lives longer than it takes to declare its site gone, so that a loss is reported."""
+"""The time to live of a job's spare copy. It outlasts the wait for a missing site, so that a loss is reported."""
 
 
 class HeldJobs:
@@ -49,9 +51,9 @@ class HeldJobs:
                 self.keep(lane.peer, record, trio.current_time() - job.created_s)
 
     def _is_worth_a_link(self, site: PeerId, record: TopicRecord) -> bool:
-        """Whether a spare copy justifies a link to its site.
+        """Whether to keep a spare copy of a job, which costs a link to ``site`` to learn when the job is finished.
 
-        On a leaf, whose hub has delivered the job, that requires another site to which the job could move.
+        A full member always does. A leaf does so only if the job could move to another site.
         """
         if not self._log.context.gate.topology.is_leaf:
             return True
@@ -60,7 +62,7 @@ class HeldJobs:
         return any(record.group in directory.get(peer).group_keys for peer in others)
 
     def keep(self, site: PeerId, record: TopicRecord, age_s: float = 0.0) -> bool:
-        """Keep a job that a site has stored, and return whether there was room."""
+        """Keep a spare copy of a job that ``site`` has stored. Returns False if the outbox is full or has stopped."""
         assert record.group
         log, topic = self._log, record.topic
         lane = self._lanes.held_lane(self._lanes.job_lane(site, record.group))
@@ -72,7 +74,7 @@ class HeldJobs:
         return True
 
     async def hand_over(self) -> None:
-        """Leave the copies with other sites, because this node stops. Warn of those that remain."""
+        """At shutdown, ask other MQTT sites to take over the spare copies of jobs. Log a warning if any remain."""
         lanes = [
             each for each in self._log.lanes.values() if each.lane in HELD_JOB_LANES and each.peer != self._known.own
         ]

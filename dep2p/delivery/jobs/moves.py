@@ -1,8 +1,8 @@
-"""Moves the unconfirmed jobs of a worker that has ended, or cannot be reached, to another of its group. Those
-that a busy worker offers back move to idle ones.
+"""Reassigns unconfirmed jobs within their group when a worker has ended, is unreachable, or offers them back.
 
-Invariant: a job is in one lane, except between the commit of its copy and its removal. A job of QoS 2 never moves,
-because its site may have begun the exchange with a client. Only that site passes it on.
+Invariant: a job is in exactly one lane, except between the commit of its copy and the removal of the original. The
+author never moves a job of QoS 2, because the MQTT site may have begun the exchange with a client. Only that site can
+pass such a job on.
 """
 
 from collections.abc import Callable, Iterable
@@ -45,7 +45,7 @@ _Heirs = Callable[[str, bytes], list[PeerId]]
 
 
 class _Noticed(Struct):
-    """When this node noticed that a lane's worker does not run, and that its member is down."""
+    """When this node noticed that a job lane's worker had stopped and, if so, that the worker's member was offline."""
 
     ended_at_s: float
     down_at_s: float | None = None
@@ -79,7 +79,7 @@ class JobMoves:
         self._noticed: dict[PeerSender, _Noticed] = {}
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Move the jobs of stopped or unreachable workers to other workers, until cancelled."""
         while True:
             self._noticed = {lane: each for lane, each in self._noticed.items() if lane.backlog}
             for lane in await self._lanes.busy_job_lanes():

@@ -36,7 +36,10 @@ class JobOffers:
         messaging.on_request(OFFER_REQUEST, self._answer)
 
     async def offer(self, author: PeerId, offer: JobOffer) -> list[int]:
-        """Return the numbers of the jobs that the author has taken back. Without an answer, all stay here."""
+        """Offer waiting jobs back to their author, and return the numbers of the jobs that it has taken back.
+
+        If the request fails, the list is empty and all jobs stay on this node.
+        """
         if author == self._known.own:
             return await self._take_back(author, offer)
         if trio.current_time() < self._quiet_until_s.get(author, -math.inf):
