@@ -1,7 +1,8 @@
-"""Limits how much of the log each kind of reader may fill, and decides whether a new message waits or skips it.
+"""Limits how much of the outbox each kind of reader may fill, and decides what happens to a message beyond that.
 
-The shares rise with what is at stake: spare copies stop first, then absent subscribers, then absent captures. The last
-part is only for readers that are present, so no absent reader can stop those.
+The message either waits for room or skips that reader. As the outbox fills, it first stops taking spare copies, then
+messages for absent subscribers, and then messages for absent captures. The rest is reserved for readers that are
+present, so an absent reader cannot block them.
 """
 
 import math
@@ -72,7 +73,7 @@ class LogBounds:
         return self._used_bytes > self._capacity_bytes * _EVICTED_FROM
 
     def has_ample_room(self, entry: LogEntry, lanes: Sequence[PeerSender]) -> bool:
-        """Whether all messages of an entry are so far from every bound that they need no `admit`."""
+        """Whether an entry fits into all ``lanes`` so easily that its messages need no individual check by `admit`."""
         context = self._context
         if not self._is_durable or context.nursery is None or context.is_draining:
             return False
@@ -87,7 +88,10 @@ class LogBounds:
         return True
 
     def admit(self, entry: LogEntry, lane: PeerSender, *, is_in_line: bool) -> Literal["take", "skip", "wait"]:
-        """Decide whether a new message enters a lane, skips that lane's reader, or waits for room."""
+        """Decide whether a new message enters a lane, skips that lane's reader, or waits for room.
+
+        ``is_in_line`` says that the message need not queue behind the messages that already wait for room.
+        """
         admission, used = self._context.admission, self._used_bytes + entry.size_bytes
         part = used / self._bytes_max
         pressure = used / self._capacity_bytes  # of the limit, or of the disk if that ends sooner
@@ -126,8 +130,9 @@ class LogBounds:
     def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
         """Whether a lane may use the space that is reserved for present readers.
 
-        An empty lane of a connected member always takes a message, so a full log slows active readers but never stops
-        them.
+        ``name`` is the message's handler or topic, and ``part`` is the fraction of the outbox in use with the message.
+        An empty lane of a connected member always takes a message, so a full outbox slows active readers but never
+        stops them.
         """
         if lane.backlog:
             return part <= 1 and lane.receiver.is_present(name)

@@ -10,7 +10,7 @@ from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import MAIN_LANE, has_link, is_of_author
 
 _ANSWER_S: Final = 5.0
-"""How long the caller waits for holders to confirm that they deleted their copies. The recall outlives this timeout."""
+"""How long a drop waits for holders to confirm that they deleted their copies. The request stays pending afterwards."""
 
 
 class OutboxDrop(Struct):
@@ -19,10 +19,10 @@ class OutboxDrop(Struct):
     log: MessageLog
     count: int = 0
     sent_from: dict[PeerSender, int] = {}
-    """The first dropped message of each lane, if it may have left this node."""
+    """For each lane, the number of the first dropped message, if that message may already have been sent."""
 
     def drop(self, lane: PeerSender, number: int | None) -> None:
-        """Drop one message of a lane, or all."""
+        """Drop the message ``number`` of a lane, or all with None, and ask any holder to delete its copies."""
         unsettled, log = lane.core.unsettled, self.log
         first_number = next(iter(unsettled), lane.core.paged_from) if number is None else number
         first = unsettled.get(first_number) or lane.tail.held.get(first_number)

@@ -23,14 +23,19 @@ class LogEntry(ABC):
     is_long_lived: bool = False
     """Whether the message is exempt from the default per-lane limits, as if it had a long time to live."""
     is_from_client: bool = False
-    """Whether an MQTT client published it. A client would time out, so an absent reader's full lane refuses it."""
+    """Whether an MQTT client published the message.
+
+    If an absent reader's lane is full, such a message is refused at once, because the client would time out waiting.
+    """
     is_expendable: bool = False
-    """Whether the message is best-effort. It is in the log only for ordering, and reaches the disk only in a
-    backlog."""
+    """Whether the message is best-effort, and passes through the outbox only to stay in order with reliable messages.
+
+    Such a message is written to disk only if its lane has a backlog.
+    """
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
     may_spend: bool = False
     refusals: list[Exception] | None = None
-    """See `Addition`."""
+    """The commit errors shared by messages that must stay in order. After an error, their unwritten rest fails too."""
     receipts: Sequence[Receipt] = ()
     """One receipt for each message and lane, ordered by message. Skipped lanes have one too."""
     kept: Sequence[tuple[PeerSender, Receipt]] = ()
@@ -40,15 +45,15 @@ class LogEntry(ABC):
     """Chooses a shared route, through a holder or the mesh. Set only if the message enters several lanes."""
     error: Exception | None = None
     on_stored: Callable[[], None] | None = None
-    """Called once, when its commit has an outcome or has missed its deadline."""
+    """Called once, when the entry's commit has succeeded, failed or timed out."""
 
     @abstractmethod
     def lanes(self) -> list[PeerSender]:
-        """Return the lane of each reader. They may change while the message waits for room."""
+        """Return the lanes that the message must enter. The result may change while the message waits for room."""
 
     @abstractmethod
     def may_skip(self, lane: PeerSender) -> bool:
-        """Whether the message fails for a reader that has no room now, instead of waiting."""
+        """Whether to give up on this lane's reader if there is no room, instead of making the sender wait."""
 
     def is_dispensable(self, lane: PeerSender) -> bool:
         """Whether the reader is among those that lose messages first when space runs short."""
@@ -71,12 +76,12 @@ class LogEntry(ABC):
             raise type(self.error)(str(self.error))
 
     def windows(self) -> dict[tuple[str, str], SendWindowRow]:
-        """See `Addition`."""
+        """Return the numbering (epoch and its end) to store for each of the message's lanes, by realm and lane key."""
         realm = self.rows[0].realm
         return {(realm, lane.key): SendWindowRow(lane.core.epoch, lane.core.epoch_end) for lane in dict(self.kept)}
 
     def accept(self) -> None:
-        """See `Addition`."""
+        """After a successful commit, queue the message for sending in each of its lanes, and wake the sender."""
         if self.uploads is not None:
             self.uploads.stored(self.kept)
         in_window = [lane for lane, receipt in self.kept if lane.put(receipt)]
@@ -86,7 +91,7 @@ class LogEntry(ABC):
         self._wake()
 
     def refuse(self, error: Exception) -> None:
-        """See `Addition`."""
+        """After a failed commit, withdraw the message from its lanes, and wake the sender with ``error``."""
         for lane, receipt in self.kept:
             lane.withdraw(receipt)
         if self.refusals is not None:
@@ -95,7 +100,10 @@ class LogEntry(ABC):
         self._wake()
 
     def doubt(self, error: Exception) -> None:
-        """Fail the caller after a commit timeout, unless it deduplicates by `notes` and so needs the true outcome."""
+        """After a commit timeout, wake the sender with ``error``, although the commit may still succeed.
+
+        An entry with `notes` keeps waiting instead: its sender detects duplicates by them, and needs the true outcome.
+        """
         if not self.notes:
             self.error = error
             self._wake()
@@ -114,7 +122,10 @@ class AppendedPublishes(Struct):
 
 
 class SingleEntry(Struct):
-    """The fast path for a direct message with room in its lane. It costs a quarter less than a `LogEntry`."""
+    """A lightweight outbox entry for a message to a single peer whose lane has room.
+
+    It costs a quarter less than a `LogEntry`.
+    """
 
     lane: PeerSender
     receipt: Receipt
@@ -128,20 +139,20 @@ class SingleEntry(Struct):
     may_spend: bool = False
 
     def windows(self) -> dict[tuple[str, str], SendWindowRow]:
-        """See `Addition`."""
+        """Return the numbering (epoch and its end) to store for the message's lane, by realm and lane key."""
         return {(self.rows[0].realm, self.lane.key): SendWindowRow(self.lane.core.epoch, self.lane.core.epoch_end)}
 
     def accept(self) -> None:
-        """See `Addition`."""
+        """After a successful commit, queue the message for sending, and wake the sender."""
         self.lane.add(self.receipt)
         self.caller.wake()
 
     def refuse(self, error: Exception) -> None:
-        """See `Addition`."""
+        """After a failed commit, withdraw the message from its lane, and wake the sender with ``error``."""
         self.lane.withdraw(self.receipt)
         self.doubt(error)
 
     def doubt(self, error: Exception) -> None:
-        """See `Addition`."""
+        """After a commit timeout, wake the sender with ``error``, although the commit may still succeed."""
         self.error = error
         self.caller.wake()

@@ -78,7 +78,7 @@ _LOST_LINES_PER_S: Final = 0.1
 _UNLISTED: Final = frozenset((PRECAUTION_LANE, *HELD_JOB_LANES))
 """The lanes of spare copies. Statistics leave them out, and a copy that fails or expires is not reported as lost."""
 _FOR_OTHERS: Final = frozenset((*PARCEL_LANES, *RETIRED_LANES, *_UNLISTED))
-"""The lanes of messages for which no sender here waits."""
+"""The lanes whose messages no local sender waits for, such as other authors' parcels and spare copies."""
 _NOT_PUBLISHED: Final = _FOR_OTHERS | {MAIN_LANE, UNASKED_LANE, UNCAPTURED_LANE, *JOB_LANES}
 _PREFIX_NOTE: Final = "prefix "
 _PREFIX_SEPARATOR: Final = b"\xff"
@@ -109,7 +109,7 @@ class CaptureKeeper(Protocol):
 
 
 class MessageLog:
-    """The lanes of one realm, and their bounds."""
+    """One realm's outbox: owns the lanes, appends messages within the size limits, and records their outcomes."""
 
     def __init__(self, context: DeliveryContext, host: Host) -> None:
         limits = context.limits
@@ -118,7 +118,7 @@ class MessageLog:
         self.uploads: LaneUploads | None = None
         self.parcels: Callable[[], HeldParcels]
         self.serves_several: Callable[[PeerId, str], bool] = lambda _peer, _topic: False
-        """See `MemberReaders.shares_lane`."""
+        """Returns whether a member has both a program and another reader on the lane of a topic."""
         self.unaddressed: UnaddressedCopies
         self.capture_replacement: CaptureKeeper
         self.on_jobs_confirmed: Callable[[PeerSender, list[Receipt]], None] = lambda _lane, _jobs: None
@@ -127,7 +127,7 @@ class MessageLog:
         self.recalls: ParcelRecalls = ParcelRecalls(context)
         self.moving_receipts: MovingReceipts = MovingReceipts()
         self.short_of_space: WaitQueue = WaitQueue()
-        """Woken when space is short for a reader that must not lose its message."""
+        """Wakes the eviction task when the outbox is nearly full, and a reader that must not lose messages gets one."""
         self.lanes: dict[str, PeerSender] = {}
         """All lanes, by `lane_key`."""
         self.older_publishes: dict[PeerId, trio.Event] = {}
@@ -153,7 +153,10 @@ class MessageLog:
     # Life
 
     async def restore(self) -> dict[str, InboxRow]:
-        """Load the start of each lane, and return the receive windows. Raises StoreError."""
+        """Load the outbox after a restart, with the oldest messages of each lane. Raises StoreError.
+
+        Returns the stored receive windows by lane key, which the caller passes to the receiving side.
+        """
         from dep2p.protocols.delivery.late_readers import stored_plans
 
         context = self.context
@@ -203,7 +206,7 @@ class MessageLog:
             self.context.due.schedule(lane)
 
     def stop(self) -> None:
-        """Wake all waiters, because no message will complete any more."""
+        """At shutdown, wake all tasks that wait for a receipt or for room, and close the streams of state changes."""
         self.context.ages.store()
         for lane in list(self.lanes.values()):
             lane.stop()
@@ -215,7 +218,7 @@ class MessageLog:
     # Lanes
 
     def lane(self, peer: PeerId, lane: int) -> PeerSender:
-        """Return a lane, which is made if it is new."""
+        """Return the lane with the number ``lane`` for ``peer``, and create it if needed."""
         found = self.lanes.get(lane_key(peer, lane))
         return found or self._add_lane(peer, lane, SendWindowRow(self.context.new_epoch(), 1))
 
@@ -228,7 +231,7 @@ class MessageLog:
         return [each for each in self.lanes.values() if each.lane not in _FOR_OTHERS]
 
     def listed_lanes(self) -> list[PeerSender]:
-        """Return the lanes that users see as the outbox."""
+        """Return the lanes that listings and statistics include: all but precautionary copies and copies of jobs."""
         return [each for each in self.lanes.values() if each.lane not in _UNLISTED]
 
     def is_caught_up(self, peer: PeerId) -> bool:
@@ -236,7 +239,7 @@ class MessageLog:
         return not any(each.backlog for each in self.lanes_of(peer) if each.lane not in _NOT_PUBLISHED)
 
     async def until_turn(self, lane: PeerSender) -> None:
-        """Wait while a lane's messages would overtake `older_publishes`."""
+        """Wait until the lane's member has no pending publish from release 0.4.0, which the lane must not overtake."""
         if lane.lane != MAIN_LANE and lane.peer in self.older_publishes:
             await self.older_publishes[lane.peer].wait()
 
@@ -251,7 +254,11 @@ class MessageLog:
         return {prefix: each.lane for each in busy for prefix in self.prefixes_in(each)}
 
     def lane_of_topic(self, peer: PeerId, topic: str, lanes: range, prefixes: LanePrefixes) -> PeerSender:
-        """Return the one of a member's ``lanes`` that keeps a topic in order; see `choose_lane`."""
+        """Choose the lane for a new message on ``topic`` to ``peer``, among the lane numbers ``lanes``.
+
+        A topic with pending messages stays in their lane, to keep its order. ``prefixes`` describes the peer's
+        subscriptions; see `choose_lane`.
+        """
         busy = self._busy(peer, lanes)
         added, number = choose_lane(topic, lanes, busy, prefixes)
         lane = self.lane(peer, number)
@@ -286,7 +293,7 @@ class MessageLog:
         return peer == self._host.peer_id or bool(self._host.connections(peer))
 
     def is_gone(self, lane: PeerSender, handler: str = "") -> bool:
-        """Whether a reader, or its handler of this name, is absent and not expected within moments."""
+        """Whether a lane's reader is absent and not expected back soon. With ``handler``, a missing handler counts."""
         peer, host = lane.peer, self._host
         has_way = bool(lane.backlog) and (bool(host.addrs(peer)) or self.context.gate.topology.may_answer(peer))
         is_known_down = not self.is_connected(peer) and (host.dial_failure(peer) is not None or not has_way)
@@ -323,9 +330,10 @@ class MessageLog:
         self.store(entry, lanes, set())
 
     def append_direct(self, entry: SingleEntry) -> bool:
-        """Append a direct message to a durable log by the fast path. Returns False, with nothing done, near a limit.
+        """Append a message for a single peer to a durable outbox by the fast path, and return whether that worked.
 
-        The caller ensures that no earlier message is waiting for room.
+        Near a limit or during shutdown, nothing is changed and the result is False. The caller ensures that no earlier
+        message is waiting for room.
         """
         lane, new = entry.lane, entry.receipt
         context, core, size = self.context, lane.core, new.size_bytes
@@ -358,8 +366,11 @@ class MessageLog:
         )
 
     def attempt(self, entry: LogEntry, first_of: Hashable | None) -> PeerSender | None:
-        """Try to append a message. Returns the full lane to wait for, or None if it was appended or got an
-        ``error``."""
+        """Try to append a message without waiting.
+
+        Returns the full lane to wait for, or None if the message was appended or ``entry.error`` was set. ``first_of``
+        is the lane in whose waiting line the message is first, or None on the first try.
+        """
         full = self._try_to_append(entry, first_of)
         if full is None:
             return None
@@ -402,7 +413,11 @@ class MessageLog:
             self.store(entry, lanes * entry.items, skipped)
 
     def store(self, entry: LogEntry, lanes: Sequence[PeerSender], skipped: Collection[PeerSender]) -> None:
-        """Number and write the receipts of an admitted entry, each in its lane."""
+        """Give an entry's messages their numbers in their lanes, and queue them for the next commit.
+
+        ``lanes`` has the lane for each of ``entry.receipts``. The lanes in ``skipped`` have no room, so the message is
+        given up for their readers.
+        """
         entry.kept = kept = list[tuple[PeerSender, Receipt]]()
         for lane, receipt in zip(lanes, entry.receipts, strict=True):
             if lane not in skipped:
@@ -453,9 +468,9 @@ class MessageLog:
     async def sweep(
         self, lane: PeerSender, end: int, choose: Callable[[list[Receipt]], list[Receipt]], after: int = 0
     ) -> None:
-        """Page through a lane's messages between ``after`` and ``end``, and `release` those that ``choose`` returns.
+        """Read a lane's messages page by page, and remove those that ``choose`` returns, without reporting a loss.
 
-        It waits while a backfill is copying from the lane.
+        Only numbers above ``after`` and below ``end`` are read. The sweep waits while a backfill copies from the lane.
         """
         await lane.until_stored(end)
         while lane.backlog:
@@ -473,7 +488,7 @@ class MessageLog:
             await trio.lowlevel.checkpoint()
 
     def release(self, lane: PeerSender, receipts: list[Receipt]) -> None:
-        """Remove messages whose copies in other lanes are on disk. That is no loss."""
+        """Remove messages from a lane without reporting a loss, usually because other lanes have stored copies."""
         taken = lane.take_out(receipts)
         if taken and self._is_durable:  # first, because a receipt that follows a successor takes its number
             self._journal.remove_all(self.context.realm_id, lane.key, [each.number for each in taken])
@@ -499,7 +514,10 @@ class MessageLog:
         return lane.lane in ALL_JOB_LANES or self.capture_replacement.keeps(lane)
 
     def fail_all(self, lane: PeerSender, reason: str) -> None:
-        """Fail the messages of a member that has gone. Those that are only on disk are counted, and not listed."""
+        """Fail all messages of a lane whose member has left, unless another capture or worker may take them.
+
+        Messages that are only on disk are counted as lost, but are not kept for a replay.
+        """
         if not self.outlasts_member(lane):
             unlisted = lane.tail.items - len(lane.tail.held) - len(lane.tail.unfilled)
             if unlisted > 0 and lane.lane not in _FOR_OTHERS:
@@ -509,13 +527,13 @@ class MessageLog:
     # What becomes of messages
 
     def created(self, receipt: Receipt) -> None:
-        """Report a message that was accepted."""
+        """Count a newly accepted message, and report it to the watchers of state changes."""
         self._counts["messages_accepted"] += receipt.lane not in _UNLISTED
         if self.watchers:
             self.notify_watchers(receipt, DeliveryState.CREATED)
 
     def acknowledged(self, lane: PeerSender, receipts: list[Receipt]) -> None:
-        """Remove the messages of one acknowledgement."""
+        """Delete acknowledged messages from the store, count them, and report them to the watchers of state changes."""
         self._counts["messages_acknowledged"] += 0 if lane.lane in _UNLISTED else len(receipts)
         if lane.lane in JOB_LANES:
             self.on_jobs_confirmed(lane, receipts)
@@ -579,7 +597,10 @@ class MessageLog:
             self._journal.remove(self.context.realm_id, lane.key, receipt.number, removed, lost=lost)
 
     def _lose(self, message: Receipt) -> LostMessage:
-        """Keep a message that failed or expired, and report it."""
+        """Add a failed or expired message to the list of lost messages, and return its entry there.
+
+        The loss is also logged, and counted towards the reader's gap if a program has missed a publish.
+        """
         ended_us = self.context.clock.unix_us(trio.current_time())
         age_s = trio.current_time() - message.created_s
         expiry_s = message.created_s + (message.ttl_s or self.policy.age_max_s)
@@ -620,12 +641,14 @@ class MessageLog:
         return lost
 
     def _lacked_right(self, message: Receipt) -> bool:
-        """Whether a receiver has refused a message because this node could not publish it, so no program saw it."""
+        """Whether the receiver rejected a message because this node lacked the right to publish on its topic."""
         return denial_text(self._host.peer_id, RightKind.PUBLISH) in message.reason
 
     async def before_link(self, connection: Connection) -> None:
-        """Ask a reader which lost messages it has handled after all, before a link with a new epoch resets its
-        window."""
+        """Before a lane opens a link, ask the peer which of the messages listed as lost it has handled after all.
+
+        A link with a new epoch resets the peer's receive window, after which the peer could no longer tell.
+        """
         await self.unconfirmed.ask(connection)
 
     def take_back(self, message: LostMessage) -> None:

@@ -23,20 +23,20 @@ class _Uploaded(Struct, array_like=True, frozen=True):
 
 
 class ParcelRecalls:
-    """The author's record of each lane's holder and unanswered recall."""
+    """Stores for each lane which holder has its parcels, and whether a request to delete them (a recall) is pending."""
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context
         self._answered = WaitQueue()
         self._forgotten_by: dict[str, PeerId] = {}
-        """By the key of a lane: the holder that has carried out its last recall."""
+        """By lane key, the holder that confirmed the latest request to delete that lane's parcels."""
 
     def _uploaded(self, lane: PeerSender) -> _Uploaded | None:
         stored = self._context.notes.get(_HOLDER_NOTE + lane.key)
         return None if stored is None else msgpack.decode(stored, type=_Uploaded)
 
     def note_upload(self, lane: PeerSender, holder: PeerId) -> None:
-        """Note who gets a lane's parcels now."""
+        """Record that a lane's parcels are now uploaded to ``holder``, and whether an earlier holder may have some."""
         before = self._uploaded(lane)
         if before is None or before.holder != holder:
             uploaded = _Uploaded(holder, 0 if before is None else lane.core.next_number)
@@ -48,23 +48,30 @@ class ParcelRecalls:
         self._context.note(_RECALL_NOTE + lane.key, b"")
 
     def is_due(self, lane: PeerSender) -> bool:
-        """Whether a lane's recall has no answer yet."""
+        """Whether a request to delete a lane's parcels still awaits the holder's answer."""
         return _RECALL_NOTE + lane.key in self._context.notes
 
     def answered(self, lane: PeerSender, holder: PeerId, *, has_forgotten: bool) -> None:
-        """Record a holder's answer to a recall, and wake the tasks that wait for it."""
+        """Record a holder's answer to a request to delete a lane's parcels, and wake the tasks that wait for it.
+
+        ``has_forgotten`` says that the holder deleted the parcels while none was on its way to the reader.
+        """
         if has_forgotten:
             self._forgotten_by[lane.key] = holder
         self._context.note(_RECALL_NOTE + lane.key, None)
         self._answered.wake_all()
 
     def expects_answer(self, lane: PeerSender) -> bool:
-        """Whether a lane's recall is due at a holder that is connected."""
+        """Whether a request to delete a lane's parcels is pending, and the holder is connected and so can answer."""
         uploaded = self._uploaded(lane) if self.is_due(lane) else None
         return uploaded is not None and self._context.gate.verified_connection(uploaded.holder) is not None
 
     async def has_succeeded(self, lane: PeerSender, first: int) -> bool:
-        """Wait for a connected holder's answer. Returns whether no holder has a dropped message from ``first`` on."""
+        """Wait for the holder's answer to the request to delete a lane's parcels.
+
+        Returns True if no holder can still deliver a dropped message numbered ``first`` or higher. Returns False at
+        once if the lane has no connected holder.
+        """
         uploaded = self._uploaded(lane)
         if uploaded is None or self._context.gate.verified_connection(uploaded.holder) is None:
             return False

@@ -13,11 +13,14 @@ from dep2p.pubsub.logged import mark_of
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
 
 _SENT_TO_MAX: Final = 64
-"""The most members in `TopicRecord.sent_to`. Each reader gets the whole list, so its cost is quadratic."""
+"""The most receivers that a message lists in `TopicRecord.sent_to`. Each gets the list, so the cost is quadratic."""
 
 
 def sent_to_marks(members: Collection[str]) -> bytes | None:
-    """Return the `TopicRecord.sent_to` of a message that these members get."""
+    """Encode a message's receivers as concatenated short ids, for `TopicRecord.sent_to`.
+
+    Returns empty bytes for fewer than two members, and None if there are too many to list.
+    """
     if len(members) > _SENT_TO_MAX:
         return None
     return b"".join(sorted(map(mark_of, members))) if len(members) > 1 else b""
@@ -30,7 +33,10 @@ def record_receipts(record: TopicRecord, ttl_s: float, lanes: Sequence[PeerSende
 
 
 class RecordEntry(LogEntry):
-    """Appends an already published message. It waits for room at present readers, and skips full absent ones."""
+    """An outbox entry for a received publish or parcel, which this node keeps for its programs or as a holder.
+
+    If a lane has no room, the message waits if the reader is present, and skips the reader if it is absent.
+    """
 
     def __init__(
         self,
@@ -57,7 +63,7 @@ class RecordEntry(LogEntry):
 
 
 class MovedEntry(LogEntry):
-    """A message that leaves its lane for another. It takes no new room, so it needs no admission."""
+    """An outbox entry that moves a message to another lane. It needs no extra room, so the limits are not checked."""
 
     def __init__(self, original: Receipt, record: TopicRecord, target: PeerSender) -> None:
         self.original = original
