@@ -1,1 +1,1 @@
-"""Messages that will never arrive: their list for the operator, and their counts for the reader."""
+"""Tracks the messages that will never arrive: lists them for the operator, and reports them to readers as gaps."""

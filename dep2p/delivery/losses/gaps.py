@@ -28,12 +28,17 @@ _REPORT_NOTE: Final = "gap report "
 _UNASKED: Final = PeerId("unasked")
 """A placeholder peer id, under which losses are counted for readers that are not known yet."""
 _SERVED: Final = "served "
-"""A prefix for a member's id. That key counts the losses under `_UNASKED` of which the member got its own copy."""
+"""With a member's id appended, the key that counts lost spare copies of messages which that member was sent anyway.
+
+The count is subtracted from the losses under `_UNASKED` when they become that member's gap.
+"""
 _LAPSED: Final = "lapsed "
-"""A prefix for a member's id. That key counts the messages that skipped the long-absent member while this node was cut
-off, and could not see whether it was back."""
+"""With a member's id appended, the key that counts the messages not kept for that member because it seemed long gone.
+
+They are counted only while this node is cut off from the realm, and cannot see whether the member is back.
+"""
 _TOPICS_MAX: Final = 256
-"""The most topics with separate counts for one member. A further topic joins the one with the longest common prefix."""
+"""The most topics with separate loss counts for one member. A further topic is counted with the most similar name."""
 _CAUSES: Final = {
     "messages_dropped_slow_program": "the outbox could not keep the backlog of a slow subscription",
     # Only release 0.7.0 has stored this one.
@@ -47,8 +52,10 @@ _CAUSES: Final = {
 
 
 def makes_gap(message: Receipt | LostMessage) -> bool:
-    """Whether the loss of a message counts as a gap, which it does for a publish that programs may read. The author
-    counts it even if the message had arrived."""
+    """Whether the reader must get a gap if this message is lost, which holds for a publish that programs may read.
+
+    The result does not depend on whether the message had reached the reader's node.
+    """
     if not message.topic:
         return False
     if message.head:
@@ -80,29 +87,30 @@ class GapReports:
         self._note = note
         self._reports: dict[PeerId, GapReport] = {}
         self.readers_of: Callable[[PeerId, str], Sequence[object]] = lambda _peer, _key: []
-        """Returns a member's declared subscriptions and workers that the losses under a key affect."""
+        """Given a member and the key of a loss count (`key_of`), returns its affected subscriptions and workers."""
         self.on_untold: Callable[[PeerId], None] = lambda _peer: None
-        """Called with a member that may have unreported losses, since no further message may come to carry the
-        report."""
+        """Called with a member that may have unreported losses, so that it is told even if no more messages follow."""
         self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
         """Counts of messages that were given up on an open link, and may have arrived. Reports leave them out until the
         reader has been asked."""
 
     def key_of(self, message: Receipt | LostMessage) -> str:
-        """Return the key under which a lost copy is counted: its topic and any group. The other methods take it as
-        ``topic``."""
+        """Return the key under which a lost message is counted, made of its topic and any group.
+
+        The other methods take this key as their ``topic``.
+        """
         if message.head:
             return message.topic
         group = decode_topic_record(message.body).group
         return GapSubject(message.topic, None if group is None else group.hex()).key
 
     def counts(self, peer: PeerId) -> dict[str, int]:
-        """Return the losses by topic."""
+        """Return by topic how many messages ``peer`` has missed, leaving out the losses that it has confirmed."""
         stored = self._notes.get(_NOTE + peer)
         return msgpack.decode(stored, type=dict[str, int]) if stored else {}
 
     def add(self, peer: PeerId, topic: str, count: int = 1) -> None:
-        """Count lost messages."""
+        """Record that ``peer`` has missed ``count`` more messages of ``topic``, and schedule a report to it."""
         assert count >= 0
         counts = self.counts(peer)
         topic = self._counted_as(peer, topic, counts)
@@ -132,11 +140,11 @@ class GapReports:
             self.add(PeerId(_SERVED + peer), topic)
 
     def unasked_topics(self) -> list[str]:
-        """Return the topics for which `add_unasked` has counted losses."""
+        """Return the topics of the messages that were lost before this node had learnt all their readers."""
         return list(self.counts(_UNASKED))
 
     def assign_unasked(self, topic: str, readers: Sequence[PeerId]) -> None:
-        """Turn the counts of `add_unasked` into gaps for the topic's readers, which are known now."""
+        """Give a topic's ``readers`` gaps for the messages that were lost before this node knew these readers."""
         if not (self.has(_UNASKED) and (count := self.counts(_UNASKED).get(topic))):
             return
         for peer in readers:
@@ -147,19 +155,27 @@ class GapReports:
             self.remove(each, {topic: count})
 
     def add_lapsed(self, peer: PeerId, topic: str) -> None:
-        """Count a message that is lost for a member unless it gets a backfill."""
+        """Count a message not kept for ``peer``, which seemed offline for too long while this node was cut off.
+
+        The count becomes a gap in `assign_lapsed`, unless a backfill delivers the message first.
+        """
         self.add(PeerId(_LAPSED + peer), topic)
 
     def remove_lapsed(self, peer: PeerId, topic: str) -> None:
-        """Undo one `add_lapsed`. A count of zero is kept, so that topics which share a count still map to the same
-        one."""
+        """Take back one provisional loss (`add_lapsed`), because a backfill has given ``peer`` the message.
+
+        A count of zero is kept, so that topics which share a counter still map to the same counter.
+        """
         counts = self.counts(lapsed := PeerId(_LAPSED + peer))
         topic = self._counted_as(lapsed, topic, counts)
         if count := counts.get(topic):
             self._note(_NOTE + lapsed, msgpack.encode(counts | {topic: count - 1}))
 
     def assign_lapsed(self) -> None:
-        """Turn the counts of `add_lapsed` into gaps. Call it when no more backfills can come."""
+        """Give members gaps for the messages that skipped them because they seemed offline (`add_lapsed`).
+
+        Call it when no backfill can deliver those messages any more.
+        """
         for key in [each for each in self._notes if each.startswith(_NOTE + _LAPSED)]:
             for topic, count in self.counts(PeerId(key.removeprefix(_NOTE))).items():
                 if count:
@@ -196,7 +212,7 @@ class GapReports:
         return any(self.readers_of(peer, topic) for topic in self.counts(peer))
 
     def report(self, peer: PeerId) -> GapReport | None:
-        """Return a member's pending report, or start one. Returns None if there is no certain loss to report."""
+        """Return the unconfirmed report of a member's losses, or create one. None if no loss is certain yet."""
         self.review(peer)
         if self._open_report(peer) is None and (certain := self._without(peer, self.doubted.get(peer, {}))):
             counts = dict(islice(certain.items(), GAPS_MAX))
@@ -204,7 +220,10 @@ class GapReports:
         return self._reports.get(peer)
 
     def to_send_with(self, messages: Sequence[Receipt]) -> tuple[dict[str, int], int]:
-        """Return the counts by topic that belong into the frame of these messages, and their id."""
+        """Return the loss report to piggyback on the frame of ``messages``: its counts by topic, and its id.
+
+        Returns ``({}, 0)`` if the receiver has no loss to learn of, or if another message carries the report.
+        """
         first = messages[0]
         if not self.has(first.peer) or (report := self.report(first.peer)) is None:
             return {}, 0
@@ -242,7 +261,7 @@ class DropReports:
         self._changed = trio.Event()
 
     def lose(self, counter: str, count: int = 1) -> None:
-        """Count dropped messages."""
+        """Count dropped messages for the next report to the operator. ``counter`` names their cause in `_CAUSES`."""
         if count:
             self._counts[counter] += count
             self._add(counter, count)
@@ -253,7 +272,10 @@ class DropReports:
         self._note(counter, b"%d" % count if count else None)
 
     async def run(self, place: str, on_loss: OnLoss) -> None:
-        """Pass the counts to ``on_loss`` until cancelled. Continuous drops are limited to one write a minute."""
+        """Report the counts of dropped messages to ``on_loss``, until cancelled. ``place`` is the outbox's location.
+
+        Continuous drops are reported once a minute.
+        """
         writes, recorder = TokenBucket(1 / 60, burst=20), DropRecorder(place, ACCEPTED_MESSAGES, on_loss)
         while True:
             self._changed = trio.Event()

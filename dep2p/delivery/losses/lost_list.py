@@ -47,7 +47,10 @@ class LostList:
         self._push_out(self._latest.restore(latest))
 
     def add(self, message: LostMessage) -> None:
-        """Keep a message. The caller stores it, in the commit that removes it from its lane."""
+        """Add a lost message to the list in memory, and evict the oldest messages if the list is over its limits.
+
+        The caller writes the message to disk, in the commit that removes it from its lane.
+        """
         self._push_out(self._latest.add(message, self._journal.store.capacity_bytes * _DISK_SHARE))
 
     def _push_out(self, messages: list[LostMessage]) -> None:
@@ -66,7 +69,10 @@ class LostList:
         return [each for each in self._shelved if message_id is None and peer in (None, each)]
 
     async def pages(self, message_id: str | None, peer: str | None) -> AsyncGenerator[list[LostMessage], None]:
-        """Yield one message, those for a peer, or all, the oldest first. Raises StoreError."""
+        """Yield pages of the lost messages that match ``message_id`` and ``peer``, where None matches all.
+
+        Messages that are only on disk come first, and cannot be selected by id. Raises StoreError.
+        """
         for receiver in self._chosen_shelves(message_id, peer):
             await self._journal.flush()
             last = 0
@@ -85,7 +91,7 @@ class LostList:
                 self._shelved -= Counter([each.peer])
 
     def forget(self, message_id: str | None, peer: str | None) -> int:
-        """Remove one message, those for a peer, or all. Returns how many."""
+        """Delete the lost messages that match ``message_id`` and ``peer`` (None matches all), and return how many."""
         before = len(self)
         self.remove(self._chosen(message_id, peer))
         for receiver in self._chosen_shelves(message_id, peer):

@@ -39,8 +39,11 @@ class RebootGaps:
         missed.last_s = trio.current_time()
 
     def on_listing(self, member: PeerId, _old: MemberReaders, new: MemberReaders) -> None:
-        """Turn a member's counts into gaps if it has gone offline. Discard those of subscriptions that it no longer
-        declares."""
+        """Handle a change in a member's declared readers or presence.
+
+        If the member has gone offline, the messages that it has just missed become gaps. The counts for subscriptions
+        that it no longer declares are discarded.
+        """
         missed = self._missed.pop(member, None)
         if missed is None or trio.current_time() > missed.last_s + _STOP_S:
             return
