@@ -31,10 +31,10 @@ from dep2p.pubsub.logged import mark_of
 from dep2p.types import PeerId
 
 _STALL_S: Final = 3.0
-"""A lane falls back to its own link after this long without a result from the mesh, plus the transfer time."""
+"""A lane falls back to its own link after this long without a confirmation through the mesh, plus the transfer time."""
 _BYTES_PER_S: Final = 65_536
 _DIRECT: Final = Backoff(first_s=10.0, max_s=3_600.0)
-"""How long a lane avoids the mesh after stalls in a row."""
+"""The backoff during which a lane uses its own link after the mesh has stalled. It grows with consecutive stalls."""
 _IN_FLIGHT_MAX: Final = 4
 """With this many parcels that no reader has confirmed, further messages wait and are batched into the next one."""
 _GATHER_S: Final = 0.25
@@ -57,7 +57,7 @@ class _Message(Struct, frozen=True):
     copies: dict[_MeshLane, Receipt]
 
     def awaited(self) -> dict[_MeshLane, Receipt]:
-        """Return the copies that still rely on the mesh."""
+        """Return the message's receipt in each lane that still waits for the mesh to deliver it."""
         return {lane: each for lane, each in self.copies.items() if each.number in lane.numbers and not each.has_ended}
 
     @property
@@ -70,7 +70,7 @@ class MeshAuthor:
 
     def __init__(self, log: MessageLog, relay: MeshRelay) -> None:
         self.reached: set[PeerId] = set()
-        """The readers whose latest result has come through the mesh."""
+        """The members whose confirmations have arrived through the mesh, with no stall since then."""
         self._log = log
         self._context = log.context
         self._relay = relay
@@ -120,23 +120,23 @@ class MeshAuthor:
             lane.link.end(StreamClosedError("the mesh carries this lane"))
 
     def carries(self, lane: PeerSender) -> bool:
-        """Whether the oldest message of a lane is left to the mesh."""
+        """Whether the mesh is delivering a lane's oldest pending message, so that the lane needs no link of its own."""
         state = self._state(lane)
         return state is not None and (first := state.first) is not None and first.number in state.numbers
 
     def is_sending(self, lane: PeerSender) -> bool:
-        """Whether a lane relies on the mesh while a parcel is about to leave, or is just leaving."""
+        """Whether shutdown should wait for a lane: it uses the mesh, and a parcel is due soon or was only just sent."""
         now = trio.current_time()
         return self.carries(lane) and (now < self._sent_s + _GATHER_S or self._next_due_s() <= now + _GATHER_S)
 
     def paged_in(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Apply the reader's last cursor to the messages that a lane has just loaded from disk."""
         if (state := self._state(lane)) is not None:
             state.confirm()
             self._sleeper.wake()
 
     async def until_direct(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Wait while the mesh delivers a lane's messages. If confirmations stall, take the lane off the mesh."""
         if (state := self._state(lane)) is None:
             return
         while (first := state.first) is not None and first.number in state.numbers:
@@ -168,7 +168,10 @@ class MeshAuthor:
                     await self._sleeper.wait()
 
     def _next_due_s(self) -> float:
-        """Return when the next parcel may leave, or when to look again."""
+        """Return when to send the next parcel, or when to check again if too many parcels are unconfirmed.
+
+        Minus infinity means at once, and infinity that there is nothing to send.
+        """
         if not self._unsent:
             return math.inf
         self._in_flight = [each for each in self._in_flight if each.is_in_flight]

@@ -61,7 +61,7 @@ class MeshLinks:
         self._frame_bytes_max = payload_bytes_max(context.limits) + 2 * PARCEL_BYTES + addresses_bytes
 
     def send(self, peers: list[PeerId], message: MeshMessage) -> int:
-        """Queue a message for those neighbours that have room; return how many they are."""
+        """Queue a message for each connected peer whose send queue has room, and return the number of such peers."""
         encoded, count = msgpack.encode(message), 0
         for connection in filter(None, map(self._gate.verified_connection, peers)):
             if (outlet := self._outlets.get(connection.id)) is None:

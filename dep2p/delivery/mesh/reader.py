@@ -35,8 +35,10 @@ class _Waiting(Struct, frozen=True):
 
 
 class _MeshSource:
-    """The `LaneSource` for one lane and run. The mesh never resends, so the source ends when a message needs a
-    retry."""
+    """Stands in for an inbound link (`LaneSource`) for the parcels of one author's lane that come through the mesh.
+
+    The mesh never resends, so the source ends when a message needs a retry. The author then sends directly.
+    """
 
     def __init__(
         self, context: DeliveryContext, author: PeerId, lane: int, run: bytes, send: Callable[[ReturnedCursor], None]
@@ -81,7 +83,10 @@ class MeshReader:
         self._sources: dict[PeerId, dict[int, _MeshSource]] = {}
 
     def take(self, author: PeerId, passed: PassedParcel, checked: CheckedParcel, address: ParcelAddress) -> None:
-        """Take a parcel that names this node."""
+        """Queue a verified parcel for in-order delivery to this node's readers, or drop it if too many are waiting.
+
+        ``address`` is the parcel's entry for this node, with the lane and the number of the first message.
+        """
         if self._context.is_draining or not is_of_subscribers(address.lane):
             return
         sources, run = self._sources.setdefault(author, {}), checked.parcel.records[0].run

@@ -32,7 +32,7 @@ class MeshRelay:
     ) -> None:
         self.links: MeshLinks = MeshLinks(context, self._on_message)
         self.on_cursor: Callable[[LaneReport], None] = lambda _report: None
-        """Gets the cursors for this node's own parcels."""
+        """Called with each reader's cursor that comes back for a parcel which this node has published."""
         self._context = context
         self._pubsub = pubsub
         self._membership = membership
@@ -41,7 +41,7 @@ class MeshRelay:
         self._came_from: FIFOCache[bytes, PeerId] = FIFOCache(_REMEMBERED_MAX)
 
     def publish(self, data: bytes, records: Sequence[TopicRecord]) -> bool:
-        """Send a parcel of this node, and return whether any neighbour gets it."""
+        """Send this node's signed parcel ``data`` into the mesh. Returns whether it was queued for any neighbour."""
         passed = PassedParcel(0, peer_id_bytes(self._rights.own), data)
         self._came_from[passed.parcel_id] = self._rights.own
         return bool(self._pass_on(passed, list(dict.fromkeys(each.topic for each in records)), None))
@@ -72,7 +72,10 @@ class MeshRelay:
             self._reader.take(author, passed, checked, address)
 
     def _pass_on(self, passed: PassedParcel, topics: list[str], sender: PeerId | None) -> int:
-        """Send a parcel to the mesh of its first topic, which all its readers read. Returns how many peers get it."""
+        """Forward a parcel to this node's mesh peers, and return for how many it was queued.
+
+        The mesh of the parcel's first topic suffices, because every reader of the parcel subscribes to that topic.
+        """
         having, is_leaf = (sender, author_id(passed.author)), self._membership.topology.is_leaf_peer
         lacking = (peer for peer in self._pubsub.logged.next_hops(topics[0], sender) if peer not in having)
         targets = [peer for peer in lacking if not is_leaf(peer) and self._may_read(peer, topics)]
