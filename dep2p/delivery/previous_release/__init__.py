@@ -1,1 +1,1 @@
-"""Takes over what earlier releases have left in the log."""
+"""Migrates the messages and subscribers that earlier releases have stored in the outbox."""

@@ -12,7 +12,10 @@ from dep2p.types import PeerId
 
 
 class InferredReaders:
-    """Adds inferred readers to the directory as unsigned rows. Call `restore` after the other components'."""
+    """Derives members' readers from the subscribers that release 0.5.0 stored, and lists them without a signature.
+
+    Call `restore` after the components that are passed to the constructor have been restored.
+    """
 
     def __init__(
         self, known: KnownReaders, links: ReaderLinks, seen: SeenSubscribers, captures: Captures, hubs: PubSubHubs
@@ -40,9 +43,10 @@ class InferredReaders:
             self._infer(list(dict.fromkeys([*self._seen.stored, *self._captures.announced()])))
 
     def review(self) -> None:
-        """Remove the inferred readers that pub/sub has forgotten, since a member without readers declares nothing.
+        """Remove the readers derived from release 0.5.0's data once pub/sub no longer knows their subscriptions.
 
-        A leaf leaves this to its hub.
+        No signed table would replace them, because a member without readers declares none. A leaf leaves this to its
+        hub.
         """
         if self._is_loaded and not self._hubs.is_leaf:
             listings = self._known.directory.members.items()

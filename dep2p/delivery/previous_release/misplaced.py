@@ -1,7 +1,7 @@
 """Moves the publishes that release 0.5.0 stored among a member's reliable sends to their own lanes.
 
-There a send that waits for its handler cannot block them, and new publishes follow them. Publishes of 0.4.0 and earlier
-have an older format and cannot move, so the member's other lanes wait for them.
+In their own lanes, a send that waits for its handler cannot block them, and new publishes queue behind them. Publishes
+of 0.4.0 and earlier have an older format and cannot move, so the member's other lanes wait for them.
 """
 
 from functools import partial
@@ -22,7 +22,10 @@ _MOVING_NOTE: Final = "misplaced "
 
 
 def move_misplaced(log: MessageLog, backfill: Backfill) -> None:
-    """Start the migration after an upgrade, or resume it after a restart. Call it before any lane has a link."""
+    """Start or resume moving the publishes that release 0.5.0 stored in the lane of direct sends to their own lanes.
+
+    Call it before any lane has a link.
+    """
     context = log.context
     for lane in [each for each in log.lanes.values() if each.lane == MAIN_LANE]:
         if any(each.topic and each.head for each in lane.core.unsettled.values()):
