@@ -46,7 +46,7 @@ class _Verdict(NamedTuple):
     reason: str = ""
 
     def settle(self, arrival: Arrival) -> None:
-        """Report the verdict to the sender, or instead the refusal by another reader on this node.
+        """Report this verdict to the message's sender, or a rejection if another local reader refused the message.
 
         That refusal was held back until now, because it makes the sender delete the message.
         """
@@ -115,11 +115,11 @@ class ProgramFeed:
         """For each unsettled message that its author did not assign as a job, how many workers have it. Workers have no
         seats to track that."""
         self._unread: dict[bytes, None] = {}
-        """The ids of received messages that no program has handled or holds, so that a resent copy is delivered."""
+        """The ids of received messages that no program has handled or holds. A resent copy of one is no duplicate."""
         self._stalled: dict[LaneSource, set[Subscription]] = {}
         """For each link, the stuck subscriptions that it skips. Their messages stay unacknowledged at the sender."""
         self._is_behind = True
-        """Whether a lane to this node may have a message that the programs lack, which `offer_early` would overtake."""
+        """Whether an earlier message may still wait in a local lane, so that `offer_early` would break the order."""
         pubsub.joined.outcomes = self
 
     def restore(self) -> None:
@@ -128,7 +128,7 @@ class ProgramFeed:
         self._seats.restore()
 
     def may_come_by_gossip(self, arrival: Arrival) -> bool:
-        """Whether this node also accepts a copy from gossip."""
+        """Whether gossip may deliver this message to local programs too, so that the two copies need deduplicating."""
         headers = arrival.message.headers
         if arrival.record is None:
             return True
@@ -147,16 +147,16 @@ class ProgramFeed:
         return self._verdicts.of(message_id)
 
     def has_seat(self, topic: str) -> bool:
-        """Whether a topic has a seat, with or without its program."""
+        """Whether any seat's filter matches ``topic``, even if that seat's program is not subscribed now."""
         return bool(self._table.logs_of(topic))
 
     def awaited_filters(self) -> list[str]:
-        """Return the filters with a seat of the last run that no program has taken yet."""
+        """Return the topics and patterns of the seats whose programs have not resubscribed since this node started."""
         logs = self._table.logs.values()
         return [log.filter for log in logs if any(each.state is SeatState.RETURNING for each in log.seats)]
 
     def is_awaited(self, topic: str) -> bool:
-        """Whether a topic has a seat from the last run that no program has taken yet."""
+        """Whether ``topic`` matches a seat whose program has not resubscribed since this node started."""
         return any(each.state is SeatState.RETURNING for log in self._table.logs_of(topic) for each in log.seats)
 
     def left_filters(self) -> list[tuple[str, float]]:
@@ -165,11 +165,11 @@ class ProgramFeed:
         return [(each.log.filter, each.until_s) for each in seats if each.state in (SeatState.CLOSING, SeatState.LEFT)]
 
     def may_be_restarting(self, topic: str) -> bool:
-        """See `ProgramSeats.expects`."""
+        """Whether ``topic`` matches a seat that is kept for its program to resubscribe after a restart."""
         return self._seats.expects(topic)
 
     def has_come(self, arrival: Arrival) -> bool:
-        """Whether a subscription has got the message already."""
+        """Whether a local subscription has already received this message, by gossip or in an earlier delivery."""
         message_id = arrival.message.id
         if self._is_held(message_id) or self._verdict_of(message_id) is not None:
             return True
@@ -200,11 +200,17 @@ class ProgramFeed:
         return self._awaited.keys().isdisjoint(ids) and not self._verdicts.has_any(ids)
 
     def was_returned(self, arrival: Arrival) -> bool:
-        """Whether a program had this message, and gave it back without a verdict. Ask only if none takes it now."""
+        """Whether a program received this message earlier, and ended without finishing it.
+
+        The result is meaningful only after `offer` has found no subscription for the message.
+        """
         return arrival.message.id in self._awaited
 
     def wait_for_program(self, arrival: Arrival) -> None:
-        """Leave a message unacknowledged until a program subscribes. Absent programs' seats keep its place in order."""
+        """Leave a message unacknowledged, so that its sender resends it when a program subscribes.
+
+        The message also enters the seats of absent programs, to keep its position among their other messages.
+        """
         if (content := self._for_empty_seats(arrival)) is not None:
             self._seats.add_for_absent(content, arrival.left_s, stays_with_author=True)
             content.left = arrival
@@ -234,7 +240,11 @@ class ProgramFeed:
         return SeatedMessage(message, arrival.author, arrival.payload, self._origins.get(message.id))
 
     async def offer(self, arrival: Arrival) -> bool:
-        """Deliver a message to the subscribed programs once one has room. Returns False if none can receive it now."""
+        """Deliver a message to the subscribed programs, waiting until one has room.
+
+        Returns False if no program can receive the message, so that the caller must decide its verdict. True means that
+        the caller has nothing more to do: the message was delivered, is a duplicate, or will be resent.
+        """
         message, source = arrival.message, arrival.source
         stuck_s = 0.0
         while not source.is_over:
@@ -287,7 +297,10 @@ class ProgramFeed:
         return True
 
     def _await_other_copy(self, arrival: Arrival, *, has_come: bool) -> bool:
-        """Await the verdict on the copy from gossip or an earlier link. Returns False if nothing subscribes."""
+        """Arrange to acknowledge ``arrival`` when a program finishes the copy from gossip or from an earlier link.
+
+        ``has_come`` says whether that copy has arrived. Returns False if the topic has no subscription.
+        """
         message = arrival.message
         if not self._pubsub.joined.has_subscription(message.topic):
             return False
@@ -298,12 +311,18 @@ class ProgramFeed:
         return True
 
     def _may_wait_in_seats(self, arrival: Arrival, programs: list[Subscription]) -> bool:
-        """Whether a message may wait in seats while the buffers are full, so that it blocks no other reader's link."""
+        """Whether to queue a message in the seats of ``programs`` with full buffers, instead of blocking its link.
+
+        That is done only if other readers share the link, the seats have memory left, and no program is a worker.
+        """
         has_others = arrival.is_kept or self._log.serves_several(self._own, arrival.message.topic)
         return has_others and self._seats.has_memory and all(one.group is None for one in programs)
 
     async def _resume(self, source: LaneSource, topic: str) -> None:
-        """Have a stalled link's sender repeat its messages, in order, once a program has emptied its buffer."""
+        """Ask for a resend of the messages that skipped a stuck subscription, once a program has emptied its buffer.
+
+        It polls until the link ``source`` has ended.
+        """
         while not source.is_over:
             await trio.sleep(_ROOM_CHECK_S)
             if not min(map(len, self._logged.programs(topic)), default=0):
@@ -330,8 +349,10 @@ class ProgramFeed:
             self._give(content, left_s, groups, may_overflow=True)
 
     def leave_to_lane(self) -> None:
-        """Record that a message enters a local lane without `offer_early`, so that later messages do not overtake
-        it."""
+        """Stop delivering local publishes ahead of their commit (`offer_early`) until the local lanes are empty.
+
+        Call it for a message that programs get only through its lane, so that later messages do not overtake it.
+        """
         self._is_behind = True
 
     def _give(self, content: SeatedMessage, left_s: float, groups: GroupChoice, *, may_overflow: bool) -> None:
@@ -363,7 +384,7 @@ class ProgramFeed:
             one.put_logged(made, self._dropped_by_worker)
 
     def expect_verdict(self, arrival: Arrival) -> None:
-        """Note that a program gets a message from its seat, before its sender has repeated it."""
+        """Arrange to acknowledge ``arrival`` when a returned program finishes the copy that waited in its seat."""
         if self._is_held(arrival.message.id):
             self._awaited.setdefault(arrival.message.id, [arrival])
 
@@ -401,8 +422,10 @@ class ProgramFeed:
     # What subscriptions report
 
     def subscriptions_changed(self, name: str, subscription: Subscription, *, has_new: bool) -> None:
-        """Update the seats and filters when a subscription opens or closes, and ask for the messages that wait for
-        it."""
+        """Update the seats and filters when a subscription to ``name`` opens (``has_new``) or closes.
+
+        Senders are asked to resend the messages that waited for a new subscription, or that skipped a stuck one.
+        """
         self._pubsub.joined.readers_changed()
         if subscription.is_program and subscription.group is None:
             if has_new:
@@ -432,7 +455,10 @@ class ProgramFeed:
             self._allow_replay(message_id)
 
     def _allow_replay(self, message_id: bytes) -> None:
-        """Forget a reported rejection, so that a replay is delivered. The receive window still answers mere retries."""
+        """Forget that a message was rejected, so that programs get it again if its author replays it.
+
+        A mere retry has the same number in its lane, so the receive window still answers it with the rejection.
+        """
         self._verdicts.remove(message_id)
         self._mark_unread(message_id)
 
@@ -451,7 +477,7 @@ class ProgramFeed:
             self.room.wake_all()
 
     def _take_from_worker(self, message_id: bytes) -> bool:
-        """Count one worker fewer as holding a message, and return whether any held it."""
+        """Decrement the number of workers that hold a message. Returns False if no worker held it."""
         count = self._with_workers.pop(message_id, 0)
         if count > 1:
             self._with_workers[message_id] = count - 1
@@ -462,7 +488,7 @@ class ProgramFeed:
             self.failed(message_id, _OVERFLOWED)
 
     def overflowed(self, message_id: bytes) -> None:
-        """Reject an unsettled message that the full buffer of its last program has dropped."""
+        """Reject a message that a subscription's full buffer has dropped, unless another program has or finished it."""
         seated = self._table.open.get(message_id)
         if seated is not None and seated.outcome is None and not self._is_held(message_id):
             self.failed(message_id, _OVERFLOWED)

@@ -37,7 +37,7 @@ class ProgramFilters:
         self._ended_patterns: set[str] = set()
         self._returning: dict[str, None] = {}
         self._overdue: dict[str, None] = {}
-        """The subscriptions of the last run that have not come back in time."""
+        """The filters that programs read before this node restarted, and did not resubscribe to within `RETURN_S`."""
         self._returning_until_s = self._save_at_s = math.inf
         self._prefixes: LanePrefixes | None = None
 
@@ -89,13 +89,16 @@ class ProgramFilters:
             del self._unkept[name]
 
     def names(self) -> list[str]:
-        """Return the subscriptions that are open, expected back, or may have ended only because the node stops."""
+        """Return the filters of subscriptions that are open, expected back after a restart, or only just closed.
+
+        A subscription that has just closed is included because the whole node may be shutting down.
+        """
         since_s = trio.current_time() - SHUTDOWN_S
         recent = (name for name, at_s in self._ended.items() if at_s > since_s)
         return [*self._open, *self._unkept, *self._returning, *recent]
 
     def prefixes(self) -> LanePrefixes:
-        """Return the topic prefixes by which messages for these subscriptions are divided into lanes."""
+        """Return the topic prefixes of the open and expected subscriptions, which decide what shares a lane."""
         if self._prefixes is None:
             self._prefixes = LanePrefixes(prefixes_of([*self._open, *self._unkept, *self._returning]))
         return self._prefixes
@@ -122,13 +125,13 @@ class ProgramFilters:
         return topic in self._ended or any(matches(name, topic) for name in self._ended_patterns)
 
     def next_deadline(self) -> float | None:
-        """Return when a subscription is stored or forgotten."""
+        """Return when `on_deadline` must next store the filters or expire one, or None if nothing is due."""
         forget_s = next(iter(self._ended.values()), math.inf) + self._context.limits.delivery_age_max_s
         first = min(self._save_at_s, self._returning_until_s, forget_s)
         return None if first == math.inf else first
 
     def on_deadline(self, now: float) -> None:
-        """Store the subscriptions, and stop waiting for those that have not come back."""
+        """Expire the filters whose programs have not resubscribed in time, and store the current filters."""
         excess, age_max_s = len(self._ended) - _ENDED_MAX, self._context.limits.delivery_age_max_s
         gone = [name for at, (name, at_s) in enumerate(self._ended.items()) if at < excess or at_s + age_max_s <= now]
         for name in gone:

@@ -24,7 +24,7 @@ from dep2p.types import PeerId
 _RETURNING: Final = PeerId("programs")
 """A placeholder peer id, under which gaps are stored for absent programs that have no seat."""
 _REPORTS_MAX: Final = 16
-"""How many report ids are remembered per author. Only one is pending, but a holder may bring earlier ones again."""
+"""How many ids of loss reports are remembered per author, to detect the duplicates that a holder may bring."""
 
 
 class ProgramGaps:
@@ -40,7 +40,11 @@ class ProgramGaps:
         self._storing: list[trio.Event] = []
 
     def take_report(self, author: PeerId, counts: Mapping[str, int], report_id: int) -> bool:
-        """Apply an author's report of losses unless it is a duplicate. Returns whether the author may forget it."""
+        """Add an author's counts of lost messages to the local gaps, unless ``report_id`` shows a duplicate.
+
+        Returns whether the author may stop resending the report. That is true only for a duplicate, once the gaps are
+        on disk and the affected workers have read theirs.
+        """
         subjects = list(map(GapSubject.parse, counts))
         if all(self._rights.lacks(author, RightKind.PUBLISH, each.topic) for each in subjects):
             return False  # they come again, perhaps when their sender has the right again
@@ -63,19 +67,22 @@ class ProgramGaps:
         self._storing.pop(0).set()
 
     async def until_stored(self) -> None:
-        """Wait until the received reports are committed. Call it before acknowledging a message that may carry one."""
+        """Wait until all received loss reports are on disk. Call it before acknowledging a message that carried one."""
         if self._storing:
             await self._storing[-1].wait()
 
     def count(self, author: PeerId, counts: Mapping[str, int]) -> None:
-        """Tell programs of an author's lost messages."""
+        """Add an author's counts of lost messages to the local gaps, except for topics on which it may not publish."""
         for key, count in counts.items():
             subject = GapSubject.parse(key)
             if not self._rights.lacks(author, RightKind.PUBLISH, subject.topic):
                 self.add(subject, count)
 
     def add(self, subject: GapSubject, count: int) -> None:
-        """Count lost messages. Without a program or a seat that expects one, store them for the next program."""
+        """Add ``count`` lost messages to the gaps of the subscriptions that read the topic and group in ``subject``.
+
+        If no such subscription is open or expected back, the count is stored for the next program that subscribes.
+        """
         programs, is_for_seats = self._concerned_by(subject), subject.concerns(NO_GROUP)
         if not programs and not (is_for_seats and self._seats.expects(subject.topic)):
             self._context.gaps.add(_RETURNING, subject.key, count)

@@ -21,7 +21,10 @@ _STALE_MAX: Final = 1_024
 
 
 class LateChecks:
-    """Rechecks waiting messages. One that fails stays unacknowledged, and is rejected when its author resends it."""
+    """Rechecks validators and rights for the messages that have waited in an absent program's seat.
+
+    A message that fails the check stays unacknowledged, and is rejected when its author resends it.
+    """
 
     def __init__(self, context: DeliveryContext, table: SeatTable[SeatedMessage], validators: Validation) -> None:
         self._rights = context.gate.rights
@@ -32,14 +35,18 @@ class LateChecks:
         self._judging = trio.Lock()
 
     def add(self, message: RpcMessage) -> None:
-        """Note that another member's message, which has passed the checks of this moment, waits for a program."""
+        """Register another member's message that waits for an absent program, so that `refuses` checks it again."""
         unsettled = self._table.open
         if len(self._is_validated) > 2 * len(unsettled) + _STALE_MAX:
             self._is_validated = {key: value for key, value in self._is_validated.items() if key in unsettled}
         self._is_validated[message.id] = message.topic in self._validators.by_topic
 
     async def refuses(self, content: SeatedMessage) -> bool:
-        """Whether a message must be withheld from programs. Once any program has finished it, the others get it too."""
+        """Whether to withhold a message that has waited in a seat from the seat's program.
+
+        That is so if a validator refuses the message, or its author has dropped it, was removed or may no longer
+        publish it. A message that any program has already finished is never withheld.
+        """
         message = content.message
         seated = self._table.open.get(message.id)
         if seated is None or seated.outcome is not None:

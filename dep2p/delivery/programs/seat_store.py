@@ -38,11 +38,11 @@ from dep2p.types import PeerId, peer_id_bytes
 _LOG_NOTE: Final = "seats "
 _OPEN_NOTE: Final = "seated message "
 _VACANCIES_NOTE: Final = "vacancies "
-"""The key prefix of release 0.6.0, which stored only how many subscriptions a filter had, and their largest gap."""
+"""The key prefix under which release 0.6.0, which had no seats, stored a filter's subscription count and gap."""
 
 
 class SeatedMessage(Struct, eq=False):
-    """A message as a seat keeps it."""
+    """A message in a seat's backlog, with its author and its decrypted payload."""
 
     message: RpcMessage
     author: PeerId
@@ -54,7 +54,7 @@ class SeatedMessage(Struct, eq=False):
 
     @property
     def size_bytes(self) -> int:
-        """Its size in a subscription's buffer."""
+        """The bytes that the message takes in a subscription's buffer: its payload and headers."""
         return len(self.payload) + self.message.headers.size_bytes
 
 
@@ -94,7 +94,10 @@ class SeatStore:
         self._table = table
         self._realm = f"{log.context.realm_id}/seats"
         self._spare_bytes = log.context.limits.delivery_queue_bytes_max // 2
-        """The memory limit for settled messages. The other half is for messages that no program has finished yet."""
+        """The memory limit for messages that one program has finished and other seats still need.
+
+        It is half of the seats' memory. The other half is for messages that no program has finished yet.
+        """
 
     def restore(self) -> list[Seat[SeatedMessage]]:
         """Load the seats of the last run."""
@@ -123,7 +126,10 @@ class SeatStore:
             context.note(key, None)
 
     async def _remove_orphans(self) -> None:
-        """Remove the rows whose note was damaged, or that a failed commit has delayed beyond their removal."""
+        """Delete the stored messages that belong to no seat.
+
+        They remain if a seat's note was damaged, or if a retried commit wrote them after their deletion.
+        """
         with suppress(StoreError):  # the next start tries again
             found = await self._journal.last_numbers(self._realm)
             in_use = {each.key for each in self._table.logs.values()}
@@ -134,7 +140,7 @@ class SeatStore:
     # Writing
 
     def save(self) -> None:
-        """Have the next commit store the changes."""
+        """Schedule the changes of the seats for the next commit. Without a disk, apply the memory limit instead."""
         if not self._table.has_changes:
             return
         if self._journal.is_durable:
@@ -167,8 +173,8 @@ class SeatStore:
     def _stored(self, added: _Added) -> None:
         """Free the memory of committed messages.
 
-        Local publishes stay, within the limit, while their publisher may yet take a seat of the last run. Only the copy
-        in memory names the handle that must not receive them.
+        While a seat awaits its program after a restart, local publishes stay in memory, within the limit. Their
+        publisher may yet take that seat, and only the copy in memory names the topic handle that must not receive them.
         """
         logs = {log for log, _number, entry in added if entry.content.origin is not None}
         if any(seat.state is SeatState.RETURNING for log in logs for seat in log.seats):
@@ -184,7 +190,10 @@ class SeatStore:
     # Reading
 
     async def read(self, log: FilterLog[SeatedMessage], first: int) -> tuple[dict[int, SeatEntry[SeatedMessage]], int]:
-        """Read a page of messages from disk, from ``first`` on. Returns it and the next number. Raises StoreError."""
+        """Read a page of a filter's backlog from disk, from the number ``first`` on. Raises StoreError.
+
+        Returns the messages by number, and the number at which the next page starts.
+        """
         assert first < log.stored_end
         # What is in memory may not be on disk yet.
         end = min(log.stored_end, next((each for each in log.memory if each > first), log.end))
