@@ -22,7 +22,7 @@ _LEFT_TO_REPAIR: Final = "it is absent, and will fetch the message from another 
 
 
 class SpareCopies:
-    """The unacknowledged messages that their receivers can get from another capturing member."""
+    """Tracks the pending messages that may be dropped, because their capture can fetch them from another copy."""
 
     def __init__(
         self,
@@ -39,8 +39,11 @@ class SpareCopies:
         self._spare: dict[PeerId, deque[Receipt]] = {}
 
     def review(self, receipts: Sequence[Receipt], copies: int, named: Sequence[PeerId]) -> None:
-        """Mark the pending receipts of a publish as spare, once ``copies`` members have acknowledged it and the others
-        can fetch it from them. A ``named`` critical peer always gets the message directly."""
+        """Mark a publish as droppable (`Receipt.is_spare`) for the captures that can fetch it from another copy.
+
+        ``receipts`` has one receipt for each receiver, of which at least ``copies`` must be acknowledged. The critical
+        peers in ``named`` always get the message directly.
+        """
         holders = [each.peer for each in receipts if each.state is DeliveryState.ACKNOWLEDGED]
         for each in receipts if len(holders) >= copies else ():
             if each.has_ended or each.is_spare or each.peer in named:
@@ -51,7 +54,10 @@ class SpareCopies:
                 self.make_room(each.peer, 0)
 
     def make_room(self, peer: PeerId, size_bytes: int) -> None:
-        """Drop a member's spare messages if it is down, or if they would keep a new message out of the outbox."""
+        """Drop the pending messages that ``peer`` can fetch from another copy of its capture, if they are in the way.
+
+        They are dropped if ``peer`` is offline, or if its lane has no room for a new message of ``size_bytes``.
+        """
         spare, log = self._spare.get(peer), self._log
         while spare and spare[0].has_ended:
             spare.popleft()

@@ -1,9 +1,9 @@
 """Gives a newly learnt reader the messages that already wait in other lanes, in the background.
 
-Invariant: the reader gets them before any later message, and each of them once. A plan sets aside enough numbers in the
-reader's lane at once, so later messages come after them, and the lane is not read beyond the first number that is still
-to be filled. Each page of copies is committed with the plan's progress, so a crash neither skips nor repeats one. The
-source is pinned meanwhile: nothing that is still to be copied leaves the disk unreported.
+Invariant: the reader gets each of these messages once, and before any later message. A backfill first reserves enough
+numbers in the reader's lane, and that lane sends nothing beyond the first reserved number that is still unwritten. Each
+page of copies is committed with the backfill's progress, so a crash neither skips nor repeats a message. The source
+lane is *pinned* meanwhile: no message that is still to be copied is deleted without a report.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -43,7 +43,7 @@ _PAGE_BYTES: Final = 262_144
 
 
 def waiting_record(log: MessageLog, message: Receipt) -> WaitingRecord:
-    """Decode a published message of this node."""
+    """Decode a pending publish, with the facts from which a backfill can tell which readers it was addressed to."""
     record, context = decode_topic_record(message.body), log.context
     marks = decoded_chained_headers(record.headers).own.get(OwnHeader.CAPTURED_BY)
     return WaitingRecord(
@@ -91,8 +91,10 @@ class _PageCommit:
 
 
 class Backfill:
-    """Plans and runs the copying of messages between lanes. ``sent_to`` returns the `TopicRecord.sent_to` for a topic's
-    copies."""
+    """Copies pending messages from one lane to another for newly learnt readers, in background tasks.
+
+    ``sent_to`` returns the encoded list of a topic's receivers, which each copy gets as its `TopicRecord.sent_to`.
+    """
 
     def __init__(self, log: MessageLog, clients: ClientLanes, sent_to: Callable[[str], bytes | None]) -> None:
         self._clients = clients
@@ -104,8 +106,10 @@ class Backfill:
         """Limits how many batches are in memory when many readers appear together."""
 
     def resume(self) -> None:
-        """Resume the backfills that a restart has interrupted. The outbox has already reserved their numbers and pinned
-        their sources."""
+        """Resume the backfills that a restart has interrupted.
+
+        `MessageLog.restore` has already reserved their numbers in the target lanes, and protected their source lanes.
+        """
         for plan in stored_plans(self._context.notes):
             self._context.start(partial(self._carry_out, plan))
 

@@ -29,8 +29,10 @@ _JAM_S: Final = 2.0
 _JAM_ITEMS: Final = 64
 _JAM_BYTES: Final = 262_144
 _ITEMS_PER_CLIENT: Final = 4
-"""A lane of small messages is congested only above this many for each client. So sensors that report at about the same
-rate stay in one lane."""
+"""A lane of small messages counts as congested only if it has more than this many pending messages per MQTT client.
+
+So sensors that report at about the same rate stay in one lane.
+"""
 
 
 def sender_keys(topic: str, headers: MessageHeaders) -> SenderKeys:
@@ -73,7 +75,11 @@ class ClientLanes:
         return senders
 
     def choose(self, peer: PeerId, topic: str, keys: SenderKeys) -> PeerSender:
-        """Return the lane of a new message for a member's sessions and programs."""
+        """Choose the lane to ``peer`` for an MQTT client's new message; ``keys`` has the hashes of client and topic.
+
+        The message follows the pending messages of its client, or else of its topic. Without any, it may take another
+        lane to overtake a backlog.
+        """
         usual = self._log.lane(peer, CLIENT_LANE)
         if peer not in self._passing and not self._is_jammed(usual):
             return usual
@@ -92,8 +98,11 @@ class ClientLanes:
         return next((each for each in lanes if not self._is_jammed(each)), usual)
 
     def _may_pass(self, peer: PeerId, topic: str) -> bool:
-        """Whether a message may overtake. Another member's program or session must read it, and the outbox needs spare
-        room, since a capture gets a second copy in order."""
+        """Whether an MQTT message on ``topic`` may use another lane to overtake the backlog for ``peer``.
+
+        The peer must be another member, with a program or MQTT session that reads the topic. The outbox also needs
+        spare room, because a capture gets a second copy in the original order.
+        """
         listing = self._directory.get(peer)
         if peer == self._context.gate.rights.own or not self._log.bounds.has_spare_room:
             return False

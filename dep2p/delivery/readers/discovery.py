@@ -17,13 +17,16 @@ from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.realm.membership import Membership
 
 _STARTING_S: Final = 3.0
-"""For this long after its start, a node waits for the members that it dials."""
+"""For this long after the node's start, a publish waits for pending dials, whose members may report readers."""
 _LOOK_S: Final = 0.05
 
 
 class ReaderDiscovery:
-    """Waits for neighbours to report the readers. That only makes receipts and errors exact: after a timeout,
-    `OfflinePublishes` keeps the message for unknown readers."""
+    """Lets a publish wait until a connected member has reported the topic's readers.
+
+    The wait only makes receipts and errors accurate. After a timeout, `OfflinePublishes` still keeps the message for
+    the readers that are not known yet.
+    """
 
     def __init__(self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks) -> None:
         self.version: int = 0
@@ -40,7 +43,7 @@ class ReaderDiscovery:
         links.on_change = self.changed
 
     def start(self) -> None:
-        """Note that the node begins to look for its members."""
+        """Record that the node starts dialing the realm's members, which begins the period of `is_starting`."""
         self._started_s = trio.current_time()
         self.version += 1
 
@@ -55,15 +58,17 @@ class ReaderDiscovery:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the directory is up to date for all topics that `knows` was asked about."""
+        """Whether this node's list of readers is up to date: on a leaf, for the topics passed to `knows` so far."""
         if not self._membership.is_loaded:
             return False
         return self._links.is_complete or not self._topology.expects_informant()
 
     @property
     def is_blind(self) -> bool:
-        """Whether this node, while cut off, may not even know long-standing readers: it is a leaf, or has never met a
-        member."""
+        """Whether this node may not even know long-standing readers while it is disconnected from the realm.
+
+        That holds for a leaf, and for an invited node that has never met another member.
+        """
         if self._hubs.is_leaf:
             return True
         return bool(self._topology.introducers) and not self._topology.has_met_members()
@@ -74,9 +79,9 @@ class ReaderDiscovery:
         return self.is_complete
 
     async def learn(self, topic: str, timeout_s: float, *, waits_again: bool = False) -> None:
-        """Wait until `knows` holds, while an answer is on its way.
+        """Wait up to ``timeout_s`` until a topic's readers are known, but only while a member is expected to answer.
 
-        ``waits_again``: wait even for a neighbour that has left an earlier publish without an answer.
+        After one timeout, later calls return at once unless they set ``waits_again``.
         """
         if self.knows(topic) or (self._is_answer_overdue and not waits_again):
             return
@@ -92,7 +97,7 @@ class ReaderDiscovery:
         return trio.current_time() < self._started_s + _STARTING_S
 
     def is_answer_expected(self) -> bool:
-        """Whether a neighbour is telling this node the readers, or is about to."""
+        """Whether a member that can report the realm's readers is connected, or is likely to connect soon."""
         host, topology = self._host, self._topology
         if self._hubs.is_leaf:
             return bool(topology.hubs()) or (self.is_starting and topology.expects_hub())

@@ -17,8 +17,11 @@ _PAUSE_S: Final = 1.0
 
 
 async def evict_when_short(log: MessageLog, known: KnownReaders) -> None:
-    """Whenever space runs short, drop the precautionary spare copies, and then the backlogs of offline subscribers, the
-    largest first. Runs until cancelled."""
+    """Free space whenever the outbox is nearly full, until cancelled.
+
+    The spare copies for which no receipt waits are dropped first, and then the backlogs of offline subscribers, the
+    largest first.
+    """
     looked_until: dict[str, int] = {}
     while True:
         await log.short_of_space.wait()

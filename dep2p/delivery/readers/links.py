@@ -41,12 +41,14 @@ _LINKS_PER_PEER_MAX: Final = 3
 
 
 class ReaderLinks:
-    """Opens and serves the links that synchronise readers. A leaf has one to its hub, or without a hub to the leaves
-    that it meets. Connected full members have one to each other."""
+    """Opens and serves the links on which members exchange their tables of readers.
+
+    A leaf has a link to its hub or, without a hub, to each connected leaf. Connected full members share a link.
+    """
 
     def __init__(self, context: DeliveryContext, host: Host, known: KnownReaders, hubs: PubSubHubs) -> None:
         self.on_change: Callable[[], None] = lambda: None
-        """Called when an exchange may have been completed or lost."""
+        """Called when `is_complete` may have changed, for example because a link has delivered all readers or ended."""
         self.scope: tuple[str, ...] = ()
         self._context = context
         self._gate = context.gate
@@ -61,7 +63,7 @@ class ReaderLinks:
         self._uplinks: dict[SessionLink, LeafExchange] = {}
         self._scopes: FilterIndex[SessionLink] = FilterIndex()
         self._opened: dict[PeerId, SessionLink | None] = {}
-        """The peers to which this node keeps a link."""
+        """By peer, the link that this node has opened itself, or None while that link is being opened or retried."""
         self._reading: SessionLink | None = None
         self._was_leaf = hubs.is_leaf
         known.subscribers.append(self._pass_on)
@@ -71,7 +73,7 @@ class ReaderLinks:
         self.scope = msgpack.decode(self._context.notes.get(_SCOPE_NOTE, b"\x90"), type=tuple[str, ...])
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled."""
+        """Open and accept the links that exchange tables of readers, until cancelled."""
         ends = (
             self._gate.subscribe_verified(lambda connection: self._review(connection.peer)),
             self._gate.subscribe_unverified(self._on_unverified),
@@ -97,7 +99,10 @@ class ReaderLinks:
         return any(each.is_complete and not self._leaves_doubt(link) for link, each in self._equals.items())
 
     def _leaves_doubt(self, link: SessionLink) -> bool:
-        """Whether this node's invite names a member of which neither end of a link has heard."""
+        """Whether the readers learnt on ``link`` may be incomplete, because both its ends are new to the realm.
+
+        That is so if this node's invite names a third member, and neither end has heard from the rest of the realm.
+        """
         return self._equals[link].is_among_newcomers and any(each != link.peer for each in self._topology.introducers)
 
     def want(self, topic: str) -> None:
@@ -113,7 +118,7 @@ class ReaderLinks:
     # Opening
 
     def _connection_to_link(self, peer: PeerId) -> Connection | None:
-        """Return the connection on which this node, and not the peer, is to open a link."""
+        """Return the connection on which to open a link to ``peer``; None if none is needed or the peer opens it."""
         connection, topology = self._gate.verified_connection(peer), self._topology
         if connection is None or is_tunnelled(connection):
             return None
@@ -130,8 +135,10 @@ class ReaderLinks:
             self._review_all()
 
     def review_role(self) -> None:
-        """Restart the exchanges if this leaf has begun or ceased to act as a full member, which it does among only
-        leaves."""
+        """Restart the exchanges of readers if this leaf has started or stopped acting as a full member.
+
+        A leaf acts as a full member while all its peers are leaves.
+        """
         if self._was_leaf != self._hubs.is_leaf:
             self._was_leaf = self._hubs.is_leaf
             for link in list(self._equals):

@@ -29,8 +29,11 @@ _NOTE: Final = "estates"
 
 
 class HeirClaim(Enum):
-    """Whether a message for a replaced member is not for the successor's subscribers, still awaits them, or was given
-    to them."""
+    """The state of a replaced member's pending message with respect to that member's successor.
+
+    ``NONE``: the message is not for the successor's subscriptions. ``AWAITED``: the successor has yet to subscribe to
+    its topic. ``GIVEN``: a backfill to the successor has been planned.
+    """
 
     NONE = auto()
     AWAITED = auto()
@@ -45,8 +48,10 @@ class _Estate(Struct, array_like=True):
     """When this node learnt of the replacement, on the `AgeClock`. New messages are kept as if the member had gone
     offline then."""
     open_until_s: float = math.inf
-    """No new messages are kept after this time. It is set when the successor appears, and leaves that time to
-    subscribe."""
+    """When to stop keeping new messages for the replaced member.
+
+    It is set when the successor appears, and gives the successor a grace period in which to subscribe.
+    """
 
 
 def _subscribing(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
@@ -55,10 +60,9 @@ def _subscribing(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
 
 
 class MemberReplacement:
-    """Plans the backfills from replaced members to their successors. `CaptureReplacement` deletes the originals
-    afterwards.
+    """Plans the backfills from replaced members to their successors. `CaptureReplacement` deletes the originals.
 
-    ``first_seqno`` is `OfflinePublishes.first_seqno`.
+    ``first_seqno`` returns the seqno from which `OfflinePublishes` already backfills new readers, or None.
     """
 
     def __init__(
@@ -84,8 +88,10 @@ class MemberReplacement:
         return [each for each in self._log.lanes_of(member) if each.backlog and is_of_subscribers(each.lane)]
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> list[PeerId]:
-        """Handle the news that a member was replaced, or that a successor has new readers. Returns the replaced members
-        concerned."""
+        """Start backfills if a change in the directory shows that ``member`` was replaced, or succeeds another member.
+
+        Returns the replaced members whose pending messages are affected.
+        """
         concerned: list[PeerId] = []
         if new.lineage.is_replaced and (not old.lineage.is_replaced or self._waiting_for(member)):
             self._open_estate(member, old)
@@ -109,8 +115,10 @@ class MemberReplacement:
         return self._estates.setdefault(member, _Estate(_subscribing(listing.table.rows), replaced_s=now_s))
 
     def _open_estate(self, member: PeerId, listing: MemberReaders) -> None:
-        """Start tracking a replaced member, and backfill its known successors: a node that was cut off may learn of
-        them first."""
+        """Start tracking a replaced member, and copy its pending messages to the successors that are already known.
+
+        A node that was disconnected may learn of a successor before it learns of the replacement.
+        """
         self._estate_of(member, listing)
         for successor in self.successors_of(member):
             self._bequeath(member, successor, _subscribing(self._known.directory.get(successor).rows))
@@ -133,8 +141,10 @@ class MemberReplacement:
         estate.served += fresh
 
     def is_open(self, member: PeerId, patience_s: float = TTL_MAX_S) -> bool:
-        """Whether new messages are still kept for a replaced member, if they wait ``patience_s`` for an offline
-        subscriber."""
+        """Whether new messages are still kept for a replaced member, for its successor to get when it subscribes.
+
+        ``patience_s`` is how long such messages wait for an offline subscriber, counted from the replacement.
+        """
         estate = self._estates.get(member)
         if estate is None or set(estate.rows).issubset(estate.served):
             return False
@@ -159,8 +169,7 @@ class MemberReplacement:
         self._save()
 
     def claim(self, member: PeerId, record: TopicRecord) -> HeirClaim:
-        """Return whether a message for a departed member awaits a successor's subscription, was given to one, or
-        neither."""
+        """Return whether a replaced member's pending message is owed to its successor, or already passed on."""
         estate = self._estates.get(member)
         if estate is None or record.purpose is CopyPurpose.ONLY_CAPTURES:
             return HeirClaim.NONE

@@ -49,31 +49,42 @@ class _Period(Struct):
     """The keys of the groups that have been given the period's messages."""
     scope: tuple[str, ...] = ()
     served: dict[PeerId, _Served] = {}
-    """The readers that need no backfill, for each member whose entry has changed in the period. For other members,
-    these are their current readers."""
+    """By member, the readers that already have the offline period's messages, and so need no backfill.
+
+    A member is listed only once its readers or presence change. Until then, all its current readers have the messages.
+    """
     has_named: bool = False
-    """Whether some spare copy lists who already has it (`TopicRecord.served`): it was replayed, or accepted by release
-    0.5.0."""
+    """Whether any spare copy lists the members that already have its message (`TopicRecord.served`).
+
+    A copy has that list if it was replayed, or was accepted by release 0.5.0.
+    """
     named_until: dict[PeerId, int] = {}
-    """For each member, the number below which the copies with `TopicRecord.served` have been backfilled."""
+    """By member, the number below which it was backfilled with the spare copies that list their earlier receivers."""
     group_named_until: dict[bytes, int] = {}
-    """Like ``named_until``, by group key."""
+    """By group key, the number below which the group was backfilled with the copies that list earlier receivers."""
     late_filters: set[str] = set()
     """The topics and patterns of the readers that have got a backfill."""
     owed_gaps: list[PeerId] = []
-    """The members that already had gaps when the period began. If they seem offline at its end, they really are, and
-    get no backfill."""
+    """The members that already had unreported losses when this node was cut off.
+
+    If such a member still seems offline when this node reconnects, it is taken to be so, and gets no backfill.
+    """
 
 
 def _addressed(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
-    """Return the readers that get every message, unlike workers and viewers, each in the state ``OPEN``."""
+    """Return the readers in ``rows`` that get every message of their topics, unlike workers and live views.
+
+    Their state is set to ``OPEN``, so that comparisons ignore whether a reader is running.
+    """
     kept = (each for each in rows if each.kind in ORDERED_KINDS)
     return tuple(each.in_state(RowState.OPEN) for each in kept)
 
 
 class OfflinePublishes:
-    """Tracks the current offline period, and backfills the readers learnt in it. It registers as
-    `MessageLog.unaddressed`."""
+    """Keeps spare copies of what this node publishes while cut off, and backfills the readers that it learns later.
+
+    The time until it has learnt all readers is an *offline period*. It installs itself as `MessageLog.unaddressed`.
+    """
 
     def __init__(
         self, log: MessageLog, known: KnownReaders, discovery: ReaderDiscovery, lanes: ReaderLanes, backfill: Backfill
@@ -134,12 +145,17 @@ class OfflinePublishes:
 
     @property
     def whole_since_s(self) -> float:
-        """A reader that is learnt now gets all messages from this time of the `AgeClock` on."""
+        """The time since which every publish has a spare copy for new readers, on the clock for message ages.
+
+        It is infinite outside an offline period, and once a copy is missing.
+        """
         return math.inf if self._period is None else self._period.whole_since_s
 
     def first_seqno(self) -> bytes | None:
-        """Return the seqno from which on a newly learnt reader gets every message by backfill; None if there is
-        none."""
+        """Return the seqno of the oldest spare copy, from which on a newly learnt reader gets every message.
+
+        Returns None if no spare copy of the current offline period is in memory, or if a copy is missing.
+        """
         period = self._period
         if period is None or period.whole_since_s == math.inf:
             return None
@@ -161,7 +177,10 @@ class OfflinePublishes:
         return self._lane(self._period.lane)
 
     def lane_for_replay(self, topic: str) -> PeerSender:
-        """Return the lane in which to replay a lost spare copy, into which `lost` has written who already has it."""
+        """Return the lane in which to replay a lost spare copy, and begin an offline period if none is open.
+
+        Such a copy lists the members that already have its message, and only other readers get it.
+        """
         self._discovery.knows(topic)
         lane = self.lane_for(topic)
         assert self._period is not None
@@ -177,7 +196,10 @@ class OfflinePublishes:
             self._save()
 
     def lost(self, message: Receipt) -> None:
-        """Count a lost message for the readers that are not known yet, and write into it which members have it."""
+        """Count a failed or expired spare copy as a loss for the readers that are not known yet.
+
+        The members and groups that were sent the message are written into the copy, so that a replay skips them.
+        """
         record = decode_topic_record(message.body)
         if record.served is not None and record.served_groups is not None:  # it was counted before its replay
             return

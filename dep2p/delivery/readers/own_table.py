@@ -20,12 +20,14 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
 
 _ROWS_PER_S: Final = 2_000
-"""The rate limit for announcing this node's table. A change goes out at once, unless there are so many that whole
-tables would fill the links."""
+"""The rate limit for announcing this node's table of readers, in rows per second.
+
+Each change sends the whole table, so frequent changes are batched instead of filling the links.
+"""
 _SIGNATURE_ROWS: Final = 50
-"""The fixed cost of one update against `_ROWS_PER_S`, in rows."""
+"""The fixed cost of signing and sending the table of readers, counted as this many rows against the rate limit."""
 _SUBSCRIPTIONS_PER_ROW: Final = 50
-"""Each update scans all subscriptions. This many of them count as one row against `_ROWS_PER_S`."""
+"""An update of the table scans all subscriptions, and this many of them count as one row against the rate limit."""
 
 
 def _rows_after_start(stored: Iterable[ReaderRow]) -> OwnRows:
@@ -49,8 +51,10 @@ def _kind_of_holders(topic: SharedTopic) -> ReaderKind:
 
 
 class OwnTable:
-    """Declares this node's readers. ``undeclared`` gives those of a previous run under release 0.5.0, which stored no
-    table."""
+    """Declares this node's subscriptions, workers and captures to the other members as its table of readers.
+
+    ``undeclared`` lists the readers before the restart. It is used only if no table is stored, as after release 0.5.0.
+    """
 
     def __init__(
         self, known: KnownReaders, joined: JoinedTopics, captures: Captures, undeclared: Iterable[ReaderRow]
