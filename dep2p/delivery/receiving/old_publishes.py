@@ -17,7 +17,7 @@ _SEQNO_BYTES: Final = 8
 
 
 def single_arrival(source: LaneSource, number: int, headers: HeaderMap, body: bytes) -> Arrival:
-    """Read one message. Raises ProtocolError."""
+    """Decode a received publish in the format of release 0.4.0 or earlier. Raises ProtocolError."""
     topic, seqno, kind = headers.get(HeaderKey.TOPIC), headers.get(HeaderKey.SEQNO), body[:1]
     if not isinstance(topic, str) or not isinstance(seqno, bytes) or len(seqno) != _SEQNO_BYTES:
         raise ProtocolError("a topic message lacks its TOPIC and SEQNO")

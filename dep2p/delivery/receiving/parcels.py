@@ -31,10 +31,10 @@ _CERTIFICATE_S: Final = 1.0
 
 
 class OpenedParcel(Struct, eq=False):
-    """A parcel for this node."""
+    """A verified parcel that names this node as a reader. ``address`` gives this node's lane and message numbers."""
 
     outer: Arrival
-    """The parcel as one message of the link that has brought it."""
+    """The arrival that wraps the whole parcel, and is acknowledged once all messages inside have a final verdict."""
     checked: CheckedParcel
     address: ParcelAddress
 
@@ -44,7 +44,10 @@ class OpenedParcel(Struct, eq=False):
 
 
 class ForwardedMessages:
-    """Deduplicates forwardable messages by run and number, and acknowledges them once their outcomes are stored."""
+    """Delivers a message only once, although its author, a holder and the mesh may each bring it.
+
+    Duplicates are detected by the author's run id and number. A message is confirmed once its outcome is stored.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,10 @@ class ForwardedMessages:
         self._uncertified: set[tuple[LaneSource, PeerId]] = set()
 
     async def receive(self, arrivals: list[Arrival]) -> None:
-        """Take the next parcels of a holder, or the next messages of an author's own link. Raises ProtocolError."""
+        """Deliver the new messages in a batch from one link, and skip the duplicates. Raises ProtocolError.
+
+        ``arrivals`` has either parcels from a holder, or messages straight from their author.
+        """
         source = arrivals[0].source
         if source.lane in PARCEL_LANES:
             await self.receive_parcels(await self._open_all(arrivals))
@@ -80,7 +86,7 @@ class ForwardedMessages:
             await self._deliver_in_turn({source.key}, partial(self._new_of, arrivals))
 
     async def receive_parcels(self, parcels: list[OpenedParcel]) -> None:
-        """Take the next parcels of one source."""
+        """Unpack verified parcels from a holder or the mesh, and deliver the messages that are new and unexpired."""
         await self._deliver_in_turn(
             {each.key for each in parcels}, lambda: [one for each in parcels for one in self._unpack(each)]
         )

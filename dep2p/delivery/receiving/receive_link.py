@@ -66,17 +66,17 @@ half the sender's ack timeout.
 _RESULTS_S: Final = 0.25
 """How long the results of slow handlers are delayed for batching."""
 _STEP_BYTES_SHIFT: Final = 13
-"""In deciding when to yield to other tasks, each 8 KiB of a message counts as one more message."""
+"""A message's size is shifted by this many bits, so that each 8 KiB counts as one more message until the next yield."""
 _STEP_BYTES: Final = 1 << 20
 _OVERHEAD_BYTES: Final = 64
 _NEVER: Final = float("inf")
 _WANTED_MAX: Final = 1_024
-"""The most missing handlers and subscriptions that a link remembers. From then on, any new one causes a resend."""
+"""The most missing handlers and topics that a link tracks. At this limit, any new subscriber causes a resend."""
 _UNREPORTED_MAX: Final = 4_096
-"""With this many results unread by the sender, handling of its messages pauses."""
+"""A link stops handling messages while this many results wait to be sent to the sender."""
 
 _LEFT: Final = "the app behind the handler has disconnected"
-"""Used instead of a rejection reason: the message stays unacknowledged, and its sender resends it."""
+"""A sentinel in place of a rejection reason: the handler's program has disconnected, so the sender must resend."""
 
 Wanted = tuple[Literal["handler", "topic"], str]
 """What a message is waiting for: a handler of this name, or a subscription to this topic."""
@@ -127,7 +127,7 @@ class ReceiveLink:
         self._rejected: list[tuple[int, str]] = []
         self.peer: PeerId = self.link.peer
         self.key: str = ""
-        """The `lane_key`, once HELLO has come."""
+        """The `lane_key` of the sender and its lane. It is empty until the link's opening HELLO frame has arrived."""
         self.lane: int = 0
         self.settled: int = 0
         self._earlier: list[ReceiveLink] = []
@@ -140,7 +140,7 @@ class ReceiveLink:
         self._handled_count = 0
         self._known: HeaderMap | None = None
         self._known_name = ""
-        """The name of the handler; empty for a message of a topic."""
+        """The handler name in the most recently parsed headers; empty if they belong to a publish."""
         self._known_app: Headers = {}
         self._received = 0
         self._reported_received = 0
@@ -200,8 +200,10 @@ class ReceiveLink:
         self._sleeper.wake()
 
     def _answer(self, frame: Frame) -> None:
-        """Tell a sender which of its lost messages were handled here. It asks in place of HELLO. Raises
-        ProtocolError."""
+        """Answer a sender that asks which of its lost messages were handled here, and end the link.
+
+        Such a request takes the place of the link's opening HELLO frame. Raises ProtocolError for any other frame.
+        """
         if frame.type != FrameType.REQUEST or frame.flags or self.window is not None:
             raise ProtocolError(f"unexpected frame type 0x{frame.type:02x} on a delivery link")
         answer = self._windows.handled(self.peer, decoded(frame.payload, PlacesAsked))
@@ -209,7 +211,10 @@ class ReceiveLink:
         self.link.end(StreamClosedError("the question is answered"))
 
     def _on_hello(self, hello: Hello) -> bool:
-        """Attach the link to its lane's receive window, and end earlier links. Returns False if this one is refused."""
+        """Attach the link to the receive window of the lane that ``hello`` names, and end that lane's earlier links.
+
+        Returns False if this link is refused, because the lane has too many links.
+        """
         if self.window is None:
             if (window := self._windows.window(self.peer, hello.lane, hello.epoch)) is None:
                 self.link.end(StreamClosedError("the lane has too many links"), abort=True)
@@ -384,7 +389,10 @@ class ReceiveLink:
             self._context.due.schedule(self)
 
     def _begin(self, window: ReceiveWindow, number: int, size: int, what: Frame | HeaderMap) -> bool:
-        """Return whether a message is to be handled. A repeated one gets its earlier result."""
+        """Mark a message as in progress, and return True unless it is a duplicate.
+
+        For a duplicate, any earlier result is queued to be sent again.
+        """
         known = window.begin(number)
         if known != "handle":
             self._counters["messages_repeated"] += 1
@@ -418,7 +426,10 @@ class ReceiveLink:
         self._report()
 
     def _read_records(self, window: ReceiveWindow, frame: Frame, arrivals: list[Arrival]) -> int:
-        """Add a frame's new messages to ``arrivals``, and return its size with duplicates. Raises ProtocolError."""
+        """Decode a frame of publishes, and append those that are no duplicates to ``arrivals``. Raises ProtocolError.
+
+        Returns the size in bytes of all the frame's messages, including the duplicates.
+        """
         numbers, batch = decode_records(frame, self._context.zstd_for(self.link.connection))
         self._received = max(self._received, numbers[-1])
         signed, size = SignedRecords(peer_id_bytes(self.peer), batch.records, batch.signature), 0
@@ -438,7 +449,7 @@ class ReceiveLink:
         return size
 
     def settle(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:
-        """See `LaneSource`."""
+        """Record a publish's verdict in the receive window and, if it is final, queue the result for the sender."""
         window, number, message = self.window, arrival.number, arrival.message
         assert window is not None
         if verdict == "here":
@@ -461,7 +472,7 @@ class ReceiveLink:
             self._sleeper.wake()  # it reports all results of this step together
 
     def send_cursor(self, report: LaneReport) -> None:
-        """See `LaneSource`."""
+        """Send this node's signed cursor to the holder on this link, which passes it on to the parcels' author."""
         self.send(forwarding_frame(FrameType.NOTIFY, [report]))
 
     def send(self, frame: bytes) -> None:
@@ -470,7 +481,7 @@ class ReceiveLink:
             self.link.out.put_urgent(frame)
 
     def restart(self, reason: str) -> None:
-        """See `LaneSource`."""
+        """End the link, so that the sender reconnects and resends its unacknowledged messages in order."""
         self.link.end(StreamClosedError(f"{reason}: send again what waits for it"))
 
     def _live_link(self) -> "ReceiveLink | None":
@@ -516,8 +527,11 @@ class ReceiveLink:
     def _settle(
         self, number: int, reason: str | None, size: int, what: Frame | HeaderMap, state: str = "received"
     ) -> None:
-        """Record and report a result: handled if ``reason`` is None, still pending if `_LEFT`, and otherwise
-        rejected."""
+        """Record a message's result in the receive window, and queue it for the sender.
+
+        ``reason`` is None if the message was handled, and otherwise says why it was rejected. The sentinel `_LEFT`
+        leaves the message unacknowledged.
+        """
         if reason is _LEFT:
             return
         window = self.window
@@ -556,13 +570,16 @@ class ReceiveLink:
             log.put(event)
 
     def _look_at(self, headers: HeaderMap) -> None:
-        """Parse the headers; repeated headers are the same object. Raises ProtocolError."""
+        """Parse and cache the handler name and application headers for later messages. Raises ProtocolError."""
         self._known_name = "" if HeaderKey.TOPIC in headers else required_name(headers)
         self._known_app = app_headers(headers)
         self._known = headers
 
     async def _handle(self, number: int, entry: NotifyEntry, body: bytes) -> str | None:
-        """Handle a message when its handler has a free slot. Returns the reason of a rejection, `_LEFT` or None."""
+        """Call a message's notification handler, once that is below its concurrency limit.
+
+        Returns None on success, `_LEFT` if the handler's program has disconnected, or else the reason for rejection.
+        """
         name, app = self._known_name, self._known_app
         if is_sealed(body):
             try:
@@ -583,7 +600,7 @@ class ReceiveLink:
         return None
 
     def _failed(self, number: int, name: str, error: BaseException) -> str:
-        """Return the reason for which the handler's error rejects a message, or `_LEFT`."""
+        """Turn a handler's exception into a rejection reason, or into `_LEFT` if its program has disconnected."""
         if isinstance(error, HandlerAwayError):
             self._app_left(number)
             return _LEFT
@@ -714,7 +731,7 @@ class ReceiveLink:
                 self.send(frame)
 
     def _may_report_idle(self) -> bool:
-        """Whether every message without a reported result waits for an app."""
+        """Whether to tell the sender that the link is idle, so that all unacknowledged messages wait for a program."""
         if self.window is None or self.window.is_handling:
             return False
         has_results = bool(self._handled or self._rejected) or self._is_writing
@@ -723,7 +740,7 @@ class ReceiveLink:
     # A sign of life while handlers run
 
     def next_deadline(self) -> float | None:
-        """When to send the next report to the sender, or to check whether there is one."""
+        """Return when to send batched results or a keepalive next, or None if the link has nothing in progress."""
         has_open_messages = self.window is not None and self.window.has_working
         if self.is_over or (self._is_idle and not has_open_messages):
             return None

@@ -16,7 +16,7 @@ from dep2p.storage.delivery_store import InboxRow
 from dep2p.types import PeerId
 
 _LINKS_PER_LANE_MAX: Final = 2
-"""The old and the new link overlap briefly when a sender reconnects."""
+"""The most inbound links of one lane. The old and the new link overlap briefly when a sender reconnects."""
 
 
 class DeliveryInbound:
@@ -39,11 +39,11 @@ class DeliveryInbound:
         return [each for links in self._receiving.values() for each in links]
 
     def links(self) -> list[SessionLink]:
-        """The open links."""
+        """Return the inbound links of all senders."""
         return [each.link for each in self._all()]
 
     async def accept(self, stream: ByteStream) -> None:
-        """Take a stream that a peer has opened."""
+        """Start receiving reliable messages on a stream that a peer has opened, or reset it during shutdown."""
         if self._context.is_draining or not self._context.start(lambda: self._serve(stream)):
             stream.reset()
 
@@ -89,7 +89,10 @@ class DeliveryInbound:
         return [each for each in self._receiving.get(peer, ()) if each.window is window]
 
     def handled(self, peer: PeerId, asked: PlacesAsked) -> PlacesHandled:
-        """Say which of a sender's messages were handled here."""
+        """Answer a sender that asks which of the messages that it lists as lost were handled here after all.
+
+        Any loss report in the request is passed on to the local subscriptions.
+        """
         keys = {lane_key(peer, each.lane) for each in asked.places}
         indexes = [index for index, each in enumerate(asked.places) if self._has_handled(peer, each)]
         has_read_gaps = bool(asked.gaps_id) and self.topics.report_gaps(peer, asked.gaps, asked.gaps_id)
@@ -103,7 +106,10 @@ class DeliveryInbound:
         return window if window is not None and window.epoch == place.epoch else None
 
     def _report_left(self, peer: PeerId, asked: PlacesAsked) -> None:
-        """Report a gap to programs for the messages that expired at their sender while no program was subscribed."""
+        """Give programs a gap for the messages that expired at their sender while no program was subscribed.
+
+        Only senders of release 0.6.0 ask for this. Later releases count such losses themselves.
+        """
         counts = Counter[str]()
         for place in asked.places:
             window = self._window_of(peer, place)

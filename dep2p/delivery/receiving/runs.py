@@ -9,9 +9,10 @@ from dep2p.protocols.rights.seal_mark import is_sealed
 
 
 def topics_of_run(arrivals: Sequence[Arrival], message_bytes_max: int) -> set[str]:
-    """Return the topics of messages that have one author and one link, and are for all readers of this node.
+    """Return the topics of a batch whose messages can be checked together, or an empty set if they cannot.
 
-    The result is empty if any of them is a job, sealed, too large, retained, or also carried by gossip.
+    All must have the same author and link, and be for all readers of this node. None may be a job, sealed, too large,
+    retained, or also carried by gossip.
     """
     author, source, for_readers = arrivals[0].author, arrivals[0].source, CopyPurpose.READERS
     topics: set[str] = set()
