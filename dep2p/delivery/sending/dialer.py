@@ -36,17 +36,17 @@ class LaneDialer:
         self._dialing: trio.CancelScope | None = None
 
     def start(self) -> None:
-        """Keep the lane linked until it is empty."""
+        """Start the task that opens the lane's link, and reopens it until no message is unacknowledged."""
         assert not self.is_running
         self.is_running = True
         self._context.start(self._keep_linked)
 
     def skip_backoff(self) -> None:
-        """Make the next attempt without a delay."""
+        """End the current backoff, so that the lane dials again at once."""
         self._link_needed.set()
 
     def peer_came(self) -> None:
-        """Try at once: the peer can be reached now."""
+        """Retry the lane's link at once, because its peer has become reachable."""
         self._lane.receiver.is_unreachable = False
         self._link_needed.set()
         if self._dialing is not None and self._context.gate.verified_connection(self._lane.peer) is not None:

@@ -22,7 +22,10 @@ from dep2p.storage.delivery_store import SPARSE_NOTE, OutboxRow
 
 PAGE_ITEMS: Final = 512
 REACH: Final = WINDOW_MAX - 2 * SETTLED_STEP
-"""How far sending may run ahead of the ack floor. It leaves a margin, since the receiver learns that floor late."""
+"""How far the numbers of sent messages may run ahead of the lane's ack floor.
+
+It is less than the receive window's size, because the receiver learns of a new ack floor with a delay.
+"""
 _REVIEW_S: Final = 1.0
 
 
@@ -59,17 +62,20 @@ class DiskTail:
         self.expiry_s: float = math.inf
         """When to check ``held`` for expired receipts. Other messages expire when they are read from disk."""
         self.unfilled: dict[int, int] = {}
-        """Maps the end of each backfill's reserved range to its next unwritten number. Reading stops at the lowest."""
+        """The number ranges reserved for running backfills: maps each range's end to its next unwritten number.
+
+        The lane reads nothing from disk beyond the lowest unwritten number.
+        """
         self._last = 0
         self._gone: set[int] = set()
         """The numbers of removed messages. Reads skip them, because their deletion may not be committed yet."""
 
     def restore(self, first: int, last: int, items: int, size_bytes: int) -> None:
-        """Count the messages of earlier runs."""
+        """After a restart, record that ``items`` messages with numbers from ``first`` to ``last`` are only on disk."""
         self._core.paged_from, self._last, self.items, self.size_bytes = first, last, items, size_bytes
 
     def add(self, receipt: Receipt) -> None:
-        """Count a message that is on disk now."""
+        """Append a committed message to the part of the lane that is kept only on disk."""
         core, number = self._core, receipt.number
         assert number > next(reversed(core.unsettled), 0)
         core.release(number)
@@ -91,8 +97,10 @@ class DiskTail:
         return numbers
 
     def await_filling(self, numbers: range) -> None:
-        """Block reading at these numbers until a backfill has written them. Until `end_filling` they count as one
-        item."""
+        """Reserve ``numbers`` for a backfill, and stop reads there until it has written its messages.
+
+        Until `end_filling`, the range counts as one extra message, so that the lane does not seem empty.
+        """
         core = self._core
         self._last = max(self._last if self.items else 0, numbers.stop - 1)
         core.next_number, core.paged_from = max(core.next_number, numbers.stop), min(core.paged_from, numbers.start)
@@ -101,20 +109,20 @@ class DiskTail:
         self._context.note(SPARSE_NOTE + self._key, b"")
 
     def fill(self, end: int, receipts: list[Receipt]) -> None:
-        """Count the next messages of a backfill, which are on disk now."""
+        """Make a backfill's newly committed messages readable. ``end`` is the end of its reserved range of numbers."""
         assert self.unfilled[end] == receipts[0].number
         self.unfilled[end] = receipts[-1].number + 1
         for each in receipts:
             self._hold(each)
 
     def end_filling(self, end: int) -> None:
-        """Leave the remaining numbers of a backfill unused."""
+        """Finish the backfill whose reserved range ends at ``end``, so that reads skip the numbers it has not used."""
         if self.unfilled.pop(end, None) is not None:
             self._took(1, 0)
 
     @property
     def is_readable(self) -> bool:
-        """Whether `read` has work to do."""
+        """Whether messages wait on disk, and the next of them is not held up by an unfinished backfill."""
         return bool(self.items) and (not self.unfilled or self._core.paged_from < self._end)
 
     @property
@@ -125,9 +133,9 @@ class DiskTail:
         return receipt.created_s + (receipt.ttl_s or self._context.limits.delivery_age_max_s)
 
     async def read(self, bytes_max: int) -> list[Receipt]:
-        """Take the next page out of the tail. The caller must add it to the send window before it awaits anything.
+        """Load the next page of messages from disk, and stop counting them as only on disk. Raises StoreError.
 
-        Raises StoreError.
+        The caller must add them to the send window before it awaits anything.
         """
         context, core = self._context, self._core
         numbers = range(core.paged_from, self._end)
@@ -160,11 +168,17 @@ class DiskTail:
         return page
 
     def _took(self, items: int, size_bytes: int) -> None:
-        """Reduce the counts, but keep one item until `read` has seen the end: a damaged store can make them wrong."""
+        """Subtract messages that were loaded or removed from the totals of those on disk.
+
+        The count stays at least 1 until `read` reaches the end, because a damaged store can make the totals wrong.
+        """
         self.items, self.size_bytes = max(1, self.items - items), max(0, self.size_bytes - size_bytes)
 
     def take_out(self, receipt: Receipt) -> bool:
-        """Remove a message that is in `held` or came from `peek`. Returns False if it has already left the tail."""
+        """Exclude a message that is only on disk from later reads. The caller deletes it from the store.
+
+        Returns False if the message was already loaded into the send window or removed.
+        """
         if not self._core.paged_from <= receipt.number <= self._last or receipt.number in self._gone:
             return False
         self.held.pop(receipt.number, None)
@@ -174,13 +188,13 @@ class DiskTail:
         return True
 
     def end(self, receipt: Receipt, state: DeliveryState, reason: str) -> None:
-        """Remove a message from the tail, give it a final state, and report that."""
+        """Give a message that is only on disk the final ``state``, exclude it from reads, and call ``on_ended``."""
         if self.take_out(receipt) or self.held.pop(receipt.number, None) is not None:
             receipt.state, receipt.reason = state, reason
             self._on_ended(receipt)
 
     def expire(self, now: float) -> None:
-        """Expire the messages in ``held`` whose time to live has passed."""
+        """Expire the overdue messages on disk whose receipts a program still holds. Others expire when loaded."""
         for receipt in [each for each in self.held.values() if now >= self._expiry_of(each)]:
             self.end(receipt, DeliveryState.EXPIRED, TOO_OLD)
         self.expiry_s = max(now + _REVIEW_S, min(map(self._expiry_of, self.held.values()), default=math.inf))

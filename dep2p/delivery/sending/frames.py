@@ -1,4 +1,4 @@
-"""Turns a lane's messages into frames, and signs its records."""
+"""Encodes a lane's messages as frames, with one signature for each frame of publishes."""
 
 from collections.abc import Iterator
 from itertools import groupby
@@ -23,7 +23,7 @@ _DIRECT_ITEMS: Final = 64
 _SMALL_BYTES: Final = 4_096
 """A direct message of at least this many bytes gets a frame of its own."""
 _RECORDS_BYTES: Final = 32_768
-"""Records share a frame up to this size, which every receiver accepts and a thin link carries within seconds."""
+"""Publishes share a frame up to this size, which every receiver accepts and a slow network carries within seconds."""
 
 
 class FrameWriter:
@@ -36,7 +36,7 @@ class FrameWriter:
         self._author = peer_id_bytes(context.gate.rights.own)
         self._sign = context.sign
         self._roomy_bytes = max(_RECORDS_BYTES, context.limits.message_bytes_max - _RECORDS_BYTES)
-        """A record up to this size leaves room in its frame for a report of lost messages."""
+        """A publish up to this size leaves room in its frame for a report of lost messages."""
         self._gaps = context.gaps
         self._usual_ttl_s = context.limits.delivery_age_max_s
 

@@ -1,4 +1,4 @@
-"""A lane as its pager, dialer and writer see it. `PeerSender` implements it, and explains each member."""
+"""The interface of a lane for the components that load, dial and write for it. `PeerSender` implements it."""
 
 from typing import Protocol
 
@@ -17,7 +17,7 @@ class HeldParcels(Protocol):
     """The parcels that this node keeps as a holder for other authors."""
 
     def topics_of(self, body: bytes) -> set[str]:
-        """Return the topics in one message of the `PARCEL_LANES`."""
+        """Return the topics of the messages in a held parcel, given the parcel's body in the outbox."""
         ...
 
     def on_cursor(self, reader: PeerId, frame: Frame) -> None:

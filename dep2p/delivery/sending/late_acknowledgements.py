@@ -35,8 +35,10 @@ _SPANS_MAX: Final = 64
 _PAUSE: Final = Backoff(first_s=1.0, max_s=30.0)
 _ROUNDS_MAX: Final = 16
 _CARRIER_ROUNDS: Final = 3
-"""For this many retries a gap waits to travel with a pending message. It then goes alone, because all messages for a
-stuck program may have been sent already."""
+"""For this many retries, a loss report waits to be piggybacked on a pending message.
+
+The report then gets its own request, because all messages for a stuck program may have been sent already.
+"""
 
 
 class _Span(Struct, array_like=True):
@@ -73,7 +75,7 @@ class UnconfirmedLosses:
         return msgpack.decode(self._context.notes.get(_NOTE + peer, b"\x90"), type=list[_Span])
 
     def add(self, lane: PeerSender, message: Receipt) -> None:
-        """Note a lost message that may have arrived."""
+        """Record a message that was given up after it was sent, and arrange to ask its reader whether it arrived."""
         number = message.number
         if lane.link is not None and message.tries and makes_gap(message):
             self._context.gaps.doubted[lane.peer][self._context.gaps.key_of(message)] += 1
@@ -123,10 +125,13 @@ class UnconfirmedLosses:
                 gaps.confirm(peer, report)
 
     async def ask(self, connection: Connection, *, is_last: bool = False, may_wait: bool = False) -> bool:
-        """Ask a member once which lost messages it has handled. Returns False if some got no answer: they stay listed.
+        """Ask a member which of the messages listed as lost it has handled, and remove those from the list.
 
-        With ``may_wait``, messages that the member may still handle are left out of its gap. A lane that opens a new
-        link must not set it, because that link ends the one that has those messages.
+        Returns False if the member did not answer, or if more messages were lost in the meantime. With ``is_last``, the
+        member is not asked again, even if its answer is not final.
+
+        With ``may_wait``, messages that the member may still handle are left out of its gap. A lane that is about to
+        open a link must not set ``may_wait``, because the new link ends the old link on which those messages arrived.
         """
         peer, context = connection.peer, self._context
         if _NOTE + peer not in context.notes:

@@ -21,7 +21,7 @@ _READ_RETRY_S: Final = 30.0
 
 
 def window_items(context: DeliveryContext) -> int:
-    """Return how many messages of a lane are in memory, and so may be unacknowledged."""
+    """Return the usual size of a send window: how many messages of a lane may be in memory and in flight."""
     return max(2 * PAGE_ITEMS, min(REACH // 2, context.limits.delivery_queue_items_max))
 
 

@@ -15,11 +15,11 @@ class LanePins:
         return self._count > 0
 
     def add(self) -> None:
-        """Note the start of a backfill."""
+        """Record that a backfill starts to copy from the lane, so that the lane's stored messages must stay."""
         self._count += 1
 
     def remove(self) -> None:
-        """Note the end of a backfill."""
+        """Record that a backfill has finished. After the last backfill, run the deferred actions and ``on_free``."""
         assert self._count > 0
         self._count -= 1
         if not self._count:
@@ -29,7 +29,7 @@ class LanePins:
             self._on_free()
 
     def when_free(self, action: Callable[[], None]) -> None:
-        """Do something once no backfill needs the stored messages."""
+        """Call ``action`` now if no backfill is copying from the lane, and otherwise when the last has finished."""
         if self._count:
             self._deferred.append(action)
         else:

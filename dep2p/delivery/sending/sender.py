@@ -39,21 +39,24 @@ class LaneUploads(Protocol):
     """An author's indirect routes to its readers: through a holder, or through the mesh."""
 
     def run_for(self, lanes: "Sequence[PeerSender]") -> bytes:
-        """Return the `TopicRecord.run` of the message that enters these lanes now."""
+        """Return the run id that lets others forward a new message for ``lanes``; empty if it must go directly."""
         ...
 
     def stored(self, copies: "Sequence[tuple[PeerSender, Receipt]]") -> None:
-        """Choose the routes of copies that were committed together, just before they enter their lanes."""
+        """Choose the routes for newly committed messages, just before they enter their lanes.
+
+        ``copies`` has the lane and the receipt for each message and receiving member.
+        """
 
     def reaches(self, peer: PeerId) -> bool:
         """Whether an indirect route is expected to reach a member to which this node has never been connected."""
         ...
 
     def added(self, lane: "PeerSender") -> None:
-        """Upload a lane's new messages. This ends its own link, if it no longer needs one."""
+        """Upload a lane's new messages if the lane uses a holder, and end the lane's own link if that is not needed."""
 
     def recall(self, lane: "PeerSender") -> None:
-        """Have the holder forget a lane's parcels, and upload again what is left of it."""
+        """Ask the holder to delete a lane's parcels because messages were dropped, and upload the rest again."""
 
     def paged_in(self, lane: "PeerSender") -> None:
         """Acknowledge the messages just read from disk that the reader's cursor has already confirmed."""
@@ -63,7 +66,7 @@ class LaneUploads(Protocol):
         ...
 
     async def until_direct(self, lane: "PeerSender") -> None:
-        """Return when a lane is empty, or should try a link of its own."""
+        """Wait while a holder or the mesh delivers a lane's messages, until the lane is empty or needs its own link."""
 
 
 class LaneOwner(Protocol):
@@ -84,7 +87,10 @@ class LaneOwner(Protocol):
 
 
 class PeerSender:
-    """One lane: its oldest messages in memory, the rest on disk, and a link while some are unacknowledged."""
+    """The sending end of one lane, which sends its messages to one member in order until they are acknowledged.
+
+    The oldest messages are in memory, and the rest only on disk. The lane opens a link when it has messages to send.
+    """
 
     def __init__(
         self, context: DeliveryContext, owner: LaneOwner, peer: PeerId, lane: int, numbering: SendWindowRow
@@ -134,30 +140,30 @@ class PeerSender:
         return self.items + self.tail.items
 
     def held_for_neighbours(self, topic: str) -> int:
-        """Return how many messages the member had received but not acknowledged when its link ended.
+        """Return how many pending messages are exempt from the lane's limit, because a slow program held them up.
 
-        They waited for a slow program, and must not use up the other readers' room. It is 0 unless several share the
-        lane.
+        These are the messages that the member had received but not acknowledged when the last link ended. They must not
+        use up its other readers' room. The result is 0 unless a program and another reader share the lane of ``topic``.
         """
         count = self.receiver.left_with
         return count if count and self.lane in TOPIC_LANES and self.serves_several(topic) else 0
 
     def count(self, items: int, size_bytes: int) -> None:
-        """Count messages that come into memory, or with negative numbers leave it."""
+        """Add to the lane's and the realm's totals of messages in memory. Negative values subtract."""
         self.items += items
         self.size_bytes += size_bytes
         self._context.resident_bytes += size_bytes
         assert self.items >= 0
 
     def reserve(self, receipt: Receipt) -> None:
-        """Give a new message its number. `add` or `withdraw` follows."""
+        """Give a new message its number before its commit. Call `add` if that succeeds, and otherwise `withdraw`."""
         receipt.number, receipt.lane = self.core.reserve(), self.lane
         if receipt.topic:
             self.last_topic_number = receipt.number
         self.count(1, receipt.size_bytes)
 
     def withdraw(self, receipt: Receipt) -> None:
-        """Undo `reserve`."""
+        """Release the number and memory that `reserve` took for a message that will not be sent after all."""
         self.core.release(receipt.number)
         self.count(-1, -receipt.size_bytes)
         self.came.wake_all()
@@ -169,7 +175,11 @@ class PeerSender:
             self.added()
 
     def put(self, receipt: Receipt) -> bool:
-        """Queue one committed message of a batch. Returns True if it entered the send window: then call `added`."""
+        """Queue a committed message without starting to send, so that a batch can be queued first.
+
+        Returns True if the message entered the send window, in which case the caller must call `added`. Otherwise the
+        message waits on disk, or is dropped if it is best-effort and was never stored.
+        """
         self._owner.created(receipt)
         if self.came.tasks:
             self.came.wake_all()
@@ -192,7 +202,10 @@ class PeerSender:
         return False
 
     def drop(self, number: int, reason: str) -> bool:
-        """Fail one message that is in memory, or whose receipt is; return whether it was there."""
+        """Fail the pending message ``number``, and return whether it was found.
+
+        A message that is only on disk is found only while a program holds its receipt.
+        """
         if (held := self.tail.held.get(number)) is not None:
             self.tail.end(held, DeliveryState.FAILED, reason)
         was_there = held is not None or self.core.drop(number, reason)
@@ -210,12 +223,12 @@ class PeerSender:
         self.go_on()
 
     def drop_read(self, receipt: Receipt, reason: str) -> None:
-        """Fail a message that `read` has returned, unless it has ended."""
+        """Fail a message that `read` has returned, even if it is only on disk, unless it already has a final state."""
         if not self.core.drop(receipt.number, reason):
             self.tail.end(receipt, DeliveryState.FAILED, reason)
 
     def take_out(self, receipts: list[Receipt]) -> list[Receipt]:
-        """Remove messages that `read` has returned, without reporting it. Returns those that had not ended."""
+        """Remove messages from the lane without giving them a final state, and return those that were still pending."""
         taken: list[Receipt] = []
         for each in receipts:
             if (found := self.core.unsettled.pop(each.number, None)) is not None:
@@ -243,7 +256,7 @@ class PeerSender:
             await (self.came.wait() if first is None else first.until_ended())
 
     def stop(self) -> None:
-        """Wake all that wait for a message, because none will complete any more."""
+        """At shutdown, wake the tasks that wait for the lane's messages. In a memory outbox, the messages fail."""
         self.came.wake_all()
         for receipt in [*self.core.unsettled.values(), *self.tail.held.values()]:
             if self._is_durable:
@@ -277,7 +290,7 @@ class PeerSender:
     # Reading without sending
 
     async def read(self, after: int, items_max: int = PAGE_ITEMS) -> list[Receipt]:
-        """Return the next messages, also of those that are only on disk. Raises StoreError."""
+        """Return a page of the pending messages numbered above ``after``, from memory or disk. Raises StoreError."""
         later = list(takewhile(lambda each: each.number > after, reversed(self.core.unsettled.values())))
         page, size = later[::-1][:items_max], 0
         for at, each in enumerate(page):
@@ -293,7 +306,7 @@ class PeerSender:
     # Paging
 
     def add_page(self, page: list[Receipt]) -> None:
-        """Send messages that were only on disk."""
+        """Add messages that were just loaded from disk to the send window, and start sending them."""
         assert not page or page[0].number > next(reversed(self.core.unsettled), 0)
         self.count(len(page), sum(each.size_bytes for each in page))
         for receipt in page:
@@ -305,7 +318,7 @@ class PeerSender:
         self.added()
 
     def removed(self, number: int) -> None:
-        """Note that the removal of a failed message is on disk."""
+        """Record that a failed message's deletion is committed, so that the lane's ack floor may move past it."""
         self.core.left(number)
         if not self.core.is_leaving:
             if self._has_unreported_drops:
@@ -313,7 +326,10 @@ class PeerSender:
             self.go_on()
 
     def report_drops(self) -> None:
-        """Send the new ack floor once a drop is committed, so that absent programs' seats discard the messages too."""
+        """Send the receiver the new ack floor, once the deletion of dropped messages is committed.
+
+        The receiver then withholds any copies that wait in the seats of absent programs.
+        """
         self._has_unreported_drops = self.core.is_leaving
         if not self._has_unreported_drops:
             self.core.report_settled()
@@ -347,7 +363,7 @@ class PeerSender:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits, and there is no link."""
+        """Whether the lane can be discarded: it has no pending message, link, dial, waiting task or backfill."""
         has_finished_sending = self.core.is_settled and self.link is None and not self.dialer.is_running
         return has_finished_sending and not self.came and not self.pins
 
@@ -357,7 +373,10 @@ class PeerSender:
         return self._context.gate.rights.removal(self.peer) is not None and self._owner.outlasts_member(self)
 
     def fail_if_removed(self) -> bool:
-        """Fail all messages if the receiver or this node was removed, since they would only wait until they expire."""
+        """Fail the lane's messages if the receiver or this node was removed from the realm; return whether one was.
+
+        The messages would otherwise wait until they expire. They stay if another capture or worker may take them.
+        """
         rights = self._context.gate.rights
         removal = None if self.peer == rights.own else rights.removal(self.peer)
         if removal is not None:
@@ -372,17 +391,20 @@ class PeerSender:
         return self._owner.serves_several(self.peer, topic)
 
     def parcels(self) -> HeldParcels:
-        """Return what this node holds for other authors."""
+        """Return the component that keeps other authors' parcels on this node."""
         return self._owner.parcels()
 
     async def until_direct(self) -> None:
-        """Wait while a holder or the mesh carries its messages."""
+        """Wait while a holder or the mesh delivers this lane's messages, so that the lane needs no link of its own."""
         if self._uploads is not None:
             await self._uploads.until_direct(self)
             self.resume_expiry()
 
     async def before_link(self, connection: Connection) -> None:
-        """Prepare for a new link: resolve uncertain losses, and wait for older publishes that must go first."""
+        """Before opening a link, ask the peer which messages listed as lost it has handled after all.
+
+        Then wait for any pending publishes from release 0.4.0, which this lane must not overtake.
+        """
         await self._owner.before_link(connection)
         await self._owner.until_turn(self)
 
@@ -395,7 +417,7 @@ class PeerSender:
             self.link.end(StreamClosedError("the sender begins a new epoch"))
 
     def renew(self) -> None:
-        """Count from 1 again, under a new epoch, after the last number is settled."""
+        """Restart the lane's message numbers at 1 under a new epoch, once they are used up and none is pending."""
         self.core.renew(self._context.new_epoch())
         self._context.end_run()
         self.numbering += 1
@@ -407,11 +429,14 @@ class PeerSender:
     # Time
 
     def pause_expiry(self, pause_s: float) -> None:
-        """Suspend expiry, because the hub may hold confirmations for these messages. The lane must have no link."""
+        """Let no message expire for ``pause_s``, while a restarted leaf asks its hub which were already confirmed.
+
+        The lane must have no link.
+        """
         self._unexpired_until_s = trio.current_time() + pause_s
 
     def resume_expiry(self) -> None:
-        """End `pause_expiry`."""
+        """End a `pause_expiry` early, and expire the messages that are overdue."""
         if (now := trio.current_time()) < self._unexpired_until_s:
             self._unexpired_until_s = -_NEVER
             self.on_deadline(now)

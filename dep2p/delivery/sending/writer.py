@@ -24,15 +24,15 @@ _ACK: Final = int(FrameType.ACK)
 _BATCH_ITEMS: Final = 64
 """The most messages in one write."""
 _MOMENT_S: Final = 0.005
-"""The batching delay: how long a blocked app may wait for more room, and its messages for more messages."""
+"""The batching delay: how long blocked senders wait for more room to free up, and unsent messages for a full batch."""
 
 
 class LaneWriter:
-    """Serves each link of one lane in turn, and sets `PeerSender.link`."""
+    """Writes one lane's messages to its current link, and processes the acknowledgements. It sets `PeerSender.link`."""
 
     def __init__(self, context: DeliveryContext, lane: SendingLane, pager: LanePager) -> None:
         self.unsent_for_added: int = 0
-        """`added` has work to do only when at least this many messages are unsent."""
+        """Senders may skip calling `added` while fewer messages than this are unsent, because a batch is filling."""
         self.held_until: float = 0.0
         """The end of the batching delay, during which the sender is expected to fill a batch; 0 if there is none."""
         self._context = context
@@ -167,10 +167,11 @@ class LaneWriter:
         self._pager.page_if_needed()
 
     def _admit(self, freed: int, now: float) -> None:
-        """Record freed slots. Wake waiting tasks now if they can fill a write, otherwise after a short delay.
+        """Resume the senders that wait for room, after an acknowledgement has removed ``freed`` messages.
 
-        Otherwise an outbox that is full all the time would send in ever smaller batches: each ACK frees as much as the
-        batch it answers, and a batch that was split stays split.
+        An outbox in memory delays them briefly, unless there is room for a whole batch. If it is always full, it would
+        otherwise send ever smaller batches: each ACK frees only as much as the batch that it answers, so a batch that
+        was split stays split.
         """
         lane = self._lane
         context = self._context
