@@ -1,4 +1,4 @@
-"""Represents a received publish in the same way, whether its author, a holder or the mesh has brought it."""
+"""Gives a received publish one representation, whether it came from its author, from a holder or through the mesh."""
 
 from collections.abc import Callable
 from hashlib import sha256
@@ -23,10 +23,13 @@ from dep2p.types import PeerId
 _LATE_S: Final = 5
 
 TopicVerdict = Literal["kept", "handled", "rejected", "here", "absent", "unsubscribed"]
-"""What the receiving node has done with a message, besides ``handled`` and ``rejected``.
+"""What the receiving node has done with a message. The first three verdicts are final.
 
-``kept``: readers that deduplicate by themselves have it on disk. ``here``: a program has it, and another verdict
-follows. ``absent``: the sender must resend it. ``unsubscribed``: the sender must resend it once a program subscribes.
+``handled``: a program has finished the message. ``rejected``: a reader has refused it, or its handler has failed.
+``kept``: readers that detect duplicates by themselves, such as captures, have it on disk.
+
+``here``: the message has arrived, and a final verdict follows. ``absent``: this node does not have the message, so the
+sender must resend it. ``unsubscribed``: the sender must resend it once a program subscribes.
 """
 
 
@@ -37,16 +40,16 @@ class LaneSource(Protocol):
     key: str
     lane: int
     settled: int
-    """The sender has no pending message up to this number, according to its last HELLO."""
+    """The sender's ack floor, from its last HELLO frame: no message up to this number is still pending there."""
     window: ReceiveWindow | None
 
     @property
     def is_over(self) -> bool:
-        """Whether the link has ended. The next one brings all messages without a verdict again, in order."""
+        """Whether the link has ended. The sender resends all unacknowledged messages on its next link, in order."""
         ...
 
     def settle(self, arrival: "Arrival", verdict: TopicVerdict, reason: str = "") -> None:
-        """Report what has become of a message. It works after the end of the link, too."""
+        """Record a message's verdict for its sender, even if the link has ended. ``reason`` explains a rejection."""
 
     def send_cursor(self, report: LaneReport) -> None:
         """Send this node's cursor towards the author of parcels, unless the link has ended."""
@@ -63,7 +66,7 @@ class Arrival(Struct, eq=False):
     author: PeerId
     message: RpcMessage
     record: TopicRecord | None = None
-    """None for a message that its author stored under release 0.4.0 or earlier."""
+    """The message in the outbox's format. None if its author stored it under release 0.4.0 or earlier."""
     signed: SignedRecords | None = None
     index: int = 0
     """The message's index in the batch ``signed``."""
@@ -71,7 +74,10 @@ class Arrival(Struct, eq=False):
     left_s: int = NUMBER_MAX
     """The message's remaining time to live, if its sender has stated it."""
     is_question: bool = False
-    """Whether this has no payload, and only asks to acknowledge gossip's copy. Releases up to 0.4.0 stored these."""
+    """Whether the sender sent no payload, and only asks this node to acknowledge the copy that came by gossip.
+
+    Only releases up to 0.4.0 stored such requests in their outbox.
+    """
     is_kept: bool = False
     """Whether a capture or the MQTT broker has the message."""
     is_repeat: bool = False
@@ -79,21 +85,30 @@ class Arrival(Struct, eq=False):
     refusal: str = ""
     """Why one of this node's readers will never get the message; empty if none has refused it."""
     is_unreadable: bool = False
-    """Whether the refusal is for a sealed payload that this node cannot decrypt, so that no program gets it either."""
+    """Whether ``refusal`` is due to a sealed payload that this node cannot decrypt, and so applies to programs too."""
     departure: str = ""
-    """Why the intended reader will not return. The message is rejected for that only if it has no other reader."""
+    """Why the message's reader has left this node, such as an MQTT session that moved to another site; else empty.
+
+    The message is rejected with this reason only if it has no other reader here.
+    """
     payload: bytes | None = None
     """The decrypted payload; None if this node cannot decrypt it."""
     place: tuple[str, bytes, int] | None = None
-    """The author's lane key, run and number, which identify the message on any route. Set if it may be forwarded."""
+    """The key of the author's lane, the author's run id, and the message's number in that lane.
+
+    Together they identify the message on every route. None unless a holder or the mesh may carry the message.
+    """
     on_outcome: "Callable[[Arrival, str], None] | None" = None
-    """Called with the final verdict of a message that has a ``place``: an empty string, or why it was rejected."""
+    """Called with this arrival on its final verdict, and with the reason for a rejection or else an empty string.
+
+    It is set only for a message that has a ``place``, whose result must be stored before it is acknowledged.
+    """
     is_recognised: bool = False
     """Whether the final verdict is ``kept``, so that the message's readers recognise a duplicate by themselves."""
 
     @property
     def is_from_client(self) -> bool:
-        """Whether an MQTT client published it."""
+        """Whether an MQTT client published the message."""
         return self.record is not None and self.record.is_from_client
 
     @property
@@ -103,9 +118,10 @@ class Arrival(Struct, eq=False):
 
     @property
     def sent_to(self) -> bytes | None:
-        """The members among which a group chooses its worker; see `TopicRecord.sent_to`.
+        """The short ids of the members that get the message, among which a group chooses its worker.
 
-        A late message without that list counts as sent only here, because other workers may have joined after it.
+        Empty if only this node gets the message, and None if the members are unknown. A message without the list that
+        is `_LATE_S` seconds old counts as sent only here, because other workers may have joined since it was published.
         """
         marks = None if self.record is None else self.record.sent_to
         return b"" if marks is None and self.age_s >= _LATE_S else marks
@@ -122,7 +138,7 @@ class Arrival(Struct, eq=False):
 
     @property
     def stored_at(self) -> PeerId:
-        """See `TopicRecord.stored_at`."""
+        """The MQTT site that has stored this job, if this node is asked to keep the job's spare copy; else empty."""
         return PeerId("" if self.record is None else self.record.stored_at)
 
     @property
@@ -132,7 +148,7 @@ class Arrival(Struct, eq=False):
 
     @property
     def is_open_to_groups(self) -> bool:
-        """Whether its author has left the choice of workers to this node."""
+        """Whether groups may take this copy of the message, because the author has not assigned their jobs itself."""
         return self.record is None or self.record.group is None
 
     @property
@@ -141,11 +157,11 @@ class Arrival(Struct, eq=False):
         return GroupChoice(self.is_open_to_groups, self.sent_to)
 
     def may_reach(self, peer: str) -> bool:
-        """Whether another member may get the message too."""
+        """Whether the author may have sent the message to ``peer`` too. True if the receivers are unknown."""
         return self.sent_to is None or mark_of(peer) in self.sent_to
 
     def conclude(self, verdict: TopicVerdict, reason: str) -> None:
-        """Give a final verdict to `on_outcome`, if it has one."""
+        """Pass the message's final verdict to the callback `on_outcome`, if that is set."""
         if self.on_outcome is not None:
             self.is_recognised = verdict == "kept"
             self.on_outcome(self, (reason or "the handler failed") if verdict == "rejected" else "")
@@ -160,28 +176,38 @@ class ArrivalReader(Protocol):
     """The receiving end of reliable publishes."""
 
     async def receive(self, arrivals: list[Arrival]) -> None:
-        """Take the next messages of one link. Raises ProtocolError."""
+        """Deliver a batch of messages from one link to this node's readers, in order. Raises ProtocolError."""
 
     def has_handled(self, key: str, run: bytes, number: int) -> bool:
-        """Whether a message of an author's lane was handled, by whichever route it came."""
+        """Whether this node has handled message ``number`` of an author's ``run``, on any route.
+
+        ``key`` is the `lane_key` of the author and its lane.
+        """
         ...
 
     def count_gaps(self, author: PeerId, gaps: dict[str, int]) -> None:
-        """Tell programs of lost messages that nobody will report again."""
+        """Tell local subscriptions how many of an author's messages they have missed; ``gaps`` has counts by topic.
+
+        Unlike `report_gaps`, this does not detect duplicates, so the caller must pass each loss only once.
+        """
 
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
-        """Tell programs of the losses that an author reports for a lane. Returns whether it may forget the report."""
+        """Tell local subscriptions how many messages of each topic an author has given up.
+
+        ``key`` is the `lane_key` that names the author, and ``gaps_id`` identifies the report, so that a duplicate is
+        not counted. Returns whether the report is safely recorded here, so that the author may stop resending it.
+        """
         ...
 
 
 def message_of_record(author: bytes, record: TopicRecord) -> RpcMessage:
-    """Return a record as pub/sub knows it, without a signature. Raises ProtocolError."""
+    """Convert a message from the outbox's format to an unsigned pub/sub message. Raises ProtocolError."""
     seqno, headers = record.seqno, decoded_chained_headers(record.headers)
     return RpcMessage(sha256(author + seqno).digest()[:16], author, seqno, record.topic, record.data, headers=headers)
 
 
 def public_message(context: DeliveryContext, message: RpcMessage, author: PeerId, payload: bytes) -> TopicMessage:
-    """Return a message as a program gets it."""
+    """Build the `TopicMessage` that a subscription yields, from a received message and its decrypted payload."""
     is_own, now = author == context.gate.rights.own, trio.current_time()
     at_s, seqno = context.clock.unix_us(now) / 1e6, int.from_bytes(message.seqno)
     return TopicMessage(

@@ -33,7 +33,7 @@ from dep2p.tracing.event_log import TraceLog
 from dep2p.types import RealmId, Rng
 
 _KEY_WAIT_S: Final = 3.0
-"""How long a sealed message waits for its key epoch when it arrives first."""
+"""How long to wait for the decryption key of a sealed message that has arrived before that key."""
 _WAITING_LINES_PER_S: Final = 0.1
 
 
@@ -53,7 +53,7 @@ class DeliveryGate(RealmGate, Protocol):
 
 @dataclass(slots=True, eq=False)
 class DeliveryContext:
-    """The parts that `ReliableDelivery` makes and its helpers share."""
+    """The state and services that all components of one realm's reliable delivery share."""
 
     realm_id: RealmId
     limits: Limits
@@ -79,9 +79,9 @@ class DeliveryContext:
     due: DueTimes = field(default_factory=DueTimes)
     counts: Counter[str] = field(default_factory=Counter[str])
     nursery: trio.Nursery | None = None
-    """The nursery of its tasks, while the service runs."""
+    """The nursery for delivery's background tasks. None while delivery is not running."""
     trace_log: TraceLog | None = None
-    """The log of the trace, while one is on."""
+    """Where trace events are written. None while tracing is off."""
     is_draining: bool = False
     waiting_lines: TokenBucket = field(default_factory=lambda: TokenBucket(_WAITING_LINES_PER_S, burst=16))
     """Rate-limits the warnings about messages without a handler or subscription, whose names remote members choose."""
@@ -93,7 +93,7 @@ class DeliveryContext:
         self.zstd = Zstd(self._frame_bytes_max)
 
     def note(self, key: str, value: bytes | None) -> None:
-        """Set one of the `notes`, and store it soon; None removes it."""
+        """Set a key in `notes`, and schedule a commit that stores it. A value of None deletes the key."""
         if self.notes.get(key) != value:
             self.journal.note(self.realm_id, key, value)
             if value is None:
@@ -150,7 +150,7 @@ class DeliveryContext:
         )
 
     async def open_sealed(self, kind: SealedKind, name: str, sealed: bytes) -> bytes:
-        """Return the payload of a sealed message. Raises SealedContentError."""
+        """Decrypt a sealed payload, waiting briefly if its key has not arrived yet. Raises SealedContentError."""
         sealer = self.gate.sealer
         with suppress(SealedContentError):
             return sealer.open(kind, name, sealed)
@@ -169,7 +169,7 @@ class DeliveryContext:
         return self.rng.randbytes(EPOCH_BYTES)
 
     def current_run(self) -> bytes:
-        """Return the `TopicRecord.run` for new messages. Within one run, no lane uses a number twice."""
+        """Return the run id for new messages, and create one if needed. No lane uses a number twice in one run."""
         self._run = self._run or self.new_epoch()
         return self._run
 
@@ -178,5 +178,5 @@ class DeliveryContext:
         self._run = b""
 
     def zstd_for(self, connection: Connection) -> Zstd | None:
-        """The compressor, if the peer offered to take compressed bodies."""
+        """Return the zstd codec if the connection's peer accepts compressed bodies, and otherwise None."""
         return self.zstd if "zstd" in self.gate.features(connection) else None

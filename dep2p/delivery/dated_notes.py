@@ -13,7 +13,7 @@ _DATE_BYTES: Final = 4
 
 
 class DatedNotes:
-    """The notes whose keys begin with one prefix."""
+    """A key-value map that is stored as outbox notes under one key prefix. Entries expire 60 days after a write."""
 
     def __init__(self, context: DeliveryContext, prefix: str) -> None:
         self._context = context

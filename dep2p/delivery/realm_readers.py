@@ -1,4 +1,4 @@
-"""Puts together the parts that know a realm's readers, and that move waiting messages when those change."""
+"""Wires up the components that track a realm's readers, and that redirect pending messages when readers change."""
 
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
@@ -98,7 +98,7 @@ class RealmReaders:
         return HeldJobs(self._log, self.known, self.lanes)
 
     def restore(self) -> None:
-        """Load who reads what, and go on with the backfills of the last run."""
+        """Load the stored readers of all members, and resume the backfills that a restart has interrupted."""
         self.known.restore()
         self._links.restore()
         self.lanes.restore()
@@ -113,7 +113,11 @@ class RealmReaders:
     async def run(
         self, undeclared: list[ReaderRow], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled. ``undeclared``: see `OwnTable`."""
+        """Run the tasks that track readers, until cancelled.
+
+        ``undeclared`` lists this node's readers before the restart. It is used only if no table of them is stored, as
+        after an upgrade from release 0.5.0.
+        """
         end = self._membership.subscribe(self._on_member)
         try:
             async with trio.open_nursery() as nursery:
@@ -166,7 +170,7 @@ class RealmReaders:
                 self._log.fail_all(lane, "the receiver has left the realm")
 
     async def _meet_subscribers(self, topic: str) -> None:
-        """Delay the first plain publishes after a start briefly, until pub/sub can reach the readers that are up."""
+        """Delay the first best-effort publishes after a start briefly, until gossip can reach the online readers."""
         async with self._first_turn:  # concurrent publishes keep their order
             if self.discovery.is_starting:
                 await self.discovery.learn(topic, _FIRST_CONTACT_S)

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 class MemberRoutes:
-    """The `LaneUploads` of a full member. A message with more than ``direct_max`` readers goes through the mesh."""
+    """Routes a full member's reliable publishes: on each lane's own link, through a holder, or through the mesh.
+
+    A message uses the mesh if it is for more than ``direct_max`` online full members. Implements `LaneUploads`.
+    """
 
     def __init__(
         self, log: MessageLog, readers: RealmReaders, direct_max: int, make_mesh: "Callable[[], MeshAuthor]"
@@ -52,9 +55,10 @@ class MemberRoutes:
     # New messages
 
     def run_for(self, lanes: Sequence[PeerSender]) -> bytes:
-        """Return the run id that lets a new message be forwarded, or empty bytes.
+        """Return the run id for a new message in ``lanes``, or empty bytes if it can only be sent directly.
 
-        A reader may die unnoticed, so every message gets one as soon as a third member could serve as a holder.
+        A holder or the mesh can carry only messages with a run id. A reader may die unnoticed, so every message gets
+        the id as soon as a third member could serve as a holder.
         """
         if self._is_durable and not self._has_third_member:
             others = self._topology.full_members()[:2]
@@ -62,7 +66,10 @@ class MemberRoutes:
         return self._context.current_run() if self._has_third_member or len(lanes) > self._direct_max else b""
 
     def stored(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
-        """See `LaneUploads`."""
+        """Route newly committed messages through the mesh if they have many readers, or else perhaps via the hub.
+
+        ``copies`` has the lane and the receipt for each message and receiving member.
+        """
         lanes = [each for each in dict(copies) if is_of_subscribers(each.lane) and each.peer != self._known.own]
         equals = (
             {each for each in lanes if self._is_equal(each.peer)}
@@ -76,12 +83,15 @@ class MemberRoutes:
             self._share_uplink(lanes)
 
     def _is_equal(self, peer: PeerId) -> bool:
-        """Whether a reader is up, and takes parcels from the mesh."""
+        """Whether the mesh can deliver to ``peer``: it is an online full member that has declared its readers."""
         has_declared = bool(self._known.directory.get(peer).table.signature)
         return has_declared and self._known.is_up(peer) and not self._topology.is_leaf_peer(peer)
 
     def _share_uplink(self, lanes: list[PeerSender]) -> None:
-        """Send lanes through the hub if several of them would cross the link to it anyway."""
+        """Use the hub as the holder for those of ``lanes`` whose traffic would go to or through the hub anyway.
+
+        That applies only if there are several such lanes, so that one upload replaces several transfers.
+        """
         hubs = self._topology.hubs()
         crossing = [each for each in lanes if each.peer == hubs[0] or self._is_relayed(each.peer)] if hubs else []
         if len(crossing) > 1:
@@ -99,11 +109,11 @@ class MemberRoutes:
     # Lanes
 
     def reaches(self, peer: PeerId) -> bool:
-        """See `LaneUploads`."""
+        """Whether the mesh is known to deliver to ``peer``: a cursor has come back that way since the last stall."""
         return self._mesh is not None and peer in self._mesh.reached
 
     def added(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Offer a lane's new messages to the holder, if the lane is routed through the hub or its reader is away."""
         if self._mesh is not None and self._mesh.carries(lane):
             return
         if self._has_third_member and lane in self._through_hub:
@@ -114,21 +124,24 @@ class MemberRoutes:
             self._handover_of(lane).parcels.offer(lane)
 
     def recall(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Ask the holder, if one was ever chosen, to delete a lane's parcels because messages in them were dropped."""
         from dep2p.delivery.forwarding.holder_choice import HOLDER_NOTE
 
         if HOLDER_NOTE in self._context.notes:
             self._handover_of(lane).parcels.recall(lane)
 
     def paged_in(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Apply the reader's last cursor to the messages that a lane has just loaded from disk."""
         if self._mesh is not None:
             self._mesh.paged_in(lane)
         if self._handover is not None and self._handover.parcels.has(lane):
             self._handover.parcels.state(lane).confirm()
 
     def is_sending(self, lane: PeerSender) -> bool | None:
-        """Whether shutdown should wait for a lane. If its reader is not connected, the lane is offered to a holder."""
+        """Whether shutdown should wait because a lane's messages are being sent to the mesh or to a holder.
+
+        As a side effect, a lane that cannot reach its reader directly is offered to a holder.
+        """
         if self._mesh is not None and self._mesh.is_sending(lane):
             return True
         is_meshed = self._mesh is not None and self._mesh.carries(lane)
@@ -145,7 +158,7 @@ class MemberRoutes:
         return parcels.is_uploading(lane)
 
     async def until_direct(self, lane: PeerSender) -> None:
-        """See `LaneUploads`."""
+        """Wait while the mesh or a holder delivers a lane's messages, until the lane is empty or needs its own link."""
         if self._mesh is not None:
             await self._mesh.until_direct(lane)
         if not lane.core.unsettled:

@@ -53,7 +53,7 @@ _YIELD_ITEMS: Final = 64
 
 
 def checked_ttl_s(ttl_s: float) -> float:
-    """Return a time to live. Raises ``ValueError`` unless it is above 0 and at most 30 days."""
+    """Validate a time to live and return it. Raises ``ValueError`` unless it is from 1 ms to 30 days."""
     check_number(ttl_s, "ttl_s")
     if not 0.001 <= ttl_s <= TTL_MAX_S:
         raise ValueError(f"ttl_s is {ttl_s}: it must be from 0.001 to {TTL_MAX_S:.0f} seconds (30 days)")
@@ -73,8 +73,11 @@ def _payload_bytes(message: Receipt | LostMessage) -> int:
 
 
 def _body_to_replay(message: LostMessage) -> bytes:
-    """Return a lost message's body without its run id, under which the replay's new number may already have been
-    used."""
+    """Return the body with which to resend a lost message.
+
+    A publish loses its run id. The replay gets a new number, which that run may already have used for another message,
+    and the reader would then discard the replay as a duplicate.
+    """
     if message.head:
         return message.body
     return encode_topic_record(structs.replace(decode_topic_record(message.body), run=b""))
@@ -89,7 +92,7 @@ class DeliveryOfTopics(Protocol):
     """The sending end of reliable publishes."""
 
     def restore(self) -> None:
-        """Load who reads what, after the log and before any lane sends."""
+        """Load the stored readers of each topic. Call it after the outbox is loaded, and before any lane sends."""
 
     async def publish(
         self,
@@ -101,18 +104,25 @@ class DeliveryOfTopics(Protocol):
         origin: object | None = None,
         headers: Mapping[str, object] | None = None,
     ) -> TopicPublish:
-        """Publish, and have each critical peer acknowledge. ``origin``: the handle that publishes."""
+        """Publish a message reliably, and return the object that tracks its acknowledgements.
+
+        ``by`` says who must acknowledge, and ``wait`` whether to wait for room in a full outbox. ``origin`` is the
+        local topic handle that publishes.
+        """
         ...
 
     def append_ready(
         self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
     ) -> list[AppendedPublishes]:
-        """Append the leading drafts that pass every check and wait only for their commit. The caller sends the rest."""
+        """Append ``drafts`` to the outbox in order, stopping at the first that would have to wait or fails a check.
+
+        Returns the appended batches, whose commits may still be pending. The caller publishes the remaining drafts.
+        """
         ...
 
 
 class _DirectEntry(LogEntry):
-    """A message for the lane that its receipt names."""
+    """An outbox entry for a message with a single receiver. ``receipt`` gives the receiving peer and the lane."""
 
     def __init__(self, log: MessageLog, receipt: Receipt, is_optional: bool) -> None:
         self.name, self.size_bytes, self.ttl_s = receipt.name, receipt.size_bytes, receipt.ttl_s
@@ -165,7 +175,10 @@ class _ReplayEntry(_DirectEntry):
 
 @has_old_names
 class ReliableDelivery:
-    """Sends and receives one realm's reliable messages. A direct one goes to the notification handler of its name."""
+    """Sends and receives one realm's reliable messages.
+
+    A message that is sent to a peer, and not published, goes to that peer's notification handler of the same name.
+    """
 
     def __init__(
         self,
@@ -197,7 +210,7 @@ class ReliableDelivery:
         self._log = MessageLog(context, host)
         self._items_max, self._bytes_max = limits.delivery_queue_items_max, limits.delivery_queue_bytes_max
         self._small_bytes = min(self._bytes_max, limits.delivery_disk_bytes_max) // 2 - limits.headers_bytes_max
-        """A smaller body is sure to fit into an empty outbox."""
+        """A message body below this size always fits into an empty outbox, so its size needs no check."""
         self.topics: DeliveryOfTopics | None = None
         """Reliable publishes; None in a realm without pub/sub."""
         self.host: Host = host
@@ -209,14 +222,14 @@ class ReliableDelivery:
         self.inbound: DeliveryInbound = DeliveryInbound(context)
         self._since_yield = 0
         self._takes_now = False
-        """Whether a message can be accepted without any wait."""
+        """Whether `send` may use its fast path without a commit: the outbox is in memory, running and not draining."""
         self._watchers = self._log.watchers
         self._time: Callable[[], float] = trio.current_time
 
     # Life
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled. First it sends the messages that an earlier run left. Raises StoreError."""
+        """Load the messages that were pending before a restart, then deliver until cancelled. Raises StoreError."""
         self._time = trio.lowlevel.current_clock().current_time  # saves a look-up of the run for each message
         await self._restore()
         unsubscribe = [
@@ -270,7 +283,10 @@ class ReliableDelivery:
                 sending.writer.close_if_idle()
 
     async def drain(self) -> None:
-        """Take no new messages, from apps or peers, and wait for those that a durable outbox would not keep."""
+        """Stop accepting messages from programs and peers, and wait until stopping would lose no accepted message.
+
+        A durable outbox waits only for its commits. An outbox in memory waits until every message has a final state.
+        """
         self.context.is_draining = True
         self._takes_now = False
         self.context.admission.admit()
@@ -281,7 +297,7 @@ class ReliableDelivery:
 
     @property
     def own_peer(self) -> PeerId:
-        """This node, which may send to itself: one program of it to another."""
+        """This node's peer id. Sending to it delivers a message from one program of this node to another."""
         return self.host.peer_id
 
     @property
@@ -290,7 +306,7 @@ class ReliableDelivery:
         return self._log
 
     def trace_to(self, log: TraceLog | None) -> None:
-        """Write events of received messages to a trace; None ends that."""
+        """Write trace events for received messages to ``log``. None stops the tracing."""
         self.context.trace_log = log
 
     def _on_unverified(self, connection: Connection) -> None:
@@ -305,7 +321,7 @@ class ReliableDelivery:
             sending.fail_if_removed()
 
     def member_came(self, peer: PeerId) -> None:
-        """Retry at once for a member that is up again: it may not connect to this node itself."""
+        """Retry delivery at once to a member that is online again, since that member might not dial this node."""
         self._log.unconfirmed.pursue(peer)
         for sending in self._log.lanes_of(peer):
             if sending.link is None:
@@ -412,7 +428,10 @@ class ReliableDelivery:
             raise type(entry.error)(str(entry.error))
 
     def _attempt(self, entry: SingleEntry, first_of: Hashable | None) -> PeerSender | None:
-        """Try to append a waiting direct message, by the fast path if possible. See `Attempt`."""
+        """Try to append a direct message that waits for room. Returns its lane if that is still full, else None.
+
+        ``first_of`` is the lane in whose waiting line the message is first; see `Attempt`.
+        """
         if self._log.append_direct(entry):
             return None
         if (full := self._log.attempt(general := _DirectEntry(self._log, entry.receipt, False), first_of)) is None:
@@ -440,7 +459,7 @@ class ReliableDelivery:
         await entry.stored()
 
     async def flush(self) -> None:
-        """Wait until every message that was accepted before has ended, one way or the other."""
+        """Wait until every message accepted so far has been acknowledged, has failed or has expired."""
         for sending in self._log.own_lanes():
             await sending.flush()
         await trio.lowlevel.checkpoint()
@@ -508,7 +527,7 @@ class ReliableDelivery:
         return replayed
 
     async def _replay(self, page: list[LostMessage]) -> None:
-        """Append messages so that they share commits. Each leaves the list once it is in the outbox."""
+        """Append lost messages to the outbox again, remove them from the list of losses, and await their commits."""
         entries = [_ReplayEntry(self._log, each) for each in page]
         firsts: dict[PeerSender, int] = {}
 
@@ -537,7 +556,7 @@ class ReliableDelivery:
             sending.dialer.peer_came()
 
     def statuses(self) -> Statuses:
-        """Return all changes of state from now on, in one ordered stream: ``async with … as statuses``."""
+        """Return an ordered stream of all messages' state changes from now on: ``async with … as statuses``."""
         return Statuses(self._watchers, self._watched)
 
     def traced(self, log: TraceLog) -> "TracedStatuses":
@@ -585,7 +604,7 @@ class ReliableDelivery:
         ]
 
     def stats(self) -> DeliveryStats:
-        """Return counts of this moment."""
+        """Return the current numbers of pending messages, lost messages and open links."""
         sendings = self._log.listed_lanes()
         return DeliveryStats(
             self._journal.is_durable,
@@ -598,5 +617,5 @@ class ReliableDelivery:
         )
 
     def counters(self) -> dict[str, int]:
-        """Monotonic counts by name."""
+        """Return the cumulative event counters by name, such as ``messages_accepted``."""
         return {"messages_refused_queue_full": 0, **self.counts}

@@ -25,7 +25,7 @@ _STATES = {
     DeliveryState.FAILED: "failed",
     DeliveryState.EXPIRED: "expired",
 }
-"""The states that a trace records. Others add nothing to these."""
+"""The delivery states that are traced, with their names in the trace. The other states add no information."""
 
 
 def trace_late_acknowledgement(log: TraceLog, lost: LostMessage, epoch: bytes, realm: RealmId) -> None:
@@ -37,7 +37,10 @@ def trace_late_acknowledgement(log: TraceLog, lost: LostMessage, epoch: bytes, r
 
 
 def trace_forwarded(log: TraceLog, arrival: Arrival, realm: RealmId) -> None:
-    """Record a message of a parcel. A parcel lacks the epoch of its author's lane, so the id has the run instead."""
+    """Trace the arrival of a message that came in a parcel, from a holder or through the mesh.
+
+    A parcel lacks the epoch of its author's lane, so the event's message id is derived from the run id instead.
+    """
     assert arrival.place is not None
     key, run, number = arrival.place
     if log.is_sampled(msg := delivery_message_id(run, number)):
@@ -48,7 +51,7 @@ def trace_forwarded(log: TraceLog, arrival: Arrival, realm: RealmId) -> None:
 
 
 def trace_relayed(log: TraceLog, messages: Iterable[RpcMessage], sender: PeerId, realm: RealmId) -> None:
-    """Record a hop in the mesh. It is no delivery: a node passes a parcel on before its own readers take it."""
+    """Trace that this node relays ``messages`` from ``sender`` in the mesh, which does not mean that it reads them."""
     t, reason = log.t_us(), schema.FORWARDED_BY + sender
     for each in messages:
         if log.is_sampled(each.id):
@@ -63,7 +66,10 @@ def _word_for(message: Receipt, state: DeliveryState) -> str | None:
 
 
 def trace_hold(log: TraceLog, message: Receipt, state: DeliveryState, realm: RealmId) -> None:
-    """Record that the log begins or ceases to keep a publish, or each one of a parcel, under its id in pub/sub."""
+    """Trace that the outbox starts or stops keeping a publish for a reader, under the publish's pub/sub message id.
+
+    If ``message`` is a parcel, each publish in it gets an event.
+    """
     word, is_publish = _word_for(message, state), bool(message.topic) and not message.head
     if word is None or word == "sending" or not is_publish:
         return

@@ -1,4 +1,4 @@
-"""What callers give to an outbox, and what they see of it."""
+"""The data types of the outbox's interface: messages to publish, listed messages and statistics."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -10,10 +10,10 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
 TTL_MAX_S: Final = 30 * 86_400.0
-"""The longest time to live that a program may ask for: 30 days. That of MQTT messages is a setting."""
+"""The longest time to live that a program may ask for: 30 days. MQTT messages take theirs from a setting instead."""
 AWAITS_CAPTURE: Final = "its capture has ended: it is kept until a member captures its topic"
 AWAITS_SUCCESSOR: Final = "its member was replaced: it is kept until the successor subscribes to its topic"
-"""Both are values of `OutboxItem.last_error`."""
+"""This text and `AWAITS_CAPTURE` appear in `OutboxItem.last_error`, to explain why a message is still pending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,14 +32,14 @@ class OutboxItem:
     """The last error of the link to the receiver; empty when there is a link or none was tried. For a lost message, why
     it failed or expired."""
     may_have_been_taken: bool = False
-    """Whether it is lost but the receiver's handler may still have handled it, so that a replay may be a duplicate."""
+    """Whether the receiver may have handled this lost message after all, so that a replay may be a duplicate."""
     backlog: int = 0
     """How many messages wait for the same reader, from this one on. Of a long backlog, only the start is listed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryStats:
-    """Counts of an outbox at this moment."""
+    """A snapshot of an outbox's size: its pending messages, their receivers, its open links and its lost messages."""
 
     is_durable: bool
     waiting_items: int
@@ -58,4 +58,4 @@ class TopicDraft(Struct, gc=False):
     body: bytes
     headers: MessageHeaders
     data: bytes = b""
-    """The body as it travels: sealed if its topic is. It is set before the message joins an entry."""
+    """The body as it is sent, encrypted if the topic is sealed. It is set before the message is appended."""
