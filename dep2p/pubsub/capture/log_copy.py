@@ -34,6 +34,7 @@ _REMOVALS_NOTE: Final = "removals"
 _RUNS_NOTE: Final = "runs"
 _REPAIRED_NOTE: Final = "repaired"
 _ALIGNED_NOTE: Final = "aligned"
+_ALIGNED_END_NOTE: Final = "aligned-end"
 _COPIED_NOTE: Final = "copied-"
 _RUNS_MAX: Final = 256
 _PRUNED_KEYS_PER_S: Final = 20_000
@@ -143,12 +144,20 @@ class LogCopy:
         if not self._queue.is_deleted:
             self._queue.set_note(_REMOVALS_NOTE, encode(removals))
 
-    def note_aligned(self, at_us: int) -> None:
-        """Note that this copy has had everything that the other copies had stored by a Unix time."""
+    def note_aligned(self, at_us: int, end: int) -> None:
+        """Note that this copy has had everything that the other copies had stored by a Unix time. ``end`` was its own
+        last offset at that time."""
         if at_us and self._aligned_until < self._log.visible and not self._queue.is_deleted:
             self._aligned_until = self._log.visible
             self._queue.set_note(_ALIGNED_NOTE, at_us.to_bytes(8))
+            self._queue.set_note(_ALIGNED_END_NOTE, end.to_bytes(8))
             self._engine.changed()
+
+    @property
+    def aligned_end(self) -> int:
+        """The ``end`` of the last `note_aligned`, also from before a restart; the log's end if there was none."""
+        stored = self._queue.notes.get(_ALIGNED_END_NOTE)
+        return self.end if stored is None else int.from_bytes(stored)
 
     def copied_until(self, peer: str, log: int) -> int:
         """Return the offset up to which repair has copied the log ``log`` of ``peer``; 0 if none is recorded.

@@ -81,7 +81,7 @@ class _Other:
     """The state of the repair from one other copy."""
 
     own_end: int
-    """This copy's last offset when the last complete round began, or else when it learnt of the other copy."""
+    """This copy's last offset when the last complete round began. Before the first: `LogCopy.aligned_end`."""
     left_out: int = 0
     """The last offset in the other copy whose message this copy may never have stored: see `Page.left_out`."""
     behind: int = 0
@@ -166,7 +166,7 @@ class Repair:
 
     def _reachable(self) -> list[tuple[CaptureSource, _Other]]:
         peers = self._context.others(self._capture)
-        self._others = {peer: self._others.get(peer) or _Other(self._copy.end) for peer in peers}
+        self._others = {peer: self._others.get(peer) or _Other(self._copy.aligned_end) for peer in peers}
         pairs = [(CaptureSource(peer, self._capture), other) for peer, other in self._others.items()]
         return [each for each in pairs if self._sources.is_connected(each[0])]
 
@@ -299,8 +299,10 @@ class Repair:
         await self._history.merge_jobs(state.jobs)
         other.taken[False], other.aligned_s = state.messages, trio.current_time()
         other.covered, other.covered_us = (state.run, state.end), asked_us
-        self._copy.note_aligned(min((each.covered_us for each in self._others.values()), default=0))
         self._note_coverage(other, state, own_end)
+        self._copy.note_aligned(
+            *min(((each.covered_us, each.own_end) for each in self._others.values()), default=(0, 0))
+        )
         if min(state.messages.count, abs(state.end - self._copy.copied_until(source.peer, state.log))) > LONG_JOB_ITEMS:
             self._copy.note_copied(source.peer, state.log, state.end)
         if reports:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.capture.repair import Repair
+from tests.delivery.test_log import in_a_fleet
 from tests.pubsub.capture.mixed_site import signed_by
 from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably
 from tests.pubsub.capture.test_repair import add_copy, cut_off, network
@@ -71,6 +72,35 @@ async def test_what_the_first_copy_has_left_out_is_not_skipped(autojump_clock, n
             network.heal()
             await trio.sleep(60)
         assert (await read_after_failover(first, monkeypatch))[0] == [b"missed"]
+
+
+def test_a_restart_does_not_hide_what_a_removal_has_ruled_out(tmp_path, monkeypatch):
+    async def story(realm):
+        second = realm.hub
+        await add_copy(second)
+        async with realm.running("device") as device:
+            async with realm.running("first") as first:
+                await add_copy(first)
+                async with first.subscribe("sensors.>", durable="x") as messages:
+                    await device.publish("sensors.a", b"0")
+                    assert await all_of(messages, 20) == [b"0"]
+                    await cut_off(realm.network, first, [second, device])
+                    await device.publish("sensors.a", b"missed")
+                    await trio.sleep(150)
+                    realm.network.heal()
+                    await cut_off(realm.network, first, [second])
+                    await trio.sleep(60)
+                    await device.publish("sensors.a", b"1")
+                    assert await all_of(messages, 5) == [b"1"]
+                await first.queues.of().empty_all("readings")
+                await trio.sleep(5)
+            realm.network.heal()
+            async with realm.running("first") as first:
+                async with first.subscribe("sensors.>", durable="x") as messages:
+                    assert await all_of(messages, 80) == []
+                assert (await read_after_failover(first, monkeypatch))[0] == [b"missed"]
+
+    in_a_fleet(story)(tmp_path)
 
 
 def test_the_numbers_that_a_restored_copy_uses_again_are_not_skipped():
