@@ -7,8 +7,11 @@ import trio
 
 from dep2p import Limits
 from dep2p.daemon.api.resources.receipts import ReceiptTable
+from dep2p.delivery.readers.backfill import Backfill
+from dep2p.protocols.delivery.late_readers import LateReaders
 from dep2p.protocols.mqtt.refused_places import was_refused, with_refusal
 from tests.delivery.test_log import WEEK_S, in_a_fleet, read
+from tests.pubsub.capture.test_repair import cut_off
 
 
 async def capture(node):
@@ -36,6 +39,54 @@ def test_a_receipt_follows_its_message_from_a_removed_capture(tmp_path, other_ca
             for each in published:
                 await each.wait()
                 assert set(each.acknowledged_by) == {fleet.hub.peer_id}
+
+    in_a_fleet(story)(tmp_path)
+
+
+@pytest.mark.parametrize("old_capture", ["deleted", "removed"])
+def test_a_receipt_waits_for_the_slower_of_the_two_backfills_of_a_new_capture(tmp_path, monkeypatch, old_capture):
+    async def carry_out(backfill, plan, real=Backfill._carry_out):
+        if isinstance(plan.rule, LateReaders):  # as after a long outage
+            await trio.sleep(100)
+        await real(backfill, plan)
+
+    async def story(fleet):
+        async with fleet.running("site") as site, fleet.running("old") as old:
+            await capture(old)
+            await cut_off(fleet.network, site, [fleet.hub, old])
+            published = []
+            for _ in range(2):
+                await trio.sleep(30)
+                published.append(await site.publish_reliably("a", b"", ttl_s=WEEK_S))
+            await capture(fleet.hub)
+            if old_capture == "deleted":
+                await old.queues.of().delete("history")
+            else:
+                await fleet.hub.governance().remove(old.peer_id)
+            fleet.network.heal()
+            for each in published:
+                await each.wait()
+                assert set(each.acknowledged_by) == {fleet.hub.peer_id}
+
+    monkeypatch.setattr(Backfill, "_carry_out", carry_out)
+    in_a_fleet(story)(tmp_path)
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+def test_a_receipt_does_not_wait_for_a_program_that_has_left_the_node_of_a_capture(tmp_path, is_back):
+    """Until the receipt, the two stories are the same. Waiting for the program would fail it in the first."""
+
+    async def story(fleet):
+        async with fleet.running("site") as site:
+            await capture(fleet.hub)
+            async with fleet.hub.subscribe("a", keep_seat=True):
+                await trio.sleep(5)
+            await (await site.publish_reliably("a", b"0", ttl_s=10)).wait()
+            if is_back:
+                async with fleet.hub.subscribe("a", keep_seat=True) as messages:
+                    assert await read(messages, 5) == [b"0"]
+            await trio.sleep(120)
+            assert not site.delivery().lost()
 
     in_a_fleet(story)(tmp_path)
 

@@ -22,7 +22,7 @@ from dep2p.delivery.sending.sender import PeerSender
 from dep2p.errors import StoreError
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, split_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, UNASKED_LANE, split_key
 from dep2p.protocols.delivery.late_readers import (
     PLAN_NOTE,
     BackfillPlan,
@@ -152,7 +152,19 @@ class Backfill:
         target.tail.end_filling(plan.target_end)
         target.came.wake_all()
         target.go_on()
+        if isinstance(plan.rule, LateCaptures | InheritingReaders):
+            await self._wait_for_spare_copies()
         source.pins.remove()
+
+    async def _wait_for_spare_copies(self) -> None:
+        """Wait until the messages that this node accepted while it was cut off have been copied to its new readers.
+
+        A replacement gets the old reader's newer messages from there. If one left the old reader's lane before that,
+        its receipt would find no copy to follow, and would fail.
+        """
+        for lane in self._log.lanes_of(self._context.gate.rights.own):
+            while lane.lane in (UNASKED_LANE, PRECAUTION_LANE) and lane.pins:
+                await lane.came.wait()
 
     async def _copy_page(self, plan: BackfillPlan, target: PeerSender, copied: SeqnoSet) -> BackfillPlan | None:
         """Copy and commit one batch. Returns the plan for the rest, or None if the store has failed."""
