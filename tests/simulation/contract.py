@@ -8,7 +8,8 @@ A message is accepted when a reliable call returns, or an MQTT client has its PU
 2. It arrives in order, for each sender and reader. A concurrent handler keeps that order within each topic.
 3. It arrives once, except for what a reader had not confirmed when it crashed, or what a restored disk holds.
 4. A receipt never reports success for a reader that lacks the message, nor a failure without a cause. Of several
-   subscriptions on one node, the first that has the message decides.
+   subscriptions on one node, the first that has the message decides; while none runs, a capture or MQTT
+   session on that node does.
 5. A slow, stuck or absent reader delays no other reader and no sender. A member's running handlers count as one
    reader, because programs rely on the order of one sender's direct messages across their names.
 6. Within a minute of healing, plus the transfer, all agree on copies, retained values and who is online.
@@ -366,7 +367,8 @@ class _Judge:
         is_alone = sum((each.kind, each.machine, each.channel) == place for each in self._plan.readers) == 1
         if group[0].kind in ("listener", "program") and is_alone:
             for message, at_s in self._arrivals(group).items():
-                if self._acknowledged.get((message, group[0].machine), math.inf) < at_s:
+                acknowledged_s = self._acknowledged.get((message, group[0].machine), math.inf)
+                if acknowledged_s < at_s and not self._excuses.was_stored_in_absence(message, group[0], acknowledged_s):
                     if self._is_owed(message, group):
                         yield "early receipt", message, f"it was handled only at {at_s:.3f} s"
 

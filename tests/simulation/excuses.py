@@ -382,6 +382,18 @@ class Excuses:
                 return True
         return False
 
+    def was_stored_in_absence(self, message, reader, acknowledged_s):
+        """Whether a program had ended while its node ran on, and a capture or MQTT session there took the message.
+
+        The node cannot tell a program that will be back from one that has ended for good. If it waited, the receipt of
+        a message that all remaining readers have would expire. The program must still get the message from its seat.
+        """
+        others = (each for each in self._plan.readers if each.channel == reader.channel)
+        if not any((each.kind == "capture" or each.is_mqtt) and reader.machine in each.machines for each in others):
+            return False
+        absences = self.absences(reader, self._actors[message[0]])
+        return any(self._tried[message].at_s <= left_s <= acknowledged_s <= back_s for left_s, back_s in absences)
+
     def _may_be_in_twins_backlog(self, repeat):
         """Whether a program has subscribed again after its twin had ended without confirming a message.
 

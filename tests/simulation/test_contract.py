@@ -149,3 +149,10 @@ def test_only_programs_of_one_name_may_share_a_gap(script, rules):
 def test_an_overlapping_deploy_may_repeat_only_the_old_handlers_last_message(message, rules):
     events = [(*FIRST, BY_OLD_PROCESS), (*SECOND, BY_OLD_PROCESS), (5, "r", "got", message)]
     assert rules_broken(events, [], readers=(Actor("r", "durable", 1, "topic0"),)) == rules
+
+
+@pytest.mark.parametrize(("machine", "left_s", "is_early"), [(1, 1.5, False), (2, 1.5, True), (1, 2.5, True)])
+def test_a_receipt_may_precede_only_a_program_that_has_left_the_node_of_a_capture(machine, left_s, is_early):
+    readers = Actor("r", "program", 1, "topic0"), Actor("c", "capture", machine, "topic0")
+    events = [*ACKNOWLEDGED, (left_s, "r", "interrupted"), (2.9, "r", "subscribed"), FIRST, SECOND]
+    assert ("early receipt" in rules_broken(events, [], readers=readers)) == is_early
