@@ -43,7 +43,10 @@ highest seqno that was read in another log or ahead of the cursor."""
 
 
 class Hole(NamedTuple):
-    """The seqnos above ``low``, up to ``high``."""
+    """A range of an author's seqnos, above ``low`` and up to ``high``, that may include unread messages.
+
+    ``is_reported`` says whether the program was given a gap for it.
+    """
 
     low: int
     high: int
@@ -109,12 +112,18 @@ def _hash_of(author: bytes, seqno: int) -> bytes:
 
 
 def fingerprint_step(log: int, messages: Sequence[tuple[bytes, int]]) -> Step:
-    """Return the step that adds skipped messages, given by stream and seqno, to the fingerprint of their log."""
+    """Return the position update that adds the hashes of skipped messages to `Position.fingerprints` for ``log``.
+
+    Each message is given by its stream and seqno.
+    """
     return Step(log, OUT_OF_TURN, skipped_sum=sum([int.from_bytes(_hash_of(*each)) for each in messages]))
 
 
 class StepRun:
-    """New messages that follow the one of a step in its chain, without a gap. One step can pass any number of them."""
+    """A batch of consecutive new messages of one chain, which directly follow the message of ``before``.
+
+    A single position update can record any number of them as read.
+    """
 
     def __init__(self, before: Step, seqs: Sequence[int], seqnos: Sequence[int]) -> None:
         self._before = before
@@ -123,7 +132,7 @@ class StepRun:
         self._hashes = [_hash_of(before.author, each) for each in seqnos]
 
     def step(self, start: int, end: int) -> Step:
-        """Return the step over the messages from index ``start`` up to, but without, ``end``."""
+        """Return one position update that records the batch's messages ``[start:end]`` as read."""
         before, seqno = self._before, self._seqnos[end - 1]
         assert before.place is not None
         previous = self._seqnos[start - 1] if start else before.seqno
@@ -171,7 +180,7 @@ class Position(Struct):
     """By the run of another log: a range of its offsets whose messages were all read at other copies, and can be
     skipped."""
     fruitless_runs: int = 0
-    """How many subscriptions in a row, with a running one, have finished no message although one was waiting. A
+    """How many subscriptions in a row, including the running one, have finished no message although one was waiting. A
     subscription counts itself when it starts, since it may crash before it can save again."""
 
     def __post_init__(self) -> None:
@@ -187,14 +196,16 @@ class Position(Struct):
         return replace(self, recent=self.recent[-_SAVED_RECENT_BYTES:] if is_needed else bytearray())
 
     def covered_in(self, run_ends: dict[int, int]) -> int:
-        """Return the offset up to which repair has covered a log. ``run_ends`` has the last offset that the log has
-        kept of each run."""
+        """Return the offset up to which repair had copied a log into another that was then read to its end.
+
+        ``run_ends`` has the last offset that the log has kept of each run.
+        """
         return max((min(end, self.covered.get(run, 0)) for run, end in run_ends.items()), default=0)
 
     def skip_from(self, cursor: int, run_ends: dict[int, int]) -> int:
-        """Return how far a cursor can move without passing an unread message.
+        """Return the offset to which ``cursor`` can jump over messages that were read at other copies.
 
-        ``run_ends`` has the last number that the log has kept of each run. After a restore, it uses the later numbers
+        ``run_ends`` has the last offset that the log has kept of each run. After a restore, it uses the later offsets
         again for other messages, so what is known of a run holds only up to there.
         """
         known = [(low, min(high, run_ends[run])) for run, (low, high) in self.read_elsewhere.items() if run in run_ends]
@@ -203,8 +214,11 @@ class Position(Struct):
         return max([cursor, *(high for _, high in known)])
 
     def may_have_forgotten(self, step: Step) -> bool:
-        """Return whether an apparent repeat may be unread, because its hole may have been dropped and nothing else
-        proves it."""
+        """Return whether a message that looks like a duplicate may be unread.
+
+        That is so if its range of unread seqnos may have been evicted from `holes`, and neither `covered` nor `recent`
+        proves that it was read.
+        """
         covered = self.covered.get(self.runs.get(step.log, 0), 0)
         if step.seq <= covered or (self.is_upgrading and not covered):
             return False
@@ -215,7 +229,7 @@ class Position(Struct):
         )
 
     def hole_at(self, author: bytes, seqno: int) -> Hole | None:
-        """Return the hole that includes a seqno."""
+        """Return the range of an author's possibly unread seqnos that includes ``seqno``; None if none is listed."""
         holes = self.holes.get(author)
         return None if holes is None else next((each for each in holes.listed if each.low < seqno <= each.high), None)
 
@@ -290,7 +304,7 @@ class Position(Struct):
         return hole is not None and not hole.is_reported and (step.place is None or self.chains.is_late(step.place))
 
     def take(self, step: Step) -> None:
-        """Update the cursor, marks, chains and fingerprints by one step."""
+        """Apply one update: record a message as read, move a log's cursor, or note an event such as a restore."""
         log = step.log
         if step.live_since_s:
             self.since_s, self.wants_last, self.cursors = step.live_since_s, False, {}
@@ -346,7 +360,7 @@ class Position(Struct):
         return is_read and log == step.log and step.seqno == seqno >= inherited
 
     def may_run_after(self, step: Step) -> bool:
-        """Return whether a `StepRun` may follow a step that was just taken."""
+        """Return whether the next messages of a chain may be recorded as one batch, after ``step`` was just applied."""
         place = step.place
         if place is None or not place.index or step.seq == OUT_OF_TURN or self.doubted:
             return False

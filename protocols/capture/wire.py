@@ -25,13 +25,13 @@ Keys = Annotated[list[Annotated[bytes, Meta(max_length=32)]], Meta(max_length=LI
 
 Name = Annotated[str, Meta(max_length=64)]
 JobRow = tuple[Name, Number, Number, Number, Number, bool]
-"""The fields of a `JobReport`."""
+"""A Spark job's progress in reading a capture: the fields of a `JobReport`."""
 
 S = TypeVar("S", bound=Struct)
 
 
 class Capture(Struct, frozen=True, order=True, array_like=True):
-    """What a queue captures."""
+    """The topic or pattern that a queue captures, and whether it keeps only the last value of each topic."""
 
     pattern: str
     is_last_only: bool
@@ -185,7 +185,7 @@ class HandOver(HistoryRequest, frozen=True, kw_only=True, tag="hand_over"):
     durable: Name
     token: Name
     epoch: Number
-    """Names the subscription, since other owners may use the same name."""
+    """The `SavedPosition.epoch` of the subscription that must stop, since other owners may use the same name."""
 
 
 class HandedOver(Struct, frozen=True):
@@ -193,8 +193,8 @@ class HandedOver(Struct, frozen=True):
 
 
 class FindOvertaken(HistoryRequest, frozen=True, kw_only=True, tag="overtaken"):
-    """Ask for the messages with a lower seqno than ``by`` that were stored after it, from the seqno ``start``
-    upwards."""
+    """Ask for the offsets of the messages that ``by`` has overtaken: those of its stream with a lower seqno that were
+    stored after it. The search begins at the seqno ``start``."""
 
     by: Place
     start: Seqno
@@ -215,7 +215,7 @@ class FoundSeqs(Struct, frozen=True):
 
 
 class Compare(HistoryRequest, frozen=True, kw_only=True, tag="compare"):
-    """Compare ranges of the keys of messages, or of durable positions."""
+    """Ask another copy to summarize ranges of its keys of messages or durable positions, to find what differs."""
 
     ranges: Ranges
     of_positions: bool = False
@@ -224,7 +224,7 @@ class Compare(HistoryRequest, frozen=True, kw_only=True, tag="compare"):
     listed_until: Number | None = None
     """List only up to this offset, and only as many as fit. `Compared.end` then says where the list ends."""
     channels_turn: Number | None = None
-    """Also report the channels. It counts the caller's rounds, and selects a part of long reports."""
+    """If set, also ask for `ChannelReports`. It counts the requester's rounds, and selects a part of long reports."""
 
 
 class ChannelTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -242,7 +242,7 @@ class ChannelTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def key(self) -> tuple[str, str]:
-        """What stays the same when the channel moves."""
+        """The channel's identity at every copy: its name, and the ids of the log and channel where it was created."""
         return self.name, self.record.lineage
 
 
@@ -251,7 +251,8 @@ class ChannelReport(Struct, frozen=True, omit_defaults=True):
 
     terms: ChannelTerms
     finished: Annotated[list[tuple[Number, Number]], Meta(max_length=LISTED_MAX)]
-    """Inclusive ranges of the reporting copy's log. Dead letters are not finished."""
+    """The offsets that the channel has finished, as inclusive ranges of the reporting copy's log. Dead letters are not
+    finished."""
     begin_us: Number = 0
     """From its own copy: the Unix time before which the channel wants no message."""
     oldest_key: Annotated[bytes, Meta(max_length=KEY_BYTES)] = b""
@@ -266,7 +267,7 @@ class ChannelReports(Struct, frozen=True):
 
     reports: Annotated[list[ChannelReport], Meta(max_length=LISTED_MAX)]
     is_all: bool
-    """Whether all have fitted, so that a missing channel was deleted."""
+    """Whether all reports fit into the reply. Only then does a missing channel mean that it was deleted."""
 
 
 class Compared(Struct, frozen=True, omit_defaults=True):
@@ -290,13 +291,14 @@ class Compared(Struct, frozen=True, omit_defaults=True):
 
 
 class FetchPositions(HistoryRequest, frozen=True, kw_only=True, tag="positions"):
-    """Return stored positions with their owners."""
+    """Ask another copy for the durable positions with these keys, together with their owners."""
 
     keys: Keys
 
 
 class PositionNotes(Struct, frozen=True):
-    """The reply to `FetchPositions`: as many as fit, and nothing in place of an unknown one."""
+    """The reply to `FetchPositions`: as many encoded positions as fit, in order, with empty bytes for an unknown
+    key."""
 
     notes: list[bytes]
 
@@ -313,7 +315,7 @@ def encode(value: Struct) -> bytes:
 
 
 def decode_request(raw: bytes) -> CaptureRequest:
-    """Raises ProtocolError."""
+    """Decode a request from a subscriber or another copy. Raises ProtocolError."""
     try:
         request: CaptureRequest = _REQUESTS.decode(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -41,7 +41,7 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
     ones."""
 
     spans: dict[bytes, list[OutcomeSpan]] = {}
-    """For each run, in rising order, without overlaps."""
+    """By the author's run id: the ranges of handled or rejected message numbers, ascending and without overlaps."""
     settled: int = 0
     forgotten: int = 0
     """The highest number whose outcome is no longer known."""
@@ -81,8 +81,8 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
         return is_given_up or number <= self.forgotten or run == self.doubted_run
 
     def note_new(self, run: bytes) -> None:
-        """Record that a new message is delivered, so that a delayed upload cannot deliver older, expired ones after
-        it."""
+        """Record that a new message of ``run`` is delivered. The numbers that the author has settled then count as
+        stale, so that a holder cannot deliver an older, expired message after it."""
         self.passed = RunNumber(run, max(self.settled, self.passed.number if run == self.passed.run else 0))
 
     def note_current(self, run: bytes, number: int) -> None:
@@ -94,7 +94,10 @@ class RunOutcomes(Struct, array_like=True, omit_defaults=True):
             self.doubted_run = b""
 
     def trim(self) -> None:
-        """Forget the oldest outcomes."""
+        """Forget all but the latest `_SETTLED_SPANS` ranges that the author has settled.
+
+        If that frees none, forget the oldest ranges beyond `_SPANS_MAX`.
+        """
         every = [(run, span) for run, spans in self.spans.items() for span in spans]
         old = [(run, span) for run, span in every if span.high <= self.settled][:-_SETTLED_SPANS] or every[:-_SPANS_MAX]
         for run, span in old:

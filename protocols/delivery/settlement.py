@@ -79,7 +79,7 @@ class TopicFacts(Struct, frozen=True, kw_only=True):
 
     @property
     def has_program(self) -> bool:
-        """Whether a program reads the topic, or has ended only with this node."""
+        """Whether a program subscribes to the topic, or did until this node's shutdown or restart interrupted it."""
         ended_with_node = self.was_read and (self.is_overdue or self.is_stopping)
         return self.is_subscribed or self.is_returning or ended_with_node
 

@@ -66,7 +66,10 @@ class MovingReceipts:
         self._following: WeakSet[Receipt] = WeakSet()
 
     def make(self, part: Receipt, *, needs_all: bool = True, has_other_readers: bool = False) -> MovingReceipt:
-        """Return the receipt to give out in place of a message's own."""
+        """Return a moving receipt that waits for ``part``, to give to the publisher instead of ``part``.
+
+        If every part is released without a result, it succeeds with ``has_other_readers``, and otherwise fails.
+        """
         made = self._by_part[part.id] = MovingReceipt(
             part.head,
             part.flags,
@@ -85,7 +88,7 @@ class MovingReceipts:
         return made
 
     def copied(self, original: Receipt, copy: Receipt) -> None:
-        """Have a message's moving receipt wait for a copy too."""
+        """Record a new copy of ``original``, and make its moving receipt, if any, also wait for that copy."""
         self.handed_over(original, copy)
         if self._by_part and (found := self._by_part.get(original.id)) is not None and not found.has_ended:
             self._by_part[copy.id] = found
@@ -98,7 +101,7 @@ class MovingReceipts:
         self.copied(original, copy)
 
     def released(self, original: Receipt) -> None:
-        """Note that a message leaves the log, because all its copies are made."""
+        """Stop the moving receipt from waiting for ``original``, which leaves the outbox without a result."""
         if self._by_part and (found := self._by_part.pop(original.id, None)) is not None:
             found.let_go(original)
 
@@ -122,13 +125,16 @@ class MovingReceipts:
         self._copies[held.id] = held.copies
 
     def handed_over(self, original: Receipt, copy: Receipt) -> None:
-        """Note a new copy of a message."""
+        """Add ``copy`` to the tracked copies of ``original``, so that `follow_heirs` can find it."""
         if self._copies and (copies := self._copies.get(original.id)) is not None:
             copies.append(copy)
             copy.copies = copies
 
     def follow_heirs(self, original: Receipt, heirs: Container[PeerId]) -> bool:
-        """Make a receipt report the outcome of its message's copies for ``heirs``. Returns False if there are none."""
+        """Make a receipt report the outcome of the copies for ``heirs``, the members that replace its receiver.
+
+        Returns False if there is no such copy.
+        """
         others = (each for each in original.copies or () if each is not original and each not in self._following)
         followed = [each for each in others if each.peer in heirs]
         if not followed:
@@ -141,7 +147,7 @@ class MovingReceipts:
         return True
 
     def stop(self) -> None:
-        """Wake all that wait, because the node stops."""
+        """Wake the tasks that wait for these receipts, because the node stops."""
         for each in [*self._by_part.values(), *self._following]:
             each.left()
 

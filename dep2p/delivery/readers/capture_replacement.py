@@ -57,9 +57,10 @@ def _can_replace(row: ReaderRow, kind: ReaderKind) -> bool:
 
 
 class CaptureReplacement:
-    """Hands the messages for ended captures over to other captures. It registers as `MessageLog.capture_replacement`.
+    """Hands the pending messages of deleted or departed captures over to other captures.
 
-    ``kept_since_s`` returns `OfflinePublishes.whole_since_s`.
+    It registers as `MessageLog.capture_replacement`. ``kept_since_s`` returns the time since which every publish has a
+    spare copy, from which a new reader gets it anyway.
     """
 
     def __init__(
@@ -161,7 +162,10 @@ class CaptureReplacement:
         return any(rows_of_topic(rows, topic) for rows in (*absent, *(each.rows for each in self._ended.values())))
 
     def vacancies(self, topic: str) -> dict[PeerId, list[ReaderRow]]:
-        """Return the members that have gone, and whose captures of a topic nobody has taken over."""
+        """Return, by departed member, the captures of a topic that no other has replaced yet.
+
+        New messages are still kept for them, until `TTL_MAX_S` after the departure.
+        """
         found: dict[PeerId, list[ReaderRow]] = {}
         for member, ended in self._ended.items():
             rows = rows_of_topic(ended.vacant, topic)
@@ -173,7 +177,7 @@ class CaptureReplacement:
     # For the log
 
     def keeps(self, lane: PeerSender) -> bool:
-        """Whether a lane may hold messages for a capture or a successor, which must outlast the member."""
+        """Whether a lane must be kept after its member has gone, since a capture or successor may need its messages."""
         has_captured = lane.peer in self._ended or lane.peer in self._directory.capturing
         has_successor = lane.peer in self._directory.members and self._known.lineage(lane.peer).is_replaced
         return lane.lane in _LANES and (has_captured or has_successor)
@@ -188,7 +192,7 @@ class CaptureReplacement:
         return AWAITS_SUCCESSOR if lacks_heir and not lacks_capture else AWAITS_CAPTURE
 
     def is_orphaned(self, lane: PeerSender) -> bool:
-        """Whether the messages of a lane wait for some member to capture their topics."""
+        """Whether a lane's reader has gone, so that its messages wait for another capture or a successor."""
         is_gone = lane.peer in self._ended and self._ended[lane.peer].is_gone
         return lane.lane == UNCAPTURED_LANE or (is_gone and lane.lane in _LANES)
 

@@ -57,7 +57,7 @@ _BROKER_NOTE: Final = "broker"
 
 
 class BrokerReader(Protocol):
-    """The MQTT broker, as a reader of lanes."""
+    """The interface through which `TopicReceiver` passes reliable publishes to this node's MQTT broker."""
 
     async def take(self, arrivals: Sequence[Arrival]) -> None:
         """Give messages to the sessions as they have room, once each, and set ``is_kept`` for those that they want."""
@@ -108,16 +108,20 @@ class TopicReceiver:
         self._mark = mark_of(self._rights.own)
         self._broker_due_s = trio.current_time() + RETURN_S
         self.started: trio.Event = trio.Event()
-        """Set when the captures run, and the subscriptions of the last run are known."""
+        """Set once the captures have started, and the subscriptions from before this node's restart are known."""
 
     def expect_broker(self, names: list[str] | None = None) -> None:
-        """Have messages wait while `broker` is not set, also for a while after a restart. ``names``: its topics."""
+        """Announce that an MQTT broker will start, so that its messages stay unacknowledged until `broker` is set.
+
+        ``names`` are the filters that it subscribes to. They are stored, so that matching messages also wait for up to
+        `RETURN_S` after a restart. None keeps the stored filters.
+        """
         self._broker_due_s = math.inf
         if names is not None:
             self._context.note(_BROKER_NOTE, msgpack.encode(names) if names else None)
 
     def broker_names(self) -> list[str]:
-        """Return the topics and patterns that the broker has last read."""
+        """Return the MQTT broker's filters, as `expect_broker` last stored them."""
         return msgpack.decode(self._context.notes.get(_BROKER_NOTE, b"\x90"), type=list[str])
 
     def is_broker_expected(self, topic: str) -> bool:
@@ -130,7 +134,7 @@ class TopicReceiver:
         return any(matches(name, topic) for name in self.broker_names())
 
     async def receive(self, arrivals: list[Arrival]) -> None:
-        """Take the next messages of one link. Raises ProtocolError."""
+        """Deliver a batch from one lane's link to this node's readers. Raises ProtocolError."""
         source = arrivals[0].source
         if not self.started.is_set():
             await self.started.wait()
@@ -167,22 +171,26 @@ class TopicReceiver:
         await self._settle(arrivals)
 
     def has_handled(self, key: str, run: bytes, number: int) -> bool:
-        """See `ArrivalReader`."""
+        """Whether this node has handled message ``number`` of an author's ``run``, in the lane with this ``key``."""
         return self.forwarded.outcome_of(key, run, number) == ""
 
     def report_gaps(self, key: str, gaps: dict[str, int], gaps_id: int) -> bool:
-        """Tell subscriptions, once, how many messages of each topic a sender has given up. See `ArrivalReader`."""
+        """Pass a loss report, with its counts by topic, to the subscriptions, unless ``gaps_id`` shows a duplicate.
+
+        Returns whether the sender may stop resending the report.
+        """
         sender, _lane = split_key(key)
         return self._programs.gaps.take_report(sender, gaps, gaps_id)
 
     def count_gaps(self, author: PeerId, gaps: dict[str, int]) -> None:
-        """See `ArrivalReader`."""
+        """Tell subscriptions how many of an author's messages they have missed, by topic. Pass each loss only once."""
         self._programs.gaps.count(author, gaps)
 
     # A frame that only captures read
 
     def _may_publish_all(self, author: PeerId, topics: set[str]) -> bool:
-        """Whether `_admitted` would let another member's messages on these topics pass, without a validator."""
+        """Whether ``author`` is another member that may publish on all these topics, which are valid and have no
+        validators. Its batch can then skip the checks of `_admitted`."""
         rights = self._rights.of(author)
         if rights is None or author == self._rights.own or not topics.isdisjoint(self._pubsub.validators.by_topic):
             return False
@@ -223,7 +231,8 @@ class TopicReceiver:
     # Checks
 
     async def _admitted(self, arrivals: list[Arrival]) -> list[Arrival]:
-        """Open and check messages, reject those that fail, and return the others."""
+        """Check each message's rights, size and validators, decrypting it if needed. Reject those that fail, and return
+        the others."""
         admitted: list[Arrival] = []
         validated, own = self._pubsub.validators.by_topic, self._rights.own
         for each in arrivals:
@@ -252,7 +261,7 @@ class TopicReceiver:
                 self._trace(arrival)
 
     def _trace(self, arrival: Arrival) -> None:
-        """Record a delivery, unless the message has no reader now, and stays with its sender."""
+        """Write a delivery to the trace, unless the message has no reader here now, and so stays with its sender."""
         topic = arrival.message.topic
         is_kept = self._captures.captures_here(topic) or self.is_broker_expected(topic)
         is_read = any(one.trace for each in self._pubsub.joined.matching(topic) for one in each.subscriptions)
@@ -303,7 +312,10 @@ class TopicReceiver:
     # Shared subscriptions
 
     async def _give_to_broker(self, jobs: list[Arrival]) -> None:
-        """Confirm jobs when the broker has them on disk."""
+        """Give jobs for shared subscriptions to the MQTT broker, and confirm or reject each after its commit.
+
+        If no broker runs or is expected, all are rejected.
+        """
         source = jobs[0].source
         while not source.is_over:
             if (broker := self.broker) is not None:
@@ -378,7 +390,10 @@ class TopicReceiver:
         return arrival.purpose is not CopyPurpose.READERS or is_brought_to(arrival.message.headers, self._mark)
 
     async def _proved(self, arrivals: list[Arrival]) -> list[Arrival]:
-        """Check the signatures that a capture keeps, and return the messages that have one. Raises ProtocolError."""
+        """Verify the authors' signatures, which a capture stores, and return the signed messages.
+
+        Raises ProtocolError for an invalid signature.
+        """
         checked: SignedRecords | None = None
         for each in arrivals:
             if each.signed is not None:

@@ -22,7 +22,7 @@ published messages have none."""
 
 
 class ChannelReporter:
-    """Makes the reports of one loaded capturing queue."""
+    """Builds the `ChannelReports` that one copy of a capture sends to the others in a round of repair."""
 
     def __init__(self, engine: QueueEngine, queue: Queue, copy: LogCopy, own: str, reply_bytes: int) -> None:
         self.left_out: list[str] = []
@@ -51,7 +51,7 @@ class ChannelReporter:
     async def reports(self, passed_on: Sequence[Shadow], end: int, turn: int) -> ChannelReports:
         """Report the finished offsets up to ``end``, for this queue's channels and for the shadows in ``passed_on``.
 
-        Raises StoreError.
+        ``turn`` counts the requester's rounds, and selects which part of an overlong report is sent. Raises StoreError.
         """
         channels = [each for each in self._queue.channels.values() if not each.is_ephemeral]
         whole = [await self._report(each, end) for each in channels if self._queue.has_channel(each)]

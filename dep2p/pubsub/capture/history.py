@@ -132,7 +132,7 @@ class History:
         self._stored = trio.Event()
         self._is_draining = False
         self.shortfall: ShortHistory | None = None
-        """Set while a bound keeps the history shorter than its retention period."""
+        """Set while a size limit or a lack of disk space removes messages before their retention period ends."""
 
     @property
     def page_bytes(self) -> int:
@@ -238,7 +238,7 @@ class History:
         return Compared(parts, *summaries, self._id, copy.run, end, now_us, listed, list(jobs), copy.is_catching_up)
 
     def _end_of_first(self, count: int, after: int, end: int) -> int:
-        """Return the offset at which the first ``count`` messages of a range end."""
+        """Return the highest offset, up to ``end``, that includes at most ``count`` stored messages above ``after``."""
         for low, high in self._log.stored(after + 1, end):
             if high - low >= count:
                 return low + count - 1
@@ -289,7 +289,10 @@ class History:
         return Saved(epoch)
 
     async def read(self, request: ReadLog) -> Page:
-        """Return the next messages. Raises QueueNotFoundError if the request is for an earlier log."""
+        """Return a page of the requested messages, waiting up to ``request.wait_s`` for new ones.
+
+        Raises QueueNotFoundError if the queue was recreated or loaded again since the reader opened it.
+        """
         if request.log != self._id:
             raise QueueNotFoundError(f"the queue {self._queue.name!r} was recreated")
         if request.run not in (0, self.copy.run):
@@ -336,7 +339,7 @@ class History:
             after = end
 
     def _first_alike(self, messages: list[QueuedMessage]) -> list[QueuedMessage]:
-        """Return the leading messages that are all sound, all damaged or all withheld."""
+        """Return the longest prefix whose messages are all deliverable, all damaged, or all withheld as expired."""
         if messages and self._queue.options.ttl_s:
             messages = list(next(groupby(messages, self._is_withheld))[1])
         return list(next(groupby(messages, is_damaged))[1]) if messages else []
@@ -353,7 +356,7 @@ class History:
             await self.pace.rest(began_s, items)
 
     async def _annotated(self, page: Page, topic: str, after: int) -> Page:
-        """Add what a reader must know about removed and overtaken messages."""
+        """Return the page with the removed messages and the overtakers in its range, which starts above ``after``."""
         if self._queue.options.capture_last:
             return page
         await self.copy.update_if_repaired()
@@ -363,7 +366,7 @@ class History:
         return replace(page, is_cut=is_cut, removed=removed, overtakers=overtakers)
 
     async def _without_outdated(self, messages: list[QueuedMessage]) -> list[QueuedMessage]:
-        """Leave out the replaced values that repair has brought, which a subscriber would take for new ones."""
+        """Return the messages without the outdated values that repair has fetched, which would look like new ones."""
         if not (repaired := {each.seq for each in messages if repaired_us(each.attributes)}):
             return messages
         await self._index()

@@ -19,7 +19,10 @@ _HEAD_BYTES: Final = 262_144
 
 
 class HistoryStart:
-    """Keeps ``queue.retention.since_s`` current. It reads the store only after a start, and after a removal."""
+    """Keeps ``queue.retention.since_s``, the Unix time of the oldest stored message, up to date.
+
+    It reads the store only after a start or a removal, or if the first messages are no longer in memory.
+    """
 
     def __init__(self, inspector: QueueInspector, queue: Queue) -> None:
         self._inspector = inspector
@@ -39,7 +42,7 @@ class HistoryStart:
             self._known_for = None
 
     async def run(self) -> None:
-        """Follow the removal of old messages, until cancelled."""
+        """Read the oldest message's time again whenever the log has been trimmed, until cancelled."""
         while True:
             await trio.sleep(_PAUSE_S)
             if (trimmed := self._log.trimmed) != self._known_for:

@@ -82,7 +82,7 @@ _ANNOUNCEMENT_WAIT_S: Final = 2.0
 _RETRY_S: Final = 0.25
 _STOP_S: Final = 5.0
 _HAND_OVER_S: Final = 5.0
-"""How long the next holder of a durable name waits for a running handler of the one before."""
+"""How long a subscription that takes over a durable name waits for the previous one's running handler."""
 _OVERLAP_S: Final = 5.0
 """Members store a message at slightly different times, so reading another log starts this much earlier."""
 _LIVE_PAGES_PER_S: Final = 50.0
@@ -250,7 +250,7 @@ class Reader:
         return [each for each in self._context.readers if self._name and each._durable_key == self._durable_key]
 
     async def _take_from_other_member(self, opened: dict[CaptureSource, Opened]) -> list[SavedPosition]:
-        """Return the saved positions, after another member that holds the name has had its chance to hand it over."""
+        """Ask any other member that uses the durable name to give it up; return the positions saved at the copies."""
         found = {source: each.saved for source, each in opened.items() if each.saved is not None}
         if not found:
             return []
@@ -265,14 +265,20 @@ class Reader:
         return [*found.values(), *(each.saved for each in again.values() if each.saved is not None)]
 
     async def _take_from_this_node(self, before: list["Reader"]) -> list[SavedPosition]:
-        """End the subscriptions here that hold the name, also one that gets it meanwhile; return their positions."""
+        """End this node's other subscriptions with the durable name, and return their positions.
+
+        That includes those in ``before``, which may have ended already, and any that starts during this call.
+        """
         found: dict[Reader, SavedPosition] = {}
         while others := [each for each in (*before, *self._namesakes()) if each not in found]:
             found[others[0]] = await others[0]._hand_over()
         return list(found.values())
 
     async def hand_over_for(self, peer: PeerId, request: HandOver) -> None:
-        """Give the name up and save, if the request means this subscription and comes from one of its captures."""
+        """Give up the durable name and save its position, so that another member can take over.
+
+        The request is ignored unless it names this subscription, and ``peer`` has a copy of its capture.
+        """
         if self._durable is None or self._durable_key != (request.token, request.durable, request.topic):
             return
         if CaptureSource(peer, request.capture) in self._sources and self._durable.saved().epoch == request.epoch:
@@ -280,7 +286,7 @@ class Reader:
             await self.save()
 
     async def _hand_over(self) -> SavedPosition:
-        """Give the program nothing more, and return the position once it has finished the message in hand."""
+        """Stop delivering, wait up to `_HAND_OVER_S` for the program's current message, and return the position."""
         assert self._durable is not None
         self._lose_name(self._durable.taken())
         self._handed_over_at_s = min(self._handed_over_at_s, trio.current_time() + _HAND_OVER_S)
@@ -330,7 +336,10 @@ class Reader:
             self._gap(_UNKNOWN_NAME)
 
     async def _resume(self, text: str, opened: dict[CaptureSource, Opened]) -> bool:
-        """Move to a bookmark. If no copy has its log, report a gap, resume by its time, and return False."""
+        """Set the position from ``text``, an encoded `Bookmark`, and return whether its exact offset could be used.
+
+        Otherwise report a gap. If the bookmark is valid but no copy has that part of its log, resume by its time.
+        """
         position, starts_over = self._position, self._catch_up.starts_over
         if (mark := Bookmark.parse(text)) is None:
             self._gap(_LOST_PLACE)
@@ -404,13 +413,13 @@ class Reader:
                 await self._durable.save(self._sources)
 
     def handled(self, *message_ids: bytes) -> None:
-        """Note that the program has handled messages."""
+        """Acknowledge messages that the program has handled, so that a durable position can move past them."""
         if self._durable is not None:
             self._durable.handled(*message_ids)
             self._note_progress(self._durable)
 
     def skipped(self, message_id: bytes) -> None:
-        """Note that the program's handler has failed on a message."""
+        """Let a durable position move past a message on which the program's handler has failed."""
         if self._durable is not None:
             self._durable.skipped(message_id)
             self._note_progress(self._durable)
@@ -566,7 +575,10 @@ class Reader:
                 return
 
     def _report_caught_up(self, *, is_at_end: bool) -> None:
-        """Mark the end of the history once, unless last values or another log's messages are still to come."""
+        """Tell the subscription once, if it has asked, that it has caught up with the history.
+
+        That waits while last values are unread, or a missing message is sought at another copy.
+        """
         if is_at_end and self._durable is not None:
             self._durable.note_idle()
             self._note_progress(self._durable)
@@ -591,7 +603,10 @@ class Reader:
         return min(_RETRY_S / 5 + waited_s / 4, _RETRY_S * 4)
 
     def _note_coverage(self, opened: Opened) -> None:
-        """Copy `Position.covered` from a log's earlier runs to its current one. A log of dep2p 0.3 is never covered."""
+        """Carry over, to a restarted log's new run, the offset up to which its messages were read at other copies.
+
+        A log of dep2p 0.3 has no runs and no repair, so it sets `Position.is_upgrading` instead.
+        """
         position = self._position
         if not (opened.run or position.is_upgrading):
             self._take(Step(opened.log, OUT_OF_TURN, is_upgrading=True))
@@ -599,8 +614,10 @@ class Reader:
             self._take(Step(opened.log, OUT_OF_TURN, covered={opened.run: end}))
 
     async def _settle_doubts(self, source: CaptureSource, request: ReadLog, page: Page) -> None:
-        """At the end of a log, report a gap for skipped messages that were not proven to be repeats, and record how far
-        it covers the other logs."""
+        """At the end of a log, report a gap if a message was dropped as a duplicate and that cannot be proven.
+
+        Also record up to which offsets this copy has fetched the other copies' messages.
+        """
         log = request.log
         while log in self._position.doubted and (step := await self._skipped.fetch_page(source, request)):
             self._take(step)
@@ -634,7 +651,11 @@ class Reader:
             self._take(Step(log, OUT_OF_TURN, stream, seqno, is_repaired=True, follows_gap=True, is_removed=True))
 
     def _prefer_other(self, source: CaptureSource) -> bool:
-        """Move an idle durable subscription to another connected member, unless the logs repair each other."""
+        """Make another connected copy the next one to read, and return whether that was done.
+
+        An idle durable subscription thus finds messages that only that copy has. Copies that repair each other need no
+        switch.
+        """
         self._review_sources()
         connected = list(filter(self._context.sources.is_connected, self._sources[1:]))
         if all(each in self._repairing and each.capture == source.capture for each in (source, *connected)):
@@ -704,8 +725,10 @@ class Reader:
         return True
 
     async def _deliver(self, source: CaptureSource, opened: Opened, page: Page) -> bool:
-        """Give a page to the subscription. Return False at a hole that another log may fill, or at authors that
-        a leaf cannot check yet."""
+        """Check a page's messages, put them into the subscription, and return whether the whole page was processed.
+
+        It stops at a missing message that may still be found, and at authors whose rights a leaf cannot check yet.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()  # the name may have been taken just as the page arrived
         pubsub, repaired = self._context.pubsub, set(page.repaired)
         last_id, last_s, validated = b"", 0.0, pubsub.validators.by_topic
@@ -776,7 +799,11 @@ class Reader:
     def _deliver_run(
         self, source: CaptureSource, before: RpcMessage, step: Step, unread: CheckedRows
     ) -> list[TopicMessage]:
-        """Deliver the run that follows a message and its step, if there is one."""
+        """Deliver, as one batch, the leading messages of ``unread`` that have the same author as ``before``.
+
+        ``before`` was just delivered, with the position update ``step``. Returns the batch, which is empty if the next
+        message needs checks of its own.
+        """
         if (following := unread[0][1]) is None or following.author != before.author:
             return []
         candidates = self._run_candidates(source.capture, before, step, messages_of(unread))
@@ -800,7 +827,8 @@ class Reader:
     def _run_candidates(
         self, capture: Capture, before: RpcMessage, step: Step, following: Iterator[RpcMessage]
     ) -> Iterator[RpcMessage] | None:
-        """Return the following messages whose headers allow a run: ordinary last values, or the rest of a chain."""
+        """Return the leading messages of ``following`` that may be delivered as one batch; None if batching is ruled
+        out. They are last values without dep2p's own headers, or continue the chain of ``before``."""
         position = self._position
         if position.wants_last:
             is_ordinary = self._durable is None and not before.headers.own_keys
@@ -818,8 +846,10 @@ class Reader:
     def _checked(
         self, source: CaptureSource, log: int, row: Row, signed: RpcMessage | None, is_repaired: bool
     ) -> tuple[Step, TopicMessage] | None:
-        """Return a row's step and message. For a repeat or a row that fails a check, move the position past it and
-        return None."""
+        """Check a stored message, and return its position update and its decoded form.
+
+        For a duplicate or a message that fails a check, move the position past it and return None.
+        """
         seq, stored_us = row[:2]
         if signed is None:
             self._refuse(Step(log, seq), _FORGED)
@@ -879,7 +909,8 @@ class Reader:
         return any(seq <= position.cursors.get(step.log, 0) for seq in found.seqs)
 
     def _must_ask_others(self, source: CaptureSource, opened: Opened, step: Step, message: TopicMessage) -> bool:
-        """Return whether another member or lane may bring what is missing before a message."""
+        """Return whether to hold ``message`` back, because another copy or lane may still bring a missing earlier one.
+        If not, the caller reports the gap."""
         position = self._position
         if step.place is not None and position.chains.is_cut(step.place):
             if not position.lacks(step.author, step.place.previous):  # their removal has been reported
@@ -917,7 +948,10 @@ class Reader:
         return self._after_gap(step, missing)
 
     def _after_gap(self, step: Step, missing: int) -> Step:
-        """Report the messages that are missing before a reliable one, or that it is out of order."""
+        """Report a gap if ``missing`` messages precede a reliable one, or if it is unexpectedly out of order.
+
+        Returns ``step``, with ``follows_gap`` set in those cases.
+        """
         position = self._position
         if not missing:
             if not position.is_late_unreported(step):

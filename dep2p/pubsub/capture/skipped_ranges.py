@@ -1,7 +1,8 @@
-"""Remembers what a reader has skipped in each log, because it had read those messages at another copy.
+"""Remembers which offsets a reader has skipped in each log, because it had read those messages at another copy.
 
-The fingerprint of a log lacks the skipped messages, so it cannot prove that apparent repeats were true ones. In the
-rare case that a reader needs that proof, it fetches the skipped ranges after all, and only counts their messages.
+A reader proves that it dropped only true duplicates by comparing fingerprints: sums of the hashes of messages. A log's
+fingerprint lacks the skipped messages. In the rare case that the reader needs that proof, it fetches them after all,
+and adds their hashes without delivering them.
 """
 
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ class SkippedRanges:
         self._by_log.setdefault(log, []).append((after, end))
 
     def forget(self, log: int) -> None:
-        """Drop the ranges of a log whose fingerprint starts anew."""
+        """Drop a log's skipped ranges, after a restore of the log or a reported gap has made them useless."""
         self._by_log.pop(log, None)
 
     async def fetch_page(self, source: CaptureSource, request: ReadLog) -> Step | None:
