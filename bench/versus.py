@@ -1,27 +1,30 @@
 """`python -m bench.versus BASE PART…`: acknowledged messages in this tree and in another commit, in alternating runs.
 
-Both trees run this tree's benchmarks, each with its own daemons and clients. A run is the part's quick form.
+Both trees run this tree's benchmarks, each with its own daemons and clients. A run is the part's quick form,
+without the other products. Each part's table is printed as soon as it is complete.
 """
 
 import argparse
+import compileall
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
 
-from bench.harness.compare import QUICK, Run
+from bench.harness.compare import QUICK, TINY, Run
 from bench.harness.environment import describe
 from bench.harness.processes import WorkerError
 from bench.harness.report import Report, Result
-from bench.hub.long_jobs import long_jobs
+from bench.hub.long_jobs import job_costs
 from bench.log.backlog import backlog
 from bench.log.benchmark import log_rates
 from bench.log.fleet import fleet
@@ -29,29 +32,39 @@ from bench.mqtt.benchmark import mqtt_rates
 from bench.upgrade.releases import export_commit
 
 _ROOT: Final = Path(__file__).parents[1]
+_HUB_READINGS: Final = 50_000
+_PACKAGES: Final = ("bench", "cli", "dep2p", "gossipsub", "protocols")
 
 
 async def _hub(run: Run) -> list[Result]:
     with tempfile.TemporaryDirectory(prefix="dep2p-bench-") as folder:
-        return await long_jobs(run, Path(folder))
+        return await job_costs(run, Path(folder), 300 if run.effort is TINY else _HUB_READINGS)
 
 
-_PARTS: Final[dict[str, Callable[[Run], Awaitable[list[Result]]]]] = {
-    "log": partial(log_rates, with_synced=False),
-    "fleet": fleet,
-    "mqtt": partial(mqtt_rates, name="sites", brokers=2, levels=[1]),
-    "backlog": backlog,
-    "hub": _hub,
+class _Part(NamedTuple):
+    measure: Callable[[Run], Awaitable[list[Result]]]
+    runs: int
+    """The default number of runs in each tree. Rates vary more between runs than CPU time and memory do."""
+
+
+_PARTS: Final = {
+    "log": _Part(log_rates, runs=6),
+    "fleet": _Part(fleet, runs=4),
+    "mqtt": _Part(partial(mqtt_rates, name="sites", brokers=2, levels=[1]), runs=4),
+    "backlog": _Part(backlog, runs=1),
+    "hub": _Part(_hub, runs=2),
 }
+_EFFORTS: Final = {"quick": QUICK, "tiny": TINY}
 
 
-def print_part(part: str) -> None:
+def print_part(part: str, effort: str) -> None:
     """Run one part in the tree of this process, and print its results as JSON."""
-    print(msgspec.json.encode(trio.run(_PARTS[part], Run(QUICK))).decode())
+    results = trio.run(_PARTS[part].measure, Run(_EFFORTS[effort], has_peers=False))
+    print(msgspec.json.encode(results).decode())
 
 
-def _run_in(tree: Path, part: str) -> list[Result]:
-    command = [sys.executable, "-c", "import sys, bench.versus; bench.versus.print_part(sys.argv[1])", part]
+def _run_in(tree: Path, part: str, effort: str) -> list[Result]:
+    command = [sys.executable, "-c", "import sys, bench.versus; bench.versus.print_part(*sys.argv[1:])", part, effort]
     environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": ""}
     done = subprocess.run(command, cwd=tree, env=environment, stdout=subprocess.PIPE, check=False)
     if done.returncode:
@@ -73,32 +86,45 @@ def side_by_side(base: str, now: list[Result], before: list[Result]) -> list[Res
     ]
 
 
-def _compare(base: str, parts: list[str], runs: int) -> list[Result]:
+@contextmanager
+def _other_tree(base: str) -> Generator[Path, None, None]:
+    """Export a commit with this tree's benchmarks, and compile both trees, so that no measured process does."""
     (_ROOT / ".run").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="dep2p-versus-", dir=_ROOT / ".run") as folder:
-        export_commit(base, other := Path(folder))
+        other = export_commit(base, Path(folder))
         shutil.copytree(_ROOT / "bench", other / "bench", dirs_exist_ok=True)
-        results: dict[Path, list[Result]] = {_ROOT: [], other: []}
-        for part in parts:
-            for number in range(runs):
-                for tree in (other, _ROOT) if number % 2 else (_ROOT, other):
-                    results[tree] += _run_in(tree, part)
+        for tree in (_ROOT, other):
+            for package in _PACKAGES:
+                compileall.compile_dir(tree / package, quiet=2)
+        yield other
+
+
+def _compare(base: str, other: Path, part: str, runs: int, effort: str) -> list[Result]:
+    results: dict[Path, list[Result]] = {_ROOT: [], other: []}
+    for number in range(runs):
+        for tree in (other, _ROOT) if number % 2 else (_ROOT, other):
+            results[tree] += _run_in(tree, part, effort)
     return side_by_side(base, results[_ROOT], results[other])
 
 
-def main() -> None:
-    """Print the table."""
+def main(arguments: list[str]) -> None:
+    """Print a table for each part."""
     parser = argparse.ArgumentParser(prog="python -m bench.versus", description=__doc__)
     parser.add_argument("base", metavar="BASE", help="the other commit")
     parser.add_argument("parts", metavar="PART", nargs="+", choices=_PARTS, help=", ".join(_PARTS))
-    parser.add_argument("--runs", type=int, default=3, choices=range(1, 100), metavar="N", help="in each tree (3)")
-    options = parser.parse_args()
+    defaults = ", ".join(f"{name} {part.runs}" for name, part in _PARTS.items())
+    parser.add_argument("--runs", type=int, choices=range(1, 100), metavar="N", help=f"in each tree ({defaults})")
+    parser.add_argument("--tiny", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args(arguments)
+    effort = "tiny" if options.tiny else "quick"
     try:
-        results = _compare(options.base, options.parts, options.runs)
+        with _other_tree(options.base) as other:
+            for part in options.parts:
+                results = _compare(options.base, other, part, options.runs or _PARTS[part].runs, effort)
+                print(Report(f"versus {part}", describe(), results).as_table(), flush=True)
     except WorkerError as error:
         sys.exit(f"bench.versus: {error}")
-    print(Report("versus", describe(), results).as_table())
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

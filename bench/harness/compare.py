@@ -43,6 +43,8 @@ class Run:
     profile_dir: Path | None = None
     ours: str = "dep2p"
     """The side measured as ours; another one only to try the benchmarks themselves."""
+    has_peers: bool = True
+    """Whether the other products are measured too. Only the parts of `bench.versus` can leave them out."""
     store: str = ""
     """The one store that ``crash`` tries; all when empty."""
     attack: str = ""
@@ -100,3 +102,9 @@ async def alternate(run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) ->
             samples[index].append(await measures[index]())
             run.load.end()
     return samples
+
+
+async def ours_and_theirs(run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) -> tuple[list[T], list[T]]:
+    """Alternate our measure with the peer's. Without a second measure, the peer has no samples."""
+    ours, *others = await alternate(run, measures)
+    return ours, others[0] if others else []

@@ -45,12 +45,8 @@ _JOB_S_MAX: Final = 1_800
 
 async def long_jobs(run: Run, root: Path) -> list[Result]:
     """Measure the three jobs. Raises WorkerError."""
-    farm = _Farm(run, root)
-    async with AsyncExitStack() as stack:
-        for hub in (farm.first, farm.second, farm.lone):
-            stack.push_async_callback(hub.stop, kill=True)
-        await farm.prepare()
-        results = [await farm.cost("replay", farm.replay), await farm.cost("copy", farm.copy)]
+    async with _prepared_farm(run, root, {FULL: 1_000_000, QUICK: 100_000}.get(run.effort, 300)) as farm:
+        results = await farm.costs()
         slowdowns = await farm.slowdowns()
     target = [Sample(_SLOWDOWN_MAX)]
     worst = Result("hub/busy-receipt", "times", "the target", [Sample(max(slowdowns.values()))], target, target=1.0)
@@ -61,15 +57,31 @@ async def long_jobs(run: Run, root: Path) -> list[Result]:
     return [*results, worst, *parts]
 
 
+async def job_costs(run: Run, root: Path, readings: int) -> list[Result]:
+    """Measure only the CPU time of a replay and of a copy. Raises WorkerError."""
+    async with _prepared_farm(run, root, readings) as farm:
+        return await farm.costs()
+
+
+@asynccontextmanager
+async def _prepared_farm(run: Run, root: Path, readings: int) -> AsyncGenerator["_Farm", None]:
+    farm = _Farm(run, root, readings)
+    async with AsyncExitStack() as stack:
+        for hub in (farm.first, farm.second, farm.lone):
+            stack.push_async_callback(hub.stop, kill=True)
+        await farm.prepare()
+        yield farm
+
+
 class _Farm:
     """Two hubs, of which the first has the history of all leaves, and a lone one that has no index."""
 
-    def __init__(self, run: Run, root: Path) -> None:
+    def __init__(self, run: Run, root: Path, readings: int) -> None:
         self._run = run
         self.first = HubProcess(root / "first")
         self.second = HubProcess(root / "second")
         self.lone = HubProcess(root / "lone")
-        self._past = FleetPast({FULL: 1_000_000, QUICK: 100_000}.get(run.effort, 300), 500, time.time())
+        self._past = FleetPast(readings, 500, time.time())
         self._leaves = [Identity.generate() for _ in range(run.effort.peers)]
         self._signed: list[tuple[bytes, bytes]] = []
 
@@ -87,7 +99,8 @@ class _Farm:
                 nursery.start_soon(join, number)
         await self.first.stop()
         await trio.to_thread.run_sync(write_past, self.first.folder, self._past, True, self._leaves)
-        for row in islice(past_rows(self._past, self._leaves[0], 1, self._leaves), _BARE_ITEMS):
+        bare_items = _BARE_ITEMS if self._run.has_peers else 0
+        for row in islice(past_rows(self._past, self._leaves[0], 1, self._leaves), bare_items):
             message = message_of(captured_envelope(decode_row(row)), row.body)
             self._signed.append((message.signature + SIGN_PREFIX + message.wire, message.author[len(AUTHOR_PREFIX) :]))
         await self.first.start()
@@ -100,21 +113,26 @@ class _Farm:
 
     # CPU time
 
-    async def cost(self, name: str, job: Callable[[], Awaitable[float]]) -> Result:
+    async def costs(self) -> list[Result]:
+        return [await self._cost("replay", self.replay), await self._cost("copy", self.copy)]
+
+    async def _cost(self, name: str, job: Callable[[], Awaitable[float]]) -> Result:
         """Run a job between two bare loops."""
         before = self._bare_loop()
         with trio.fail_after(_JOB_S_MAX):
             each_s = await job() / self._past.readings
-        ours, bare = Sample(1 / each_s, cpu_us=each_s * 1e6), [before, self._bare_loop()]
+        ours, bare = Sample(1 / each_s, cpu_us=each_s * 1e6), before + self._bare_loop()
         return Result(
             f"hub/{name}", "msg/CPU s", "PyNaCl", [ours], bare, {"readings": self._past.readings}, _CPU_RATIO_MIN
         )
 
-    def _bare_loop(self) -> Sample:
+    def _bare_loop(self) -> list[Sample]:
+        if not self._run.has_peers:
+            return []
         began_s = time.thread_time()
         for signed, key in self._signed:
             nacl.bindings.crypto_sign_open(signed, key)
-        return Sample(len(self._signed) / (time.thread_time() - began_s))
+        return [Sample(len(self._signed) / (time.thread_time() - began_s))]
 
     def _cpu_s(self) -> float:
         return process_cpu_s(self.first.pid) + process_cpu_s(self.second.pid)

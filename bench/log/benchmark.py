@@ -15,7 +15,7 @@ from typing import Final
 import trio
 
 from bench.apps.servers import started_nats
-from bench.harness.compare import Pair, Run, alternate
+from bench.harness.compare import Pair, Run, alternate, ours_and_theirs
 from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
 from bench.harness.servers import missing, nats_can_sync
@@ -39,22 +39,28 @@ async def log(run: Run) -> list[Result]:
     return [*await log_rates(run), *await fleet(run), *await backlog(run)]
 
 
-async def log_rates(run: Run, *, with_synced: bool = True) -> list[Result]:
+async def log_rates(run: Run) -> list[Result]:
     """Measure the rates from one site to one hub. Raises WorkerError."""
     results: list[Result] = []
     async with AsyncExitStack() as stack, run.crew() as crew:
-        (site, hub), (url, pid) = await daemons(stack, 2), started_nats(stack)
+        site, hub = await daemons(stack, 2)
         await create_capture(hub.data_dir, site.data_dir)
         pair = await _pair(crew, "daemon", hub.data_dir, site.data_dir, (site.pid, hub.pid))
-        sides = pair, await _pair(crew, "nats", url, url, (pid,))
+        sides = [pair]
+        if run.has_peers:
+            url, pid = started_nats(stack)
+            sides.append(await _pair(crew, "nats", url, url, (pid,)))
         for call, tasks in product(_CALLS, _TASKS):
-            ours, theirs = await alternate(run, [partial(_measure, each, call, tasks, run) for each in sides])
+            ours, theirs = await ours_and_theirs(run, [partial(_measure, each, call, tasks, run) for each in sides])
             results.append(Result(f"log/{call}/{tasks}", "msg/s", "JetStream", ours, theirs))
-        if with_synced:
+        if run.has_peers:
             results += await _synced_rates(run, stack, crew, pair)
-        count, bridged = round(run.effort.seconds * _MQTT_PER_S), await open_flow(stack, mosquittos(stack, 2), 1)
-        device = await _device(stack, site.port)
-        ours, theirs = await alternate(run, [partial(_mqtt, pair, device, count), partial(bridged.measure, count)])
+        count = round(run.effort.seconds * _MQTT_PER_S)
+        measures = [partial(_mqtt, pair, await _device(stack, site.port), count)]
+        if run.has_peers:
+            bridged = await open_flow(stack, mosquittos(stack, 2), 1)
+            measures.append(partial(bridged.measure, count))
+        ours, theirs = await ours_and_theirs(run, measures)
         results.append(Result("log/mqtt-captured", "msg/s", "mosquitto", ours, theirs))
     return results
 

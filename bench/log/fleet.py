@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from bench.apps.servers import started_nats
-from bench.harness.compare import Run, alternate
+from bench.harness.compare import Run, ours_and_theirs
 from bench.harness.processes import Crew, Worker
 from bench.harness.report import Result, Sample
 from bench.log.stage import WORKER, create_capture, reached
@@ -25,12 +25,14 @@ async def fleet(run: Run) -> list[Result]:
     """Measure the rate. Raises WorkerError."""
     async with AsyncExitStack() as stack, run.crew() as crew:
         hub, office, *sites = [each.data_dir for each in await daemons(stack, 4)]
-        url, _pid = started_nats(stack)
         await create_capture(hub, sites[0])
-        sides = await _programs(crew, "daemon", office, sites), await _programs(crew, "nats", url, [url, url])
+        sides = [await _programs(crew, "daemon", office, sites)]
+        if run.has_peers:
+            url, _pid = started_nats(stack)
+            sides.append(await _programs(crew, "nats", url, [url, url]))
         async with Client.open(data_dir=hub) as client, client.subscribe("alarms.>"):
             await client.tracer.start(f"{hub}/fleet-trace")
-            ours, theirs = await alternate(run, [partial(_measure, run, *each) for each in sides])
+            ours, theirs = await ours_and_theirs(run, [partial(_measure, run, *each) for each in sides])
     return [Result("log/fleet/64", "msg/s", "JetStream", ours, theirs)]
 
 

@@ -13,7 +13,7 @@ from typing import IO, Final
 
 import trio
 
-from bench.harness.compare import TINY, Run, alternate
+from bench.harness.compare import TINY, Run, ours_and_theirs
 from bench.harness.environment import process_cpu_s, process_rss_kb
 from bench.harness.processes import WorkerError
 from bench.harness.report import Result, Sample
@@ -51,15 +51,17 @@ async def mqtt_rates(run: Run, name: str, brokers: int, levels: Sequence[int]) -
     """Measure each QoS level through so many brokers. Raises WorkerError."""
     results: list[Result] = []
     async with AsyncExitStack() as stack:
-        sides = [await daemons(stack, brokers), mosquittos(stack, brokers)]
+        sides = [await daemons(stack, brokers)]
+        if run.has_peers:
+            sides.append(mosquittos(stack, brokers))
         for qos in levels:
             count = round(run.effort.seconds * _MESSAGES_PER_S[qos])
             flows = [await open_flow(stack, side, qos) for side in sides]
-            ours, theirs = await alternate(run, [partial(each.measure, count) for each in flows])
+            ours, theirs = await ours_and_theirs(run, [partial(each.measure, count) for each in flows])
             results.append(
                 Result(f"mqtt/{name}/qos{qos}", "msg/s", "mosquitto", ours, theirs, target=_TARGETS.get(qos))
             )
-            if qos and shutil.which("ss") is not None:
+            if qos and run.has_peers and shutil.which("ss") is not None:
                 ours, theirs = [[await each.measure_bytes(count)] for each in flows]
                 results.append(
                     Result(f"mqtt/{name}/bytes", "B", "mosquitto", ours, theirs, target=1 / _BYTES_RATIO_MAX)

@@ -1,7 +1,20 @@
 """Two commits side by side."""
 
+import shutil
+
+import msgspec
+import pytest
+
+from bench.harness import servers
 from bench.harness.report import Result, Sample
-from bench.versus import side_by_side
+from bench.versus import print_part, side_by_side
+
+_ROWS = {
+    "log": ["log/captured/64", "log/captured/1", "log/accepted/64", "log/accepted/1", "log/mqtt-captured"],
+    "fleet": ["log/fleet/64"],
+    "mqtt": ["mqtt/sites/qos1"],
+    "hub": ["hub/replay", "hub/copy"],
+}
 
 
 def test_the_rounds_of_all_runs_are_pooled_and_the_peer_is_left_out():
@@ -10,3 +23,17 @@ def test_the_rounds_of_all_runs_are_pooled_and_the_peer_is_left_out():
 
     (result,) = side_by_side("main", [run(1, 6), run(7)], [run(3, 4), run(5)])
     assert (result.peer, result.value, result.ratio) == ("main", 6, 1.5)
+
+
+@pytest.mark.long
+@pytest.mark.real
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("part", _ROWS)
+def test_a_part_measures_no_other_product(part, monkeypatch, capsys):
+    if shutil.which("mosquitto_pub") is None:
+        pytest.skip(str(servers.missing("mosquitto-clients")))
+    monkeypatch.delattr(servers.Server, "start")
+    print_part(part, "tiny")
+    results = msgspec.json.decode(capsys.readouterr().out, type=list[Result])
+    assert [each.name for each in results] == _ROWS[part]
+    assert all(each.value > 0 and not each.theirs for each in results)
