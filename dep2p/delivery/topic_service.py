@@ -63,7 +63,7 @@ _IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
 
 
 def _checked_options(by: Acknowledgement) -> float:
-    """Return the time to live; 0: the default. Raises ``ValueError``."""
+    """Validate a publish's options, and return its time to live, or 0 for the default. Raises ``ValueError``."""
     wait_for = by.wait_for
     if wait_for not in ("all", "any") and (type(wait_for) is not int or wait_for < 1):
         raise ValueError(f'wait_for is {wait_for!r}: it must be "all" or "any", or a number of copies from 1 on')
@@ -216,7 +216,7 @@ class DeliveryTopics:
         return has_work and self._membership.topology.may_answer(lane.peer)
 
     def counters(self) -> dict[str, int]:
-        """Return no counts: they are among those of delivery."""
+        """Return no counters, because `ReliableDelivery` reports those of topics too."""
         return {}
 
     def stats(self) -> dict[str, int]:
@@ -286,7 +286,7 @@ class DeliveryTopics:
         return appended
 
     def _ready_audience(self, publish: ProgramPublish, headers: MessageHeaders) -> Audience | None:
-        """Return the audience of a message, unless `publish` would wait for it or raise."""
+        """Return the audience of a message, or None if `publish` would have to wait or would raise an error."""
         topic = publish.topic
         try:
             if (audience := self._recent.get(publish)) is None:
@@ -341,7 +341,7 @@ class DeliveryTopics:
         return self._pubsub.hubs.is_leaf and publish.wait_for != "all" and len(self._known.directory.capturing) > 1
 
     def _is_read_here(self, topic: str, origin: object | None) -> bool:
-        """Whether a subscription without a group reads the topic, or is expected back."""
+        """Whether this node has a subscription to the topic outside any group, or expects one back after a restart."""
         readers, for_shares = self._pubsub.joined.local_readers(topic, origin), self._known.own_shares.subscriptions
         is_expected = self._is_program_returning(topic) or self.receiver.is_broker_expected(topic)
         return is_expected or any(each.group is None and each not in for_shares for each in readers)

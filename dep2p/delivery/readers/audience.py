@@ -66,7 +66,7 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     has_undeclared: bool = False
     """Whether some subscriber's kind is unknown, so that all workers get the message and agree who takes it."""
     version: int = 0
-    """This audience is valid as long as `AudienceFinder.version` has this value."""
+    """The value of `AudienceFinder.version` when this audience was found. Once that changes, it is outdated."""
 
     @cached_property
     def sent_to(self) -> bytes | None:
@@ -135,7 +135,7 @@ class ReaderLanes:
     # Groups
 
     def restore(self) -> None:
-        """Note the lanes that may hold jobs of the last run."""
+        """After a restart, watch the lanes that may still hold jobs."""
         self._job_lanes |= {each: None for each in self._log.lanes.values() if each.lane in ALL_JOB_LANES}
 
     def job_lane(self, peer: PeerId, group_key: bytes) -> PeerSender:
@@ -155,7 +155,7 @@ class ReaderLanes:
         return lane
 
     def choose_worker(self, group_key: bytes, workers: Sequence[PeerId]) -> PeerSender:
-        """Return the lane of the worker with the fewest unconfirmed jobs. Equals are chosen at random."""
+        """Return the lane of the worker with the fewest unconfirmed jobs. Ties are broken at random."""
         lanes = [self.job_lane(peer, group_key) for peer in workers]
         loads = [self._unfinished(each, group_key) for each in lanes]
         fewest = min(loads)

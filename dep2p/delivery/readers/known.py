@@ -51,7 +51,7 @@ class _Hearsay(Struct, frozen=True):
 
 
 class OwnShares(Struct, frozen=True):
-    """What this node's MQTT broker says about its shared subscriptions."""
+    """The shared subscriptions of this node's MQTT broker."""
 
     rows: tuple[ReaderRow, ...] = ()
     subscriptions: frozenset[object] = frozenset()
@@ -189,7 +189,7 @@ class KnownReaders:
         return found
 
     def may_open(self, member: PeerId, topic: str) -> bool:
-        """Whether a topic is not sealed, or not known to be sealed for a higher role than the member's."""
+        """Whether a member's role may decrypt a topic. True also if the topic is unsealed or the role is unknown."""
         audience = self._membership.sealer.audience_of("topic", topic)
         role = None if audience is None else self._membership.role_of(member)
         return role is None or audience in role.audiences
@@ -262,7 +262,7 @@ class KnownReaders:
             self._list(member, listing.table, away_s=None if is_up else 0, is_gone=self.is_gone(member))
 
     def review_all(self) -> None:
-        """Do `review` for all, and forget those that have been gone for a while."""
+        """Update every member's entry, and remove the members that have been gone for `_RECORD_S`."""
         now = trio.current_time()
         self._hearsay = {member: each for member, each in self._hearsay.items() if now < each.until_s}
         for member in list(self.directory.members):

@@ -132,7 +132,7 @@ class SeenSubscribers:
         self.note_change()
 
     def save(self) -> None:
-        """Store what has changed."""
+        """Store the subscribers that have changed since the last save, and delete those that pub/sub has dropped."""
         if not self._membership.is_loaded:
             return
         now, before = trio.current_time(), self.stored
