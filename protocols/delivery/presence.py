@@ -21,7 +21,7 @@ class ReceiverPresence:
         self.has_answered: bool = False
         """Whether the receiver has sent anything on the current link."""
         self.has_results: bool = False
-        """Whether the receiver has ever handled a message."""
+        """Whether the receiver has acknowledged a message as handled, on this link or an earlier one."""
         self.is_forwarded: bool = False
         """Whether the lane's messages now go through a holder or the mesh."""
         self.is_unreachable: bool = False

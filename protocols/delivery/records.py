@@ -52,8 +52,10 @@ class CopyPurpose(IntEnum):
     It is used for a message that overtakes earlier messages, or that is inherited from a replaced member.
     """
     ONLY_SEATS = 4
-    """Only subscriptions that already have a seat. A node stores such a copy for itself when a message arrives while no
-    program runs."""
+    """A node's copy for itself of an MQTT client's message that arrived while no program subscribed to its topic.
+
+    It waits for absent subscriptions only if they have a seat. Any subscription that runs when it is offered gets it.
+    """
 
 
 class TopicRecord(Struct, array_like=True, omit_defaults=True, gc=False):

@@ -47,4 +47,5 @@ class PlacesHandled(Struct, array_like=True, frozen=True):
     has_read_gaps: bool = False
     """Whether the reader already knew the request's ``gaps``, and they have left its subscriptions' buffers."""
     undecided: Annotated[list[int], Meta(max_length=ASKED_MAX)] = []
-    """The indexes of the messages that may still arrive on an open link, or have arrived and have no result yet."""
+    """The indexes in `PlacesAsked.places` of the messages that may still arrive on an open link, or have arrived and
+    have no result yet."""

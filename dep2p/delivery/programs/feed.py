@@ -31,7 +31,8 @@ from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.subscription import Subscription
 
 _REMEMBERED_MAX: Final = 16_384
-"""How many outcomes are remembered, to recognise a message that is resent, or that gossip has brought first."""
+"""How many outcomes each of two generations holds, to recognise a message that is resent, or that gossip has brought
+first. It also bounds `ProgramFeed._unread`."""
 _AWAITED_MAX: Final = 131_072
 """The most messages that await a program's verdict. Beyond it the oldest are forgotten, and their senders retry."""
 _EARLY_MAX: Final = 512

@@ -948,9 +948,10 @@ class Reader:
         return self._after_gap(step, missing)
 
     def _after_gap(self, step: Step, missing: int) -> Step:
-        """Report a gap if ``missing`` messages precede a reliable one, or if it is unexpectedly out of order.
+        """Report a gap before a reliable message if ``missing``, the count of its absent predecessors, is not 0.
 
-        Returns ``step``, with ``follows_gap`` set in those cases.
+        A message that arrives after later ones of its author also gets a gap, unless its absence was already reported.
+        ``step`` is the update that will record the message as read. It is returned, in both cases with ``follows_gap``.
         """
         position = self._position
         if not missing:

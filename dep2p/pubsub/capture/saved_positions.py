@@ -100,7 +100,11 @@ class SavedPositions:
         return [topic for topic, saved in found.items() if saved is not None and not saved.is_deleted][:_TOPICS_NAMED]
 
     def held_elsewhere(self, owner: PositionOwner, request: TakeOver) -> PositionNote | None:
-        """Return a durable name's record if ``owner`` is an administrator and another saved it last; otherwise None."""
+        """Find the member that must be asked to stop reading under a durable name before ``owner`` takes it over.
+
+        The queue's administrators share their durable names. If ``owner`` is one, and another administrator saved the
+        name last, this returns that record, which names the member. Otherwise it returns None.
+        """
         shared = self._note(_key(request.durable, request.topic, "", request.token))
         if not owner.is_administrator or shared is None or shared.member in ("", owner.member):
             return None
