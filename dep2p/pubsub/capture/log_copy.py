@@ -36,6 +36,7 @@ _REPAIRED_NOTE: Final = "repaired"
 _ALIGNED_NOTE: Final = "aligned"
 _ALIGNED_END_NOTE: Final = "aligned-end"
 _COPIED_NOTE: Final = "copied-"
+_LEFT_OUT_NOTE: Final = "left-out-"
 _RUNS_MAX: Final = 256
 _PRUNED_KEYS_PER_S: Final = 20_000
 _NOTE_BYTES_PER_S: Final = 16_384
@@ -153,11 +154,26 @@ class LogCopy:
             self._queue.set_note(_ALIGNED_END_NOTE, end.to_bytes(8))
             self._engine.changed()
 
-    @property
-    def aligned_end(self) -> int:
-        """The ``end`` of the last `note_aligned`, also from before a restart; the log's end if there was none."""
-        stored = self._queue.notes.get(_ALIGNED_END_NOTE)
-        return self.end if stored is None else int.from_bytes(stored)
+    def begin_aligning(self) -> int:
+        """Return the ``end`` of the last `note_aligned`, also from before a restart. If there was none, store the log's
+        present end in its place."""
+        if (stored := self._queue.notes.get(_ALIGNED_END_NOTE)) is not None:
+            return int.from_bytes(stored)
+        if not self._queue.is_deleted:
+            self._queue.set_note(_ALIGNED_END_NOTE, self.end.to_bytes(8))
+            self._engine.changed()
+        return self.end
+
+    def left_out_until(self, peer: str, log: int) -> int:
+        """Return the offset that `note_left_out` has stored for the ``log`` of ``peer``; 0 if there is none."""
+        left_out = self._note(_LEFT_OUT_NOTE + peer, _Copied(0, 0))
+        return left_out.until if left_out.log == log else 0
+
+    def note_left_out(self, peer: str, log: int, until: int) -> None:
+        """Store with the next commit that this copy may lack messages of the ``log`` of ``peer`` up to the offset
+        ``until``."""
+        if until != self.left_out_until(peer, log) and not self._queue.is_deleted:
+            self._queue.set_note(_LEFT_OUT_NOTE + peer, encode(_Copied(log, until)))
 
     def copied_until(self, peer: str, log: int) -> int:
         """Return the offset up to which repair has copied the log ``log`` of ``peer``; 0 if none is recorded.

@@ -81,7 +81,7 @@ class _Other:
     """The state of the repair from one other copy."""
 
     own_end: int
-    """This copy's last offset when the last complete round began. Before the first: `LogCopy.aligned_end`."""
+    """This copy's last offset when the last complete round began. Before the first: `LogCopy.begin_aligning`."""
     left_out: int = 0
     """The last offset in the other copy whose message this copy may never have stored: see `Page.left_out`."""
     behind: int = 0
@@ -166,7 +166,7 @@ class Repair:
 
     def _reachable(self) -> list[tuple[CaptureSource, _Other]]:
         peers = self._context.others(self._capture)
-        self._others = {peer: self._others.get(peer) or _Other(self._copy.aligned_end) for peer in peers}
+        self._others = {peer: self._others.get(peer) or _Other(self._copy.begin_aligning()) for peer in peers}
         pairs = [(CaptureSource(peer, self._capture), other) for peer, other in self._others.items()]
         return [each for each in pairs if self._sources.is_connected(each[0])]
 
@@ -299,7 +299,7 @@ class Repair:
         await self._history.merge_jobs(state.jobs)
         other.taken[False], other.aligned_s = state.messages, trio.current_time()
         other.covered, other.covered_us = (state.run, state.end), asked_us
-        self._note_coverage(other, state, own_end)
+        self._note_coverage(source.peer, other, state, own_end)
         self._copy.note_aligned(
             *min(((each.covered_us, each.own_end) for each in self._others.values()), default=(0, 0))
         )
@@ -309,12 +309,14 @@ class Repair:
             await self._shadows.translate(reports, state, clock, partial(self._list_keys, source, state))
         return True
 
-    def _note_coverage(self, other: _Other, state: Compared, own_end: int) -> None:
+    def _note_coverage(self, peer: PeerId, other: _Other, state: Compared, own_end: int) -> None:
         """Record which part of the other copy's log this one contains, so that readers who switch copies can skip
         it."""
         # A removal rules out all earlier messages of its author, also any that no round has had the chance to fetch.
         may_hide_some = self._copy.index.removals.highest > other.own_end
-        other.left_out = state.end if may_hide_some else min(other.left_out, state.end)
+        earlier = max(other.left_out, self._copy.left_out_until(peer, state.log))
+        other.left_out = state.end if may_hide_some else min(earlier, state.end)
+        self._copy.note_left_out(peer, state.log, other.left_out)
         other.own_end = own_end
         self._copy.covered = dict(each.covered for each in self._others.values() if each.covered)
         self._copy.left_out = {each.covered[0]: each.left_out for each in self._others.values() if each.covered}

@@ -74,7 +74,8 @@ async def test_what_the_first_copy_has_left_out_is_not_skipped(autojump_clock, n
         assert (await read_after_failover(first, monkeypatch))[0] == [b"missed"]
 
 
-def test_a_restart_does_not_hide_what_a_removal_has_ruled_out(tmp_path, monkeypatch):
+@pytest.mark.parametrize("when", ["before the next round", "after the next round", "compared only while empty"])
+def test_a_restart_does_not_hide_what_a_removal_has_ruled_out(tmp_path, monkeypatch, when):
     async def story(realm):
         second = realm.hub
         await add_copy(second)
@@ -82,8 +83,10 @@ def test_a_restart_does_not_hide_what_a_removal_has_ruled_out(tmp_path, monkeypa
             async with realm.running("first") as first:
                 await add_copy(first)
                 async with first.subscribe("sensors.>", durable="x") as messages:
-                    await device.publish("sensors.a", b"0")
-                    assert await all_of(messages, 20) == [b"0"]
+                    await trio.sleep(10)
+                    if when != "compared only while empty":
+                        await device.publish("sensors.a", b"0")
+                        assert await all_of(messages, 20) == [b"0"]
                     await cut_off(realm.network, first, [second, device])
                     await device.publish("sensors.a", b"missed")
                     await trio.sleep(150)
@@ -94,6 +97,9 @@ def test_a_restart_does_not_hide_what_a_removal_has_ruled_out(tmp_path, monkeypa
                     assert await all_of(messages, 5) == [b"1"]
                 await first.queues.of().empty_all("readings")
                 await trio.sleep(5)
+                if when == "after the next round":
+                    realm.network.heal()
+                    await trio.sleep(80)
             realm.network.heal()
             async with realm.running("first") as first:
                 async with first.subscribe("sensors.>", durable="x") as messages:
