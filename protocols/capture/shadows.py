@@ -169,6 +169,10 @@ class ShadowTable:
         ``is_direct``: it comes from the channel's own copy, and not from a shadow at a third one.
         """
         terms, shadow = report.terms, self.shadows.get(report.terms.key)
+        if shadow is None and (namesake := self._namesake_of(terms)) is not None:
+            if not is_direct and terms.stated_us <= namesake.terms.stated_us:
+                return None
+            del self.shadows[namesake.terms.key]
         if shadow is None and len(self.shadows) >= SHADOWS_MAX:
             return None
         if shadow is not None and self._is_outdated(terms, shadow, is_direct=is_direct):
@@ -178,7 +182,14 @@ class ShadowTable:
             shadow.is_orphan, shadow.has_removed = report.is_orphan, report.may_lack_messages
         elif is_direct or shadow.terms.record.moves < terms.record.moves:
             shadow.terms, shadow.is_orphan = terms, report.is_orphan
+        elif shadow.terms.log == terms.log and shadow.terms.stated_us < terms.stated_us:
+            shadow.terms = terms
         return shadow
+
+    def _namesake_of(self, terms: ChannelTerms) -> Shadow | None:
+        """Return the shadow of a channel with the same name in the same log. A log has one channel of a name at a time,
+        so the earlier of the two was deleted."""
+        return next((each for each in self.active(terms.name) if each.terms.log == terms.log), None)
 
     def _is_outdated(self, terms: ChannelTerms, shadow: Shadow, *, is_direct: bool) -> bool:
         new, known = terms.record, shadow.terms.record

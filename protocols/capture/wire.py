@@ -239,6 +239,8 @@ class ChannelTerms(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_paused: bool = False
     limits: dict[str, object] = {}
     """The fields of `ChannelLimits`, unless it has none."""
+    stated_us: Number = 0
+    """The Unix time at which its copy began to report these terms. It orders the reports that other copies pass on."""
 
     @property
     def key(self) -> tuple[str, str]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import asdict, replace
 
@@ -33,6 +34,7 @@ class ChannelReporter:
         self._copy = copy
         self._own = own
         self._reply_bytes = reply_bytes
+        self._stated: WeakKeyDictionary[Channel, ChannelTerms] = WeakKeyDictionary()
 
     def terms_of(self, channel: Channel) -> ChannelTerms:
         """Return all that another copy needs to create a channel again."""
@@ -47,6 +49,14 @@ class ChannelReporter:
             is_paused=channel.is_paused or queue.is_paused,
             limits={} if channel.pace.limits == NO_CHANNEL_LIMITS else asdict(channel.pace.limits),
         )
+
+    def _dated_terms(self, channel: Channel) -> ChannelTerms:
+        """Return a channel's terms with `ChannelTerms.stated_us`. That time changes only with the terms, or else the
+        other copies would write their shadows in every round."""
+        terms, stated = self.terms_of(channel), self._stated.get(channel)
+        if stated is None or replace(stated, stated_us=0) != terms:
+            stated = self._stated[channel] = replace(terms, stated_us=self._engine.wall_us())
+        return stated
 
     async def reports(self, passed_on: Sequence[Shadow], end: int, turn: int) -> ChannelReports:
         """Report the finished offsets up to ``end``, for this queue's channels and for the shadows in ``passed_on``.
@@ -74,7 +84,7 @@ class ChannelReporter:
 
     async def _report(self, channel: Channel, end: int) -> ChannelReport:
         # All of this is read before the first wait, so that no seek or new dead letter comes between its parts.
-        terms, begin_us = self.terms_of(channel), self._queue.begin_us(channel)
+        terms, begin_us = self._dated_terms(channel), self._queue.begin_us(channel)
         done = Ranges(channel.position(self._log.id).done_in(1, end) if end else ())
         waiting = done.outside(1, end)
         for low, high in as_ranges(sorted(await self._engine.dead_letters.unfinished(self._queue, channel, done))):

@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dep2p.protocols.capture import shadows
 from dep2p.protocols.capture.meeting import (
@@ -115,3 +116,11 @@ def test_only_a_whole_list_deletes_a_shadow_and_no_third_copy_revives_a_dismisse
     for is_all in (False, True):
         table.review("a", ord("a"), [], is_all=is_all)
         assert bool(table.shadows) != is_all
+
+
+@pytest.mark.parametrize("change", [{"is_paused": True}, {"record": ChannelRecord("2")}])
+def test_of_the_terms_that_other_copies_pass_on_the_latest_stay(change):
+    table, later = ShadowTable(WholeLog(), (), lambda _: True), replace(terms(), stated_us=1, **change)
+    for each in (terms(), later, terms()):
+        table.accept(ChannelReport(each, []), is_direct=False)
+    assert [each.terms for each in table.active()] == [later]

@@ -200,3 +200,27 @@ async def test_a_copy_that_cannot_read_its_dead_letters_still_serves_repair(auto
         await publish(app, [0])
         await work(await billing(app))
         assert await work((await hubs.add_copy()).queues.of()) == [0]
+
+
+@pytest.mark.parametrize(("change", "jobs"), [("pause", []), ("resume", [2]), ("create again", [1, 2])])
+async def test_a_copy_that_was_down_learns_the_last_change_of_a_channel_from_a_third(
+    autojump_clock, tmp_path, change, jobs
+):
+    async with hubs_and_app(tmp_path, 3) as (hubs, app, first, second, _):
+        queues = first.queues.of()
+        await publish(app, range(3))
+        await work(await billing(app), count=2)
+        if change == "resume":
+            await queues.pause("events", "billing")
+        await trio.sleep(ROUND_S)
+        await hubs.stop(second)
+        if change == "create again":
+            await queues.delete_channel("events", "billing")
+            await work(queues, count=1)
+        else:
+            await getattr(queues, change)("events", "billing")
+        await trio.sleep(ROUND_S)
+        await queues.delete("events")
+        await hubs.start(second)
+        await trio.sleep(3 * ROUND_S)
+        assert await work(await billing(app)) == jobs
