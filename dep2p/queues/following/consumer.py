@@ -124,7 +124,9 @@ class FollowingConsumer(Consumer):
         self._next = await _open(self._locator, query, replace(self._options, max_in_flight=0), home)
         self._home = home
         if self._options.ends_on_move:
-            self._end = StreamClosedError(f"the channel {self.channel!r} continues on {home.host}: consume it again")
+            self._end = StreamClosedError(
+                f"the channel {self.channel!r} has moved to {home.host}, and a consumer that reconnects continues there"
+            )
 
     def _change_to(self, consumer: Consumer) -> None:
         self._present, self._next, self._failure, self.log_id = consumer, None, None, _log_of(self._home)

@@ -269,3 +269,10 @@ async def test_a_late_result_never_finishes_the_message_with_that_id_at_the_next
                 await move()
                 await trio.sleep(6 * ROUND_S)
             assert handled == [b"1", b"2"]
+
+
+async def test_a_client_that_follows_its_channel_logs_that_it_continues(autojump_clock, tmp_path, caplog):
+    async with hubs_and_app(tmp_path) as (hubs, _, first, second), hubs.client() as client:
+        async with running(await billing(client)):
+            await hubs.lose(first)
+    assert f"has moved to {second.peer_id}, and a consumer that reconnects continues there" in caplog.text
