@@ -348,6 +348,8 @@ class _Judge:
             is_ordered = self._actors[sender].kind == "mqtt0" or self._is_owed(message, group)
             if number < latest[key] and self._excuses.may_change_route(message, group):
                 continue
+            if number < latest[key] and self._excuses.may_reach_new_copy_late(message, group[0]):
+                continue
             if number < latest[key] and is_ordered and not self._excuses.may_be_mended(message, group):
                 overtaker_s = self._tried[sender, latest[key]].at_s
                 overlaps = self._actors[sender].is_concurrent and overtaker_s <= self._accepted[message]

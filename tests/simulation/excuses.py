@@ -389,7 +389,9 @@ class Excuses:
         a message that all remaining readers have would expire. The program must still get the message from its seat.
         """
         others = (each for each in self._plan.readers if each.channel == reader.channel)
-        if not any((each.kind == "capture" or each.is_mqtt) and reader.machine in each.machines for each in others):
+        stores = (each for each in others if each.kind == "capture" or each.is_mqtt)
+        beside = (each for each in stores if reader.machine in each.machines)
+        if not any(got.message == message for each in beside for got in self._events[each.name, "got"]):
             return False
         absences = self.absences(reader, self._actors[message[0]])
         return any(self._tried[message].at_s <= left_s <= acknowledged_s <= back_s for left_s, back_s in absences)
@@ -432,18 +434,24 @@ class Excuses:
         is_rejected = any(each.message == message for each in self._events["rejected"])
         return is_rejected or self.is_void(message, group) or bool(self.causes_of_loss(message, group))
 
-    def may_be_repaired(self, message, group):
-        """Whether one copy may have lost the message, or not have existed yet, and fetched it from another later.
+    def may_reach_new_copy_late(self, message, reader):
+        """Whether the message is older than a replacement copy whose first minute another fault has disturbed.
 
         A new copy cannot tell whether the other is cut off or dead, so it stores new messages without waiting for it.
         """
+        if reader.kind != "capture" or len(self._captures(reader)) < 2:
+            return False
         replaced = self._during(self._tried[message].at_s, kinds=["replace"])
-        is_new_copy = group[0].kind == "capture" and any(each.step.machine == group[0].machine for each in replaced)
+        own = [each for each in replaced if each.step.machine == reader.machine]
+        return any(other is not each for each in own for other in self._during(each.began_s, each.ended_s + 60))
+
+    def may_be_repaired(self, message, group):
+        """Whether one copy may have lost the message, and fetched it from another later."""
         is_plain = self._actors[message[0]].kind == "mqtt0"
         restored = self._during(self._tried[message].at_s, kinds=ROLLBACKS)
         is_restored = any(each.step.machine in self._captures(group[0]) for each in restored)
         return len(self._captures(group[0])) > 1 and bool(
-            is_plain or self.causes_of_loss(message, group) or is_restored or is_new_copy
+            is_plain or self.causes_of_loss(message, group) or is_restored
         )
 
     def _crashed_while_full(self, sites, first, second):

@@ -151,8 +151,21 @@ def test_an_overlapping_deploy_may_repeat_only_the_old_handlers_last_message(mes
     assert rules_broken(events, [], readers=(Actor("r", "durable", 1, "topic0"),)) == rules
 
 
-@pytest.mark.parametrize(("machine", "left_s", "is_early"), [(1, 1.5, False), (2, 1.5, True), (1, 2.5, True)])
-def test_a_receipt_may_precede_only_a_program_that_has_left_the_node_of_a_capture(machine, left_s, is_early):
+@pytest.mark.parametrize(
+    ("machine", "left_s", "stored", "is_early"),
+    [(1, 1.5, ONE, False), (2, 1.5, ONE, True), (1, 2.5, ONE, True), (1, 1.5, TWO, True)],
+)
+def test_a_receipt_may_precede_only_a_program_that_has_left_the_node_of_a_capture(machine, left_s, stored, is_early):
     readers = Actor("r", "program", 1, "topic0"), Actor("c", "capture", machine, "topic0")
     events = [*ACKNOWLEDGED, (left_s, "r", "interrupted"), (2.9, "r", "subscribed"), FIRST, SECOND]
+    events.append((5, "c", "got", stored))
     assert ("early receipt" in rules_broken(events, [], readers=readers)) == is_early
+
+
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_replacement_copy_keeps_the_order_unless_another_fault_disturbs_it(is_cut):
+    readers = Actor("r", "capture", 1, "topic0"), Actor("c", "capture", 2, "topic0")
+    faults = [Fault(Step(0, "replace", 1), 0, 3), *[Fault(Step(3, "partition", 2), 3, 9)] * is_cut]
+    events = [(0, 1, "destroyed"), (2, 1, "replacing")]
+    events += [(2, "c", "got", ONE), (2, "c", "got", TWO), SECOND, (10, "r", "got", ONE)]
+    assert ("disorder" in rules_broken(events, faults, readers=readers)) != is_cut
