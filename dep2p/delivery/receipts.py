@@ -125,9 +125,9 @@ class MessageCopies(list[Receipt]):
     """Receipts of one published message. Unlike a list, it can be referred to weakly."""
 
 
-async def report_ends(receipts: Mapping[int, Receipt], on_end: Callable[[int], None]) -> None:
-    """Wait for several receipts in one task, and call ``on_end`` with each key when `until_ended` would return."""
-    ended, sleeper = deque[int](), Sleeper()
+async def report_ends(receipts: Mapping[int, Receipt], on_ends: Callable[[list[int]], None]) -> None:
+    """Wait for several receipts in one task. ``on_ends`` gets each key once, as soon as `until_ended` would return."""
+    ended, sleeper = list[int](), Sleeper()
     watched: dict[Callable[[], None], _Waiters] = {}
 
     def note_end(key: int) -> None:
@@ -144,10 +144,14 @@ async def report_ends(receipts: Mapping[int, Receipt], on_end: Callable[[int], N
         receipt.waiting.callbacks.append(callback := partial(note_end, key))
         watched[callback] = receipt.waiting
     try:
-        for _ in receipts:
+        left = len(receipts)
+        while left > 0:
             if not ended:
                 await sleeper.wait()
-            on_end(ended.popleft())
+            keys = ended.copy()
+            ended.clear()
+            left -= len(keys)
+            on_ends(keys)
     finally:
         for each, waiters in watched.items():
             waiters.callbacks.remove(each)

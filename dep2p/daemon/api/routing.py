@@ -35,8 +35,8 @@ class WithShortcut(NamedTuple):
 class JoinedAnswers(Protocol):
     """Ends the calls that are carried out as one. It knows each by its index."""
 
-    def answer(self, index: int, reply: object) -> None:
-        """End a call with its reply, unless it has ended."""
+    def answer(self, replies: Mapping[int, object]) -> None:
+        """End some calls, each with its reply, except those that have ended."""
 
     def fail(self, index: int, error: Exception) -> None:
         """End a call with an error, unless it has ended."""

@@ -229,16 +229,13 @@ def test_each_operation_needs_its_right_for_its_name(served):
     assert served.control.counts["token_denied"] == len(OPERATIONS) and not served.node.pubsub().published
 
 
-def test_each_of_the_publishes_that_arrive_together_needs_the_right_for_its_topic(served):
+@pytest.mark.parametrize("closed", [1, 2, 3])
+def test_each_of_the_publishes_that_arrive_together_needs_the_right_for_its_topic(served, closed):
     with linked(served, issue(served, "publish:open")) as link:
-        topics = {1: "open", 2: "closed", 3: "open"}
+        topics = dict.fromkeys(range(1, 5), "open") | {closed: "closed"}
         link.send(*(call(number, ReliablePublishOp(topic, b"", ttl_s=-1)) for number, topic in topics.items()))
         frames = [link.next() for _ in topics]
-    assert {each.req_id: msgpack.decode(each.payload)["status"] == 403 for each in frames} == {
-        1: False,
-        2: True,
-        3: False,
-    }
+    assert [each.req_id for each in frames if msgpack.decode(each.payload)["status"] == 403] == [closed]
     assert served.control.counts["token_denied"] == 1
 
 

@@ -94,24 +94,19 @@ async def _receive(stream: trio.abc.Stream) -> bytes | bytearray:
     return await stream.receive_some(_READ_BYTES)
 
 
-class _Call:
+class _Call(msgspec.Struct, eq=False):
     """One open call, and the work of a worker."""
 
-    __slots__ = ("_link", "is_cancelled", "joined", "number", "op", "route", "scope", "size", "withdraw")
-
-    def __init__(self, link: "ControlLink", number: int, op: Op, size: int) -> None:
-        self._link = link
-        self.number: int = number
-        self.op: Op = op
-        self.size: int = size
-        self.route: RouteCall | None = (
-            RouteCall(self, op, link.window_bytes, link.stall_timeout_s) if type(op) is RouteOp else None
-        )
-        self.scope: trio.CancelScope | None = None
-        self.joined: _JoinedCalls | None = None
-        self.withdraw: Callable[[], None] | None = None
-        """Cancels a call that runs without a task."""
-        self.is_cancelled: bool = False
+    _link: "ControlLink"
+    number: int
+    op: Op
+    size: int
+    joined: "_JoinedCalls | None" = None
+    route: RouteCall | None = None
+    scope: trio.CancelScope | None = None
+    withdraw: Callable[[], None] | None = None
+    """Cancels a call that runs without a task."""
+    is_cancelled: bool = False
 
     async def run(self) -> None:
         if not self.is_cancelled:
@@ -164,6 +159,9 @@ class _JoinedCalls:
 
     def leave(self, call: _Call) -> None:
         self.calls.pop(call, None)
+        self._stop_if_empty()
+
+    def _stop_if_empty(self) -> None:
         if not self.calls and self.scope is not None:
             self.is_cancelled = True
             self.scope.cancel()
@@ -180,10 +178,14 @@ class _JoinedCalls:
             self.calls.clear()
             self._begun.clear()
 
-    def answer(self, index: int, reply: object) -> None:
-        if (call := self._begun[index]) in self.calls:
-            self._link.finish(call, self.operation, _ENCODE(reply))
-            self.leave(call)
+    def answer(self, replies: Mapping[int, object]) -> None:
+        begun, calls = self._begun, self.calls
+        payloads = {begun[index]: _ENCODE(reply) for index, reply in replies.items() if begun[index] in calls}
+        if payloads:
+            for call in payloads:
+                del calls[call]
+            self._link.finish_joined(payloads, self.operation)
+            self._stop_if_empty()
 
     def fail(self, index: int, error: Exception) -> None:
         if (call := self._begun[index]) in self.calls:
@@ -212,6 +214,9 @@ class ControlLink:
         self.stall_timeout_s: float = bounds.write_stall_timeout_s
         self._frame_bytes_max = bounds.json_bytes_max + _OP_BYTES
         self._calls_bytes_max = max(bounds.link_calls_bytes_max, 2 * self._frame_bytes_max)
+        self._all_calls_max = bounds.connections_max * bounds.link_calls_max + bounds.subscriptions_max
+        self._all_bytes_max = bounds.connections_max * bounds.json_bytes_max
+        """These two bound the open calls of all links together."""
         self._decoder = FrameDecoder(self._frame_bytes_max)
         self.workers: Workers = Workers()
         self._loading = trio.Lock()
@@ -343,23 +348,31 @@ class ControlLink:
         """Take bytes of the client. Raises ProtocolError."""
         frames = self._decoder.feed(data)
         self._reads += 1
-        self._last_frames = len(frames)
-        for frame in frames:
-            if frame[0] == _REQUEST:
-                self._begin(frame[2], frame[3])
-            else:
+        self._last_frames = count = len(frames)
+        at = 0
+        previous: _JoinedCalls | None = None
+        while at < count:
+            frame = frames[at]
+            at += 1
+            if frame[0] != _REQUEST:
                 self._take(frame)
+                continue
+            joined = self._begin(frame[2], frame[3])
+            if joined is not None and joined is previous:  # after two calls alike, more are likely
+                at += self._join_following(joined, frames[at : at + _JOINED_CALLS_MAX])
+            previous = joined
         if self._decoder.error is not None:
             raise self._decoder.error
 
-    def _begin(self, number: int, payload: bytes) -> None:
+    def _begin(self, number: int, payload: bytes) -> _JoinedCalls | None:
+        """Begin a call, and return the calls that it has joined, if any."""
         if number in self._calls:
             raise ProtocolError(f"call {number} is already open")
         try:
             op = decode_op(payload)
         except (msgspec.ValidationError, UnicodeError) as error:
             self._refuse(number, Problem("D1005", f"a call: {str(error)[:200]}"))
-            return
+            return None
         except (msgspec.DecodeError, RecursionError) as error:
             raise ProtocolError(f"a call is not MessagePack: {error}") from None
         operation = self._api.operations.get(type(op))
@@ -368,7 +381,12 @@ class ControlLink:
         elif not number:
             self._refuse(number, Problem("D1005", f"the operation {op.__struct_config__.tag} needs a request id"))
         elif operation is None or not self._attempt(number, operation, op):
-            self._open(_Call(self, number, op, len(payload)), operation)
+            call = _Call(self, number, op, len(payload))
+            if type(op) is RouteOp:
+                call.route = RouteCall(call, op, self.window_bytes, self.stall_timeout_s)
+            self._open(call, operation)
+            return call.joined
+        return None
 
     def _attempt(self, number: int, operation: LinkOperation, op: Op) -> bool:
         """Answer a call in this step, if it need not wait and would overtake no other. A token's rule may wait."""
@@ -388,10 +406,7 @@ class ControlLink:
         control, bounds = self._control, self._control.bounds
         if len(self._unanswered) >= bounds.link_calls_max or self._calls_bytes + call.size > self._calls_bytes_max:
             raise ProtocolError("more calls are open than calls_max allows")
-        if (
-            control.link_bytes + call.size > bounds.connections_max * bounds.json_bytes_max
-            or control.link_calls >= bounds.connections_max * bounds.link_calls_max + bounds.subscriptions_max
-        ):
+        if control.link_bytes + call.size > self._all_bytes_max or control.link_calls >= self._all_calls_max:
             control.counts["link_calls_refused"] += 1
             held = f"the {control.link_calls} open calls of all clients hold {control.link_bytes} bytes"
             self._refuse(call.number, Problem("D3008", held))
@@ -429,6 +444,73 @@ class ControlLink:
         joined.calls[call] = None
         joined.size += call.size
         call.joined = joined
+
+    def _join_following(self, joined: _JoinedCalls, frames: Sequence[Frame]) -> int:
+        """Open the leading frames that `_begin` would add to ``joined``, and return their number.
+
+        It looks up the limits once for all of them. It refuses nothing: any other frame is left to `_begin`.
+        """
+        joining, operations, calls = joined.operation.joining, self._api.operations, self._calls
+        assert joining is not None
+        room_calls, room_bytes = self._room_in(joined)
+        count = total_bytes = 0
+        for kind, _flags, number, payload in frames[:room_calls]:
+            size = len(payload)
+            if kind != _REQUEST or not number or number in calls or total_bytes + size > room_bytes:
+                break
+            try:
+                op = decode_op(payload)
+            except (msgspec.DecodeError, UnicodeError, RecursionError):
+                break
+            if operations.get(type(op)) is not joined.operation or joining.key(op) != joined.key:
+                break
+            call = calls[number] = _Call(self, number, op, size, joined)
+            joined.calls[call] = None
+            self._unanswered[number] = size
+            count += 1
+            total_bytes += size
+        joined.size += total_bytes
+        self._add_to_totals(count, total_bytes)
+        return count
+
+    def _room_in(self, joined: _JoinedCalls) -> tuple[int, int]:
+        """Return how many calls and bytes may still join, within the limits of this link and of all links."""
+        control = self._control
+        room_calls = min(
+            _JOINED_CALLS_MAX - len(joined.calls),
+            control.bounds.link_calls_max - len(self._unanswered),
+            self._all_calls_max - control.link_calls,
+        )
+        room_bytes = min(
+            _JOINED_BYTES_MAX - joined.size,
+            self._calls_bytes_max - self._calls_bytes,
+            self._all_bytes_max - control.link_bytes,
+        )
+        assert room_calls >= 0  # the call before has passed these limits
+        return room_calls, room_bytes
+
+    def _add_to_totals(self, calls: int, size: int) -> None:
+        """Count joined calls as open, or with negative numbers as ended."""
+        self._awaited += calls
+        self._calls_bytes += size
+        self._control.link_calls += calls
+        self._control.link_bytes += size
+
+    def finish_joined(self, replies: Mapping[_Call, bytes], operation: LinkOperation) -> None:
+        """Do `finish` for joined calls that have succeeded. Each gets its own frame, in one write."""
+        self._count(operation, 200, len(replies))
+        frames, total_bytes = list[bytes](), 0
+        for call, reply in replies.items():
+            number = call.number
+            if self._calls.get(number) is call:  # a link that is closing has forgotten its calls
+                del self._calls[number]
+                total_bytes += self._unanswered.pop(number)
+                frames.append(HEADER.pack(VERSION, _RESPONSE, FINAL, number, len(reply)) + reply)
+        self._add_to_totals(-len(frames), -total_bytes)
+        if self._is_ending:
+            self.end_when_idle()
+        if frames:
+            self._writer.put(b"".join(frames))
 
     def finish(self, call: _Call, operation: LinkOperation, result: bytes | Exception) -> None:
         """End a call with its encoded reply or its error."""
@@ -537,8 +619,8 @@ class ControlLink:
     def _refuse(self, number: int, problem: Problem) -> None:
         self.put(FrameType.ERROR, number, _ENCODE(problem_of(problem)))
 
-    def _count(self, operation: LinkOperation | ImmediateOperation, status: int) -> None:
-        self._control.requests[(*operation.route, status)] += 1
+    def _count(self, operation: LinkOperation | ImmediateOperation, status: int, calls: int = 1) -> None:
+        self._control.requests[(*operation.route, status)] += calls
 
     def answer_begins(self, call: _Call) -> None:
         """Free the place of a call for another one: a feed must not hold it for as long as it lasts."""

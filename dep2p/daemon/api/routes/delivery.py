@@ -98,17 +98,16 @@ async def _wait_for_receipts(control: Control, ops: Sequence[ReceiptOp], calls: 
             calls.fail(index, error)
             continue
         if isinstance(receipt, DeliveryReceipt):
-            calls.answer(index, receipt)
+            calls.answer({index: receipt})
         else:
             waiting[index] = receipt
 
-    def answer(index: int) -> None:
-        calls.answer(index, control.receipts.reply(waiting.pop(index)))
+    def answer(indexes: Sequence[int]) -> None:
+        calls.answer({index: control.receipts.reply(waiting.pop(index)) for index in indexes})
 
     with trio.move_on_after(wait_s):
         await report_ends(dict(waiting), answer)
-    for index in list(waiting):
-        answer(index)
+    answer(list(waiting))
 
 
 async def look(control: Control, request: HttpRequest) -> ASGIApp:
@@ -153,9 +152,11 @@ async def accept_publishes(
                 for index in range(start, start + each.entry.items):
                     calls.fail(index, error)
             else:
+                replies: dict[int, object] = {}
                 for index, published in enumerate(each.published, start):
                     control.receipts.add(*published.receipts)
-                    calls.answer(index, (published.result, list(map(receipt_reply, published.receipts))))
+                    replies[index] = published.result, list(map(receipt_reply, published.receipts))
+                calls.answer(replies)
             start += each.entry.items
 
 

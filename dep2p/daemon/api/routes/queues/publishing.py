@@ -108,8 +108,7 @@ def _join_key(op: QueuePublishOp) -> object:
 
 async def _publish_joined(control: Control, ops: Sequence[QueuePublishOp], calls: JoinedAnswers) -> None:
     replies = await _publish_together(control, ops)
-    for index, reply in enumerate(replies):
-        calls.answer(index, reply)
+    calls.answer(dict(enumerate(replies)))
     calls.run_alone(len(replies))
 
 
