@@ -3,6 +3,7 @@
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
@@ -40,6 +41,8 @@ FULL_TIMEOUT_S: Final = 600.0
 """The timeout of a send, which blocks while the outbox is full."""
 _WAIT_S: Final = 20.0
 """The timeout of one call that waits for a message's outcome."""
+_state_named: Final[Callable[[str], DeliveryState]] = cache(DeliveryState)
+"""An enum's own lookup is slow, and each wait makes three."""
 
 
 class ClientReceipt:
@@ -64,7 +67,7 @@ class ClientReceipt:
     @property
     def state(self) -> DeliveryState:
         """Its state, as last reported by the daemon."""
-        return DeliveryState(self._known.state)
+        return _state_named(self._known.state)
 
     @property
     def tries(self) -> int:

@@ -20,7 +20,7 @@ from msgspec import Struct
 from dep2p._version import __version__
 from dep2p.api.control.encoding import PACKED, ItemSplitter, LineSplitter, fields_of
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError, error_from_problem, unexpected_answer
-from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, ReliablePublishOp, RouteAnswer, RouteOp
+from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, ReceiptOp, ReliablePublishOp, RouteAnswer, RouteOp
 from dep2p.api.control.replies import DaemonStatus
 from dep2p.base.seams import time
 from dep2p.client.background import runs_in_trio
@@ -51,7 +51,7 @@ _logger = logging.getLogger("dep2p.client")
 LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
 ANSWER_TIMEOUT_S: Final = 60.0
 _LINE_BYTES_MAX: Final = 268_435_456
-_COMMITTING: Final = (QueuePublishOp, ReliablePublishOp)
+_JOINING: Final = (QueuePublishOp, ReliablePublishOp, ReceiptOp)
 _INSTANT_S: Final = 0.001
 _FORKS_MAX: Final = 3
 """A process that forks during this many attempts to connect keeps the next connection in any case."""
@@ -159,7 +159,7 @@ class Transport:
             for op in ops[1:]:
                 if link.core.error is not None:
                     raise self._failure(link.core.error)
-                exchanges.append(link.start(_encoded(op, link), timeout_s, commits=type(op) in _COMMITTING))
+                exchanges.append(link.start(_encoded(op, link), timeout_s, joins=type(op) in _JOINING))
             for each in exchanges:
                 while each.answer is None and each.error is None:
                     await link.park(each)
@@ -221,7 +221,7 @@ class Transport:
         link = self._link
         due_s: float = getattr(op, "timeout_s", None) or math.inf
         if link is not None and link.is_ready() and not self._unstarted:
-            exchange = link.start(_encoded(op, link), timeout_s, due_s, type(op) in _COMMITTING)
+            exchange = link.start(_encoded(op, link), timeout_s, due_s, type(op) in _JOINING)
         else:
             link, exchange = await self._start(op, timeout_s, due_s)
         try:

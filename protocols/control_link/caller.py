@@ -50,58 +50,35 @@ class LinkCrowdedError(TimeoutError):
     """A call timed out after it had to queue behind others."""
 
 
-class Waiting:
+class Waiting(msgspec.Struct, eq=False, kw_only=True):
     """The place of one parked task."""
 
-    __slots__ = ("waiter",)
-
-    def __init__(self) -> None:
-        self.waiter: object | None = None
+    waiter: object | None = None
 
 
-class Exchange(Waiting):
+class Exchange(Waiting, eq=False):
     """One call. Its reader waits in the exchange itself, and the sender of its body in `upload`."""
 
-    __slots__ = (
-        "answer",
-        "credit",
-        "deadline",
-        "due",
-        "error",
-        "heard",
-        "id",
-        "is_over",
-        "is_overdue",
-        "payload",
-        "pieces",
-        "size",
-        "unacked",
-        "upload",
-        "was_queued",
-    )
-
-    def __init__(self, payload: bytes, deadline: float, due: float = math.inf) -> None:
-        self.waiter: object | None = None
-        self.payload: bytes = payload
-        self.size: int = len(payload)
-        self.deadline: float = deadline
-        self.due: float = due
-        """When to check next that the daemon is alive."""
-        self.is_overdue: bool = False
-        self.was_queued: bool = False
-        self.id: int = 0
-        """0 until the call is sent."""
-        self.heard: int = 0
-        """The number of reads of the link when the call was sent, or was last due."""
-        self.answer: bytes | None = None
-        """The payload of the RESPONSE frame."""
-        self.error: Exception | None = None
-        self.is_over: bool = False
-        self.pieces: deque[bytes] | None = None
-        """The unread parts of a streamed answer."""
-        self.unacked: int = 0
-        self.upload: Waiting | None = None
-        self.credit: int = 0
+    payload: bytes
+    size: int
+    deadline: float
+    due: float = math.inf
+    """When to check next that the daemon is alive."""
+    is_overdue: bool = False
+    was_queued: bool = False
+    id: int = 0
+    """0 until the call is sent."""
+    heard: int = 0
+    """The number of reads of the link when the call was sent, or was last due."""
+    answer: bytes | None = None
+    """The payload of the RESPONSE frame."""
+    error: Exception | None = None
+    is_over: bool = False
+    pieces: deque[bytes] | None = None
+    """The unread parts of a streamed answer."""
+    unacked: int = 0
+    upload: Waiting | None = None
+    credit: int = 0
 
 
 class LinkCaller:
@@ -127,7 +104,7 @@ class LinkCaller:
         self.woken: list[object] = []
         self.notices: list[Dep2pError] = []
         """The daemon's refusals of calls that wanted no answer. The shell takes them."""
-        self.opening: Exchange = Exchange(b"", deadline)
+        self.opening: Exchange = Exchange(b"", 0, deadline)
         """Is over when the link is open, has failed, or was refused by `http`."""
         self.http: HttpAnswer = HttpAnswer()
         self.welcome: Welcome | None = None
@@ -173,7 +150,7 @@ class LinkCaller:
 
         ``due``: when the daemon should end it. From then on it fails as soon as the daemon is silent for `GRACE_S`.
         """
-        exchange = Exchange(payload, deadline, due)
+        exchange = Exchange(payload, len(payload), deadline, due)
         if self.error is not None:
             exchange.is_over, exchange.error = True, self.error
         elif self._queued or not self._has_room(exchange):

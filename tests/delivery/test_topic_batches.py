@@ -105,3 +105,18 @@ def test_receipts_that_are_awaited_together_end_one_by_one(tmp_path):
             assert all(each.acknowledged_by for each in published)
 
     run_seeded(main, seed=1)
+
+
+def test_many_waits_for_receipts_leave_in_one_write_and_keep_their_own_timeouts(tmp_path):
+    async def main():
+        async with client_and_subscriptions(tmp_path) as (client, _, _):
+            [receipt] = (await client.publish_reliably("a.1", b"1")).receipts
+            transport, began_s = client._transport, trio.current_time()
+            ops = [ReceiptOp(receipt.id, 1.0)] * 50 + [ReceiptOp(receipt.id, 9.0)] * 50
+            with patch.object(transport._link, "_write", wraps=transport._link._write) as write:
+                errors = await transport.perform_all(ops, timeout_s=3.0)
+            assert [each is None for each in errors] == [True] * 50 + [False] * 50
+            assert trio.current_time() - began_s == pytest.approx(3.0, abs=0.1)
+            assert max(each.args[0].count(b"receipt") for each in write.call_args_list) >= 99
+
+    run_seeded(main, seed=1)

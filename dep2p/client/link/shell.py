@@ -31,8 +31,8 @@ _FRAMES_MAX: Final = 24
 """With this many frames buffered, they are written at once. The daemon then processes them while the program produces
 more; with one large write, each process on the path would wait for the previous one.
 """
-_COMMIT_FRAMES_MAX: Final = 128
-"""The same for queue publishes, where each write costs the broker a commit."""
+_JOINING_FRAMES_MAX: Final = 128
+"""The same for calls that the daemon joins: each write costs it a task, and for publishes a commit."""
 _DELAY_MAX_S: Final = 0.001
 """A frame waits for others only when the last write is more recent than this."""
 _LATE_S: Final = 0.25
@@ -165,16 +165,16 @@ class LinkShell(ABC):
 
     # Calls
 
-    def start(self, payload: bytes, timeout_s: float, due_s: float = math.inf, commits: bool = False) -> Exchange:
+    def start(self, payload: bytes, timeout_s: float, due_s: float = math.inf, joins: bool = False) -> Exchange:
         """Begin a call, which the daemon should end within ``due_s``. The caller must `cancel` it unless it is over.
 
-        ``commits``: such calls share a commit if they arrive together.
+        ``joins``: the daemon carries out such calls as one if they arrive together.
         """
         core, now = self.core, self.time()
         exchange = core.start(payload, now + timeout_s, now + due_s)
         if exchange.deadline < self._timer_at or exchange.due < self._timer_at:
             self._watch(min(exchange.deadline, exchange.due))
-        frames_max = _COMMIT_FRAMES_MAX if commits else _FRAMES_MAX
+        frames_max = _JOINING_FRAMES_MAX if joins else _FRAMES_MAX
         if (core.awaited == 1 and core.last_frames <= 1) or len(core.output) >= frames_max:
             self.write_now()
         elif not self._will_write:
