@@ -23,6 +23,8 @@ MARKS_MAX: Final = 16_384
 plain ones."""
 _CURSORS_MAX: Final = 64
 _READ_ELSEWHERE_MAX: Final = 16
+_SKIPPED_MAX: Final = 64
+"""The most skipped ranges that are kept of a log. Without the older ones, a doubtful repeat is reported as a gap."""
 RUN_SEQNOS: Final = 1_000_000
 """Seqnos that differ by less than this count as from one run of their author. Each run starts at its clock's
 nanoseconds."""
@@ -103,6 +105,8 @@ class Step(Struct, frozen=True, gc=False):
     """Whether the step stands for a message that retention has removed, and that was reported as a gap."""
     passed: Sequence[bytes] = ()
     """For the end of a `StepRun`: the hashes of the new messages between ``previous`` and this one."""
+    skipped: list[tuple[int, int]] | None = None
+    """The log's new entry in `Position.skipped`."""
     skipped_sum: int = 0
     """The sum of the hashes of messages that the cursor has skipped. See `fingerprint_step`."""
 
@@ -111,12 +115,13 @@ def _hash_of(author: bytes, seqno: int) -> bytes:
     return blake2b(author + seqno.to_bytes(8), digest_size=8).digest()
 
 
-def fingerprint_step(log: int, messages: Sequence[tuple[bytes, int]]) -> Step:
-    """Return the position update that adds the hashes of skipped messages to `Position.fingerprints` for ``log``.
+def fingerprint_step(log: int, messages: Sequence[tuple[bytes, int]], rest: list[tuple[int, int]]) -> Step:
+    """Return the step that adds skipped messages, given by stream and seqno, to the fingerprint of their log.
 
-    Each message is given by its stream and seqno.
+    ``rest`` has the ranges of offsets that the fingerprint still lacks after that.
     """
-    return Step(log, OUT_OF_TURN, skipped_sum=sum([int.from_bytes(_hash_of(*each)) for each in messages]))
+    hash_sum = sum([int.from_bytes(_hash_of(*each)) for each in messages])
+    return Step(log, OUT_OF_TURN, skipped=rest, skipped_sum=hash_sum)
 
 
 class StepRun:
@@ -179,6 +184,8 @@ class Position(Struct):
     read_elsewhere: dict[int, tuple[int, int]] = {}
     """By the run of another log: a range of its offsets whose messages were all read at other copies, and can be
     skipped."""
+    skipped: dict[int, list[tuple[int, int]]] = {}
+    """For each log: the ranges of offsets that the cursor has skipped, and that are missing from its fingerprint."""
     fruitless_runs: int = 0
     """How many subscriptions in a row, including the running one, have finished no message although one was waiting. A
     subscription counts itself when it starts, since it may crash before it can save again."""
@@ -212,6 +219,10 @@ class Position(Struct):
         if any(cursor < low for low, _ in known):
             return cursor
         return max([cursor, *(high for _, high in known)])
+
+    def skipping_step(self, log: int, after: int, end: int) -> Step:
+        """Return the step that moves a log's cursor from ``after`` to ``end``, without reading what lies between."""
+        return Step(log, end, skipped=[*self.skipped.get(log, ()), (after, end)])
 
     def may_have_forgotten(self, step: Step) -> bool:
         """Return whether a message that looks like a duplicate may be unread.
@@ -323,10 +334,12 @@ class Position(Struct):
             self._pass(step)
             if not self.wants_last:
                 self._add_to_fingerprints(step)
-        elif step.skipped_sum:
+        elif step.skipped is not None:
+            self.skipped[log] = step.skipped[-_SKIPPED_MAX:]
             self._count_skipped(log, step.skipped_sum)
         elif step.ends_doubt:
             self.doubted, self.fingerprints[log] = set(), self.fingerprint
+            self.skipped.pop(log, None)
         elif step.is_upgrading is not None:
             self.is_upgrading = step.is_upgrading
         elif step.covered:
@@ -336,7 +349,9 @@ class Position(Struct):
         elif step.run:
             self.fingerprints = {each: value for each, value in self.fingerprints.items() if each in self.cursors}
             self.runs = {each: run for each, run in self.runs.items() if each in self.cursors} | {log: step.run}
+            self.skipped = {each: ranges for each, ranges in self.skipped.items() if each in self.cursors}
             if step.is_restored:
+                self.skipped.pop(log, None)
                 self.fingerprints.pop(log, None)
                 self.marks = {author: (mark[0], 0, mark[2], mark[0]) for author, mark in self.marks.items()}
 

@@ -62,7 +62,7 @@ from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stre
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
 from dep2p.pubsub.capture.read_ahead import ReadAhead
 from dep2p.pubsub.capture.runs import CheckedRows, RunFilter, messages_of, take_run, without_own_headers
-from dep2p.pubsub.capture.skipped_ranges import SkippedRanges
+from dep2p.pubsub.capture.skipped_ranges import fetch_skipped
 from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.capture.verified import VerifiedMessages
@@ -183,7 +183,6 @@ class Reader:
         """When the reader last fetched a late message ahead of its cursor."""
         self._searched_until: dict[tuple[int, bytes], int] = {}
         """By log and author: the seqno up to which the reader has searched for late messages."""
-        self._skipped = SkippedRanges(context.sources)
         self._handed_over_at_s = math.inf
         self._scope = trio.CancelScope()
 
@@ -516,7 +515,6 @@ class Reader:
         is_restored = opened.kept_until is not None and after > opened.kept_until
         if is_restored:
             after = opened.kept_until or opened.start
-            self._skipped.forget(log)
         self._report_downtime(opened)
         self._take(Step(log, after, run=opened.run, is_restored=is_restored))
         self._note_coverage(opened)
@@ -538,9 +536,8 @@ class Reader:
                 self._take(Step(log, after, live_since_s=opened_s - _OVERLAP_S))
                 continue
             if (unread_after := position.skip_from(after, opened.run_ends)) > after:
-                self._skipped.add(log, after, unread_after)
+                self._take(position.skipping_step(log, after, unread_after))
                 after, ahead = unread_after, None
-                self._take(Step(log, after))
             request = replace(first, after=after, last_until=last_until)
             page = ahead or await read_page(self._context.sources, source, replace(request, wait_s=wait_s))
             self._failing_since.pop(source, None)
@@ -619,10 +616,9 @@ class Reader:
         Also record up to which offsets this copy has fetched the other copies' messages.
         """
         log = request.log
-        while log in self._position.doubted and (step := await self._skipped.fetch_page(source, request)):
-            self._take(step)
+        while log in self._position.doubted and (ranges := self._position.skipped.get(log)):
+            self._take(await fetch_skipped(self._context.sources, source, request, ranges))
         if self._position.doubted:
-            self._skipped.forget(log)
             self._gap(_SKIPPED)
             self._take(Step(log, OUT_OF_TURN, ends_doubt=True))
         has_new_run = not page.left_out.keys() <= self._position.read_elsewhere.keys()

@@ -124,7 +124,13 @@ def test_a_position_remembers_what_a_restarted_copy_had_left_out():
     assert [position.skip_from(cursor, {7: 110, 8: 150}) for cursor in (0, 40, 140)] == [0, 130, 140]
 
 
-async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(autojump_clock, network, monkeypatch):
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(
+    autojump_clock, network, monkeypatch, restarts
+):
+    async def never_answered(*_):
+        await trio.sleep_forever()
+
     monkeypatch.setattr("dep2p.protocols.capture.position._RECENT_BYTES", 64)
     async with fleet(2, 2, network=network) as (first, second):
         async with first.subscribe("sensors.a", durable="x") as messages:
@@ -136,6 +142,11 @@ async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(
             assert await all_of(messages, 0.3) == numbered(0, 100)
         await first.queues.of().delete("readings")
         await trio.sleep(1)
+        if restarts:
+            with monkeypatch.context() as slow_link:
+                slow_link.setattr("dep2p.pubsub.capture.skipped_ranges.read_page", never_answered)
+                async with first.subscribe("sensors.a", durable="x") as messages:
+                    assert await all_of(messages, 3) == []
         async with first.subscribe("sensors.a", durable="x") as messages:
             assert await all_of(messages, 15) == []
 
