@@ -108,7 +108,7 @@ def test_the_epochs_of_an_admin_that_was_apart_take_no_validity_away(member):
     world.flush()
     assert end_ms(world, member, at=2) == before
     world.calm()
-    # An admin repeats the renewal, so that nodes of 0.2.0, which keep only the newest envelopes, have it too.
+    # An admin repeats the renewal, so that the ledger can drop the older envelope.
     assert end_ms(world, member, at=2) >= before and len(world.nodes[2].ledger.envelopes) == ENVELOPES_MAX
 
 
