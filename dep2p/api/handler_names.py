@@ -1,9 +1,11 @@
 """What a handler is registered for, and which earlier handlers of its program it replaces. Pure."""
 
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from dep2p.base.handler_path import HandlerKind
 from dep2p.gossipsub.topic_types import CatchUp
+
+T = TypeVar("T")
 
 
 def durable_name(catch_up: CatchUp | None) -> str | None:
@@ -33,3 +35,29 @@ class HandlerName(NamedTuple):
         if not is_asked:
             return bool(self.durable) and self == earlier
         return self._replace(realm=earlier.realm) == earlier and self.shares_realm_with(earlier)
+
+
+class HandlerIndex(Generic[T]):
+    """A program's handlers by their name or topic, so that a new handler need not be compared with all others."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, dict[T, None]] = {}
+
+    def add(self, name: HandlerName, handler: T) -> None:
+        """Add a handler after the earlier ones of its name."""
+        self._by_name.setdefault(name.name, {})[handler] = None
+
+    def discard(self, name: HandlerName, handler: T) -> None:
+        """Remove a handler, if it is still there."""
+        namesakes = self._by_name.get(name.name, {})
+        namesakes.pop(handler, None)
+        if not namesakes:
+            self._by_name.pop(name.name, None)
+
+    def namesakes(self, name: HandlerName) -> list[T]:
+        """Return the handlers with the same name or topic, of any kind and realm."""
+        return list(self._by_name.get(name.name, ()))
+
+    def all(self) -> list[T]:
+        """Return a snapshot of all handlers."""
+        return [handler for namesakes in self._by_name.values() for handler in namesakes]

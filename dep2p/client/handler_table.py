@@ -10,7 +10,7 @@ from collections.abc import Callable
 import anyio
 
 from dep2p.api.control.errors import name_taken
-from dep2p.api.handler_names import HandlerName
+from dep2p.api.handler_names import HandlerIndex, HandlerName
 from dep2p.client.background import Background, Work, tasks
 from dep2p.protocols.services.options import ServiceOptions
 
@@ -65,7 +65,7 @@ class HandlerTable:
 
     def __init__(self, background: Background) -> None:
         self._background = background
-        self._entries: dict[HandlerEntry, None] = {}
+        self._entries: HandlerIndex[HandlerEntry] = HandlerIndex()
         """The handlers that have neither ended nor got a successor."""
 
     def start(self, entry: HandlerEntry, work: Work) -> None:
@@ -74,14 +74,15 @@ class HandlerTable:
         Raises ControlError D5012 if another handler of this client excludes it, and then changes nothing.
         """
         self._background.raise_error()
-        predecessors = [earlier for earlier in self._entries if entry.replaces(earlier)]
-        for earlier in self._entries:
+        namesakes = self._entries.namesakes(entry.name)
+        predecessors = [earlier for earlier in namesakes if entry.replaces(earlier)]
+        for earlier in namesakes:
             if earlier not in predecessors and (conflict := entry.conflict_with(earlier)):
                 raise name_taken(f"{conflict}: pass replace=True to replace this client's earlier handler")
         self._background.start(lambda started: self._run(entry, work, predecessors, started), drains=True)
         for earlier in predecessors:
-            del self._entries[earlier]
-        self._entries[entry] = None
+            self._entries.discard(earlier.name, earlier)
+        self._entries.add(entry.name, entry)
 
     async def _run(
         self, entry: HandlerEntry, work: Work, predecessors: list[HandlerEntry], started: Callable[[], None]
@@ -103,7 +104,7 @@ class HandlerTable:
                 group.start_soon(self._stop_when_replaced, entry, predecessors, group.cancel_scope)
                 await work(has_registered)
         finally:
-            self._entries.pop(entry, None)
+            self._entries.discard(entry.name, entry)
             entry.withdrawn.set()
             entry.ended.set()
 

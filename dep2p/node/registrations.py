@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
-from dep2p.api.handler_names import HandlerName
+from dep2p.api.handler_names import HandlerIndex, HandlerName
 from dep2p.messaging.service import Messaging
 from dep2p.node.joined_realm import Joined
 from dep2p.types import RealmId
@@ -37,7 +37,7 @@ class Registrations:
 
     def __init__(self) -> None:
         self._all: dict[_Registration, None] = {}
-        self._named: list[_NamedHandler] = []
+        self._named: HandlerIndex[_NamedHandler] = HandlerIndex()
 
     def add(self, only: RealmId | None, register: Register, realms: Iterable[Joined]) -> Callable[[], None]:
         """Register in each of the realms that applies, or in none; return a function that ends it."""
@@ -62,7 +62,7 @@ class Registrations:
         self, name: HandlerName, only: RealmId | None, register: Register, realms: Collection[Joined], *, replace: bool
     ) -> None:
         """Do as `add` for a handler that a later one can replace. If it is refused, the earlier handlers stay."""
-        namesakes = [each for each in self._named if name.replaces(each.name, is_asked=True)]
+        namesakes = [each for each in self._named.namesakes(name) if name.replaces(each.name, is_asked=True)]
         replaced = namesakes if replace else []
         for each in replaced:
             each.unregister()
@@ -74,8 +74,9 @@ class Registrations:
             if namesakes and not replace and type(error) is ValueError:
                 raise ValueError(f"{error}; replace=True replaces the earlier handler") from None
             raise
-        self._named = [each for each in self._named if each not in replaced]
-        self._named.append(_NamedHandler(name, only, register, unregister))
+        for each in replaced:
+            self._named.discard(each.name, each)
+        self._named.add(name, _NamedHandler(name, only, register, unregister))
 
     def joined(self, joined: Joined) -> None:
         """Give a new realm its handlers."""

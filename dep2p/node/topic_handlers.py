@@ -5,7 +5,7 @@ from contextlib import AbstractAsyncContextManager
 
 import trio
 
-from dep2p.api.handler_names import HandlerName
+from dep2p.api.handler_names import HandlerIndex, HandlerName
 from dep2p.api.topic_handlers import TopicHandler
 from dep2p.pubsub.subscription import Subscription
 
@@ -37,7 +37,7 @@ class TopicHandlers:
     def __init__(self, nursery: trio.Nursery, drain_timeout_s: float) -> None:
         self._nursery = nursery
         self._drain_timeout_s = drain_timeout_s
-        self._tasks: list[_TopicHandlerTask] = []
+        self._tasks: HandlerIndex[_TopicHandlerTask] = HandlerIndex()
 
     def add(
         self,
@@ -53,7 +53,7 @@ class TopicHandlers:
         stops first, since its position keeps the messages.
         """
         task = _TopicHandlerTask(name)
-        predecessors = [each for each in self._tasks if name.replaces(each.name, is_asked=replace)]
+        predecessors = [each for each in self._tasks.namesakes(name) if name.replaces(each.name, is_asked=replace)]
 
         async def run() -> None:
             if name.durable:
@@ -68,10 +68,10 @@ class TopicHandlers:
                 _logger.warning(
                     "the replaced handler %r did not finish within drain_timeout_s, and is cancelled", name.name
                 )
-            self._tasks.remove(task)
+            self._tasks.discard(name, task)
             task.ended.set()
 
-        self._tasks.append(task)
+        self._tasks.add(name, task)
         self._nursery.start_soon(run)
 
     async def _retire(self, predecessors: list[_TopicHandlerTask]) -> None:
@@ -85,13 +85,13 @@ class TopicHandlers:
     async def all_started(self) -> None:
         """Wait until each handler has its subscription."""
         await trio.lowlevel.checkpoint()
-        for task in list(self._tasks):
+        for task in self._tasks.all():
             await task.started.wait()
 
     async def drain(self) -> None:
         """Take no new messages, and wait until the buffered ones are handled."""
         await self.all_started()
-        for task in list(self._tasks):
+        for task in self._tasks.all():
             await task.stop()
-        for task in list(self._tasks):
+        for task in self._tasks.all():
             await task.ended.wait()

@@ -1,8 +1,11 @@
 """A handler's declaration can run twice, as a notebook's cell does."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
+from dep2p.api.handler_names import HandlerName
 from tests.openings.world import covers, until
 
 
@@ -104,3 +107,12 @@ async def test_a_durable_handler_continues_where_the_one_with_its_name_stopped(p
         await program.publish_reliably("edits.a", str(count))
         await until(lambda: min(len(seen), len(other)), count.__le__)
     assert seen == [(1, b"1"), (2, b"2"), (3, b"3")]
+
+
+@covers(Node="on_message")
+async def test_a_new_handler_is_compared_only_with_its_namesakes(program):
+    with patch.object(HandlerName, "replaces", autospec=True, side_effect=HandlerName.replaces) as compared:
+        for kind in ("notify", "message"):
+            for number in (0, 1, 2, 0):
+                await declare(program, kind, f"{kind}-of-device-{number}", noting([], ""), replace=True)
+    assert compared.call_count == 2
