@@ -155,8 +155,26 @@ def test_sql_gives_each_figure_of_the_report(spark, resumed, tmp_path, shown):
     by_node = report.tables["node_coverage"].groupby("node")[["eligible", "reached"]].sum()
     counted = rows.query("due and not waiting").groupby("node")[["due", "delivered"]].sum()
     assert counted.to_numpy().tolist() == by_node.to_numpy().tolist()
-    if shown == "waiting":  # queries written for 0.7.0 find a backlog this way
-        assert rows.query("due and not delivered")["waiting"].any()
+    if shown == "waiting":  # the reader had stopped before these messages were published
+        assert rows.query("waiting")["due"].tolist() == [False] * 30
     if shown == "forwarded":
         relays = dataframes.events(spark, table).where("state = 'relayed'").select("forwarded_by", "forwarded_by_name")
         assert set(map(tuple, relays.collect())) == set(zip(rows["from_peer"], rows["from_peer_name"], strict=True))
+
+
+@pytest.mark.long
+def test_the_backlog_of_a_running_reader_is_due_in_sql(spark, tmp_path):
+    """Queries written for 0.7.0 find a backlog with `due AND NOT delivered`."""
+    place, table = tmp_path / "traces", tmp_path / "table"
+    published_us, end_us = START_US + 30_000_000, START_US + 70_000_000
+    author = [
+        schema.PublishEvent(1, "a", 0, published_us, b"order", "orders"),
+        schema.HoldEvent(1, "a", 0, published_us, b"order", "orders", "held", "b"),
+    ]
+    reader = [schema.JoinEvent(1, "b", 0, START_US, "orders")]
+    for node, events in (("a", author), ("b", reader)):
+        write_node(place, node, [*events, schema.JoinEvent(1, node, 0, end_us, "other")])
+    (topic,) = analyze(place, silver=str(table)).figures["topics"]
+    assert (topic["expected"], topic["waiting_deliveries"]) == (0, 1)
+    backlog = dataframes.deliveries(spark, table).where("due AND NOT delivered").collect()
+    assert [(row.node, row.waiting) for row in backlog] == [("b", True)]
