@@ -61,11 +61,11 @@ class Person:
             if self.daemon.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"{self.name}'s daemon did not start: {done.stderr}")
 
-    def run(self, *words: str, data: str | None = None) -> str:
+    def run(self, *words: str, data: str | None = None, timeout_s: float = STEP_TIMEOUT_S) -> str:
         """Run one command, show it and its output; its standard output is the result."""
         print(f"\n{self.name}$ dep2p {shlex.join(words)}")
         done = subprocess.run(
-            [*DEP2P, *words], env=self.environment, capture_output=True, text=True, input=data, timeout=STEP_TIMEOUT_S
+            [*DEP2P, *words], env=self.environment, capture_output=True, text=True, input=data, timeout=timeout_s
         )
         sys.stdout.write(done.stdout + done.stderr)
         if done.returncode != 0:

@@ -105,7 +105,7 @@ def main(out: Path) -> None:
         printed = spark.communicate(timeout=TIMEOUT_S)[0]
         print(f"\nThe last report of the pipeline:\n{printed[printed.rfind('TOPIC') :]}", end="")
         expect("Made with Spark", (report / "report.html").read_text())
-        expect(cat.peer_id, ann.run("trace", "sql", QUERY, str(report)))
+        expect(cat.peer_id, ann.run("trace", "sql", QUERY, str(report), timeout_s=TIMEOUT_S))
         average_readings(ann, {bob: (20, 23), cat: (17, 18)})
     print(f"\nThe demo is over: everything worked, in {time.monotonic() - started:.0f} s. Open {report}/report.html")
 
