@@ -162,8 +162,9 @@ class ProgramFeed:
 
     def left_filters(self) -> list[tuple[str, float]]:
         """Return the filter and expiry time of each seat that is kept for a program that may restart."""
-        seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.outlasts_subscription)
-        return [(each.log.filter, each.until_s) for each in seats if each.state in (SeatState.CLOSING, SeatState.LEFT)]
+        ended = SeatState.CLOSING, SeatState.LEFT
+        seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.state in ended)
+        return [(each.log.filter, each.until_s) for each in seats if each.outlasts_subscription]
 
     def may_be_restarting(self, topic: str) -> bool:
         """Whether ``topic`` matches a seat that is kept for its program to resubscribe after a restart."""
