@@ -26,6 +26,7 @@ from tests.daemon.api.harness import Served
 EXAMPLES = int(os.environ.get("DEP2P_TEST_OPENAPI_EXAMPLES", "3"))
 LEFT_OUT = ("/drain", "/shutdown", "/trace/start", "/receive", "/services/{name}/streams", "DELETE /v1/realms/{realm}")
 """Ends of the routes that would end the node's work, write where the generator says, or wait."""
+SET_LIMITS = "POST /v1/queues/{queue}/limits"
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 
 
@@ -61,9 +62,12 @@ async def test_generated_calls_get_the_answers_that_the_document_promises(tmp_pa
             for each in all_routes()
             if each.types.media_type == JSON and not each.name.endswith((*LEFT_OUT, *OLD_ROUTES))
         ]
-        kept = [name for name in names if not name.startswith("DELETE")]
+        # A generated rate limit can make all later publishes wait for years, so it gets a queue of its own.
+        await ann.queues.create("limited")
+        kept = [name for name in names if not name.startswith("DELETE") and name != SET_LIMITS]
         (tmp_path / "schemathesis.toml").write_text(
             '[checks.not_a_server_error]\nexpected-statuses = ["2xx", "4xx", "502", "503", "504"]\n'
+            f'[[operations]]\ninclude-name = "{SET_LIMITS}"\nparameters."path.queue" = "limited"\n'
             f"[[operations]]\ninclude-name = {json.dumps(kept)}\n"
             + "".join(f'parameters."path.{name}" = "{value}"\n' for name, value in things.items())
         )
