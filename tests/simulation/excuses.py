@@ -40,6 +40,7 @@ _REBOOT_S = 15.0
 """A program that exits at most this long before its node remains a reader."""
 _RETURN_S = 60.0
 """It must subscribe again within this time of the node's return."""
+_ENDS = ("unsubscribed", "interrupted")
 _SUBSCRIBERS = ("program", "group")
 
 
@@ -217,7 +218,7 @@ class Excuses:
         if self._plan.is_leaf(sender.machine) or not self._plan.are_adjacent(sender.machine, reader.machine):
             machines |= set(range(self._plan.hubs)) if len(machines) > 1 else set()
         is_brief = reader.kind in (*_SUBSCRIBERS, "shared") or reader.is_roaming or self._may_seem_expired(reader)
-        events = [each for what in ("subscribed", "resumed", "interrupted") for each in self._events[reader.name, what]]
+        events = [each for what in ("subscribed", "resumed", *_ENDS) for each in self._events[reader.name, what]]
         if reader.kind == "shared":  # its session ends with the stop, which it notices only after what it has buffered
             stops = (
                 each
@@ -227,7 +228,7 @@ class Excuses:
             events += [Event(each.began_s, reader.name, "interrupted") for each in stops]
         left_s = -math.inf
         for event in sorted(events, key=lambda each: each.at_s):
-            if event.what == "interrupted":
+            if event.what in _ENDS:
                 left_s = min(left_s, event.at_s) if is_brief else left_s
                 continue
             # A leap of time makes a program miss the minute that it has after its node's return.

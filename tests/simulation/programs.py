@@ -268,6 +268,7 @@ class ReadingProgram(User):
         if not self._is_exiting:
             with trio.CancelScope() as self._idle:
                 await trio.sleep_forever()
+        self.note("unsubscribed")  # the drain does that first, and then works through the backlog
 
     async def _next_item(self, items):
         if not self._is_exiting:

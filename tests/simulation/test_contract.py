@@ -169,3 +169,9 @@ def test_a_replacement_copy_keeps_the_order_unless_another_fault_disturbs_it(is_
     events = [(0, 1, "destroyed"), (2, 1, "replacing")]
     events += [(2, "c", "got", ONE), (2, "c", "got", TWO), SECOND, (10, "r", "got", ONE)]
     assert ("disorder" in rules_broken(events, faults, readers=readers)) != is_cut
+
+
+@pytest.mark.parametrize(("drains_from_s", "is_owed"), [(1.5, False), (2.5, True)])
+def test_a_draining_handler_is_owed_what_was_accepted_before_it_unsubscribed(drains_from_s, is_owed):
+    events = [(drains_from_s, "r", "unsubscribed"), FIRST, (4, "r", "interrupted"), (9, "r", "subscribed")]
+    assert bool(rules_broken(events, [])) == is_owed
