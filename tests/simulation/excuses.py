@@ -439,10 +439,11 @@ class Excuses:
         """Whether the message is older than a replacement copy whose first minute another fault has disturbed.
 
         A new copy cannot tell whether the other is cut off or dead, so it stores new messages without waiting for it.
+        The same holds for a forgotten copy that returns, since the authors have left its messages to the other copies.
         """
         if reader.kind != "capture" or len(self._captures(reader)) < 2:
             return False
-        replaced = self._during(self._tried[message].at_s, kinds=["replace"])
+        replaced = self._during(self._tried[message].at_s, kinds=["replace", "forget"])
         own = [each for each in replaced if each.step.machine == reader.machine]
         return any(other is not each for each in own for other in self._during(each.began_s, each.ended_s + 60))
 

@@ -163,9 +163,10 @@ def test_a_receipt_may_precede_only_a_program_that_has_left_the_node_of_a_captur
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_a_replacement_copy_keeps_the_order_unless_another_fault_disturbs_it(is_cut):
+@pytest.mark.parametrize("change", ["replace", "forget"])
+def test_a_new_or_returning_copy_keeps_the_order_unless_another_fault_disturbs_it(is_cut, change):
     readers = Actor("r", "capture", 1, "topic0"), Actor("c", "capture", 2, "topic0")
-    faults = [Fault(Step(0, "replace", 1), 0, 3), *[Fault(Step(3, "partition", 2), 3, 9)] * is_cut]
+    faults = [Fault(Step(0, change, 1), 0, 3), *[Fault(Step(3, "partition", 2), 3, 9)] * is_cut]
     events = [(0, 1, "destroyed"), (2, 1, "replacing")]
     events += [(2, "c", "got", ONE), (2, "c", "got", TWO), SECOND, (10, "r", "got", ONE)]
     assert ("disorder" in rules_broken(events, faults, readers=readers)) != is_cut
