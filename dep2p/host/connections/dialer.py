@@ -294,6 +294,7 @@ class Dialer(Generic[C]):
                 with trio.move_on_after(STAGGER_S):
                     await finished.wait()
             if not flying:
+                self._retire(flight)  # before the next checkpoint, or a new caller's addresses would never be tried
                 return
             flight.more = trio.Event()
             await _first_of(finished, flight.more)

@@ -1,6 +1,7 @@
 """The tries of a dial: when each begins, which one wins, and what becomes of the others. On the virtual clock."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import pytest
@@ -100,6 +101,24 @@ def test_after_a_failure_the_next_one_begins_at_once() -> None:
         connection, took_s = await dialled(network, [TCP6, TCP4])
         assert connection.via == TCP4
         assert took_s == pytest.approx(0.12)
+
+    virtual(body)
+
+
+@pytest.mark.parametrize("steps", range(16))
+def test_a_new_address_is_tried_although_it_comes_just_as_an_earlier_dial_fails(steps):
+    async def dial_old_address(dialer):
+        with suppress(PeerNotFoundError):
+            await dialer.dial(PEER, [TCP6], None)
+
+    async def body():
+        network = Network({TCP6: (0, OSError(111, "refused")), TCP4: 0.1})
+        async with trio.open_nursery() as nursery:
+            dialer = Dialer(nursery, OWN, lambda _: None, lambda _: [], network.connect, Limits(), Counters())
+            nursery.start_soon(dial_old_address, dialer)
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            assert (await dialer.dial(PEER, [TCP4], None)).via == TCP4
 
     virtual(body)
 
