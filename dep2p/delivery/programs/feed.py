@@ -437,9 +437,12 @@ class ProgramFeed:
         if has_new:
             self.gaps.tell_new_program()
         topic = self._pubsub.topics_by_name.get(name)
-        programs = [] if topic is None else [one for one in topic.subscriptions if one.is_program]
-        self.filters.set(name, is_open=any(one.keep_seat is not False for one in programs))
-        self.filters.set_unkept(name, is_open=any(one.keep_seat is False for one in programs))
+        subscribed = () if topic is None else topic.subscriptions
+        programs = (one for one in subscribed if one.is_program)  # lazily, since a topic may have thousands
+        if subscription.keep_seat is False:
+            self.filters.set_unkept(name, is_open=any(one.keep_seat is False for one in programs))
+        else:
+            self.filters.set(name, is_open=any(one.keep_seat is not False for one in programs))
         self.room.wake_all()
         # What has passed a stuck subscription by must enter its empty seat before any later message.
         if has_new or any(subscription in each for each in self._stalled.values()):
