@@ -32,5 +32,5 @@ def handler_lines(
         unwatch()
         end()
 
-    queue.feed_id = feed
+    control.subscriptions.name(queue, feed)
     return LinesResponse(queue, end_both)

@@ -146,6 +146,31 @@ def test_subscriptions_are_bounded() -> None:
             pass
 
 
+def test_a_withdrawal_finds_its_feeds_without_looking_at_the_others() -> None:
+    compared = []
+
+    class FeedId(str):
+        __hash__ = str.__hash__
+
+        def __eq__(self, other):
+            compared.append(str(self))
+            return super().__eq__(other)
+
+    registry = SubscriptionRegistry(ControlBounds(), Counter())
+    queues = [registry.open("replies") for _ in range(4)]
+    for queue, feed_id in zip(queues, ["other", "mine", "mine", "mine"], strict=True):
+        registry.name(queue, FeedId(feed_id))
+    registry.forget(queues[1])
+    registry.withdraw("mine")
+    assert [each.is_withdrawn for each in queues] == [False, False, True, True]
+    assert "other" not in compared
+
+    for queue in queues[1:]:
+        registry.forget(queue)
+    with pytest.raises(Problem, match="no feed 'mine' is open"):
+        registry.withdraw("mine")
+
+
 def test_subscriptions_end_with_a_reason_when_the_daemon_stops(served: Served) -> None:
     with lines(served, "GET", "/v1/events") as events:
         served.do(served.control.subscriptions.end_all)

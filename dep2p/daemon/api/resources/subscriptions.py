@@ -53,7 +53,7 @@ class LineQueue:
         self.response: trio.CancelScope | None = None
         """Cancelling it cuts the reader off."""
         self.feed_id: str | None = None
-        """The reader's secret name for this feed, by which it can withdraw."""
+        """The reader's secret name for this feed, by which it can withdraw. `SubscriptionRegistry.name` sets it."""
         self.detach: Callable[[], None] = lambda: None
         """Stops the source of the lines. Idempotent."""
         self.is_withdrawn: bool = False
@@ -190,6 +190,7 @@ class SubscriptionRegistry:
         self._bounds = bounds
         self._counts = counts
         self._open: dict[LineQueue, str] = {}
+        self._by_feed_id: dict[str, dict[LineQueue, None]] = {}
         self._is_over = False
 
     def open(self, kind: str, form: LineFormat = NDJSON) -> LineQueue:
@@ -213,9 +214,15 @@ class SubscriptionRegistry:
         self._open[queue] = kind
         return queue
 
+    def name(self, queue: LineQueue, feed_id: str | None) -> None:
+        """Record the id, if any, by which the reader of an open queue can `withdraw` it."""
+        queue.feed_id = feed_id
+        if feed_id is not None:
+            self._by_feed_id.setdefault(feed_id, {})[queue] = None
+
     def withdraw(self, feed_id: str) -> None:
         """See `LineQueue.withdraw`. Raises :class:`Problem` D5011."""
-        queues = [queue for queue in self._open if queue.feed_id == feed_id]
+        queues = list(self._by_feed_id.get(feed_id, ()))
         if not queues:
             raise Problem("D5011", f"no feed {feed_id[:40]!r} is open")
         for queue in queues:
@@ -224,6 +231,11 @@ class SubscriptionRegistry:
     def forget(self, queue: LineQueue) -> None:
         """Forget the queue of a reader that is gone."""
         self._open.pop(queue, None)
+        if queue.feed_id is not None:
+            namesakes = self._by_feed_id.get(queue.feed_id, {})
+            namesakes.pop(queue, None)
+            if not namesakes:
+                self._by_feed_id.pop(queue.feed_id, None)
         queue.end()
 
     async def bound_memory(self) -> None:

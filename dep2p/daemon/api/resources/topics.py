@@ -300,7 +300,7 @@ class TopicLines:
 
         reading = self._reading
         ending = self._subscriptions.open("topics", reading.form)
-        ending.feed_id = reading.feed_id
+        self._subscriptions.name(ending, reading.feed_id)
         try:
             async with self._table.subscribed(reading) as messages:
                 if reading.confirms:
