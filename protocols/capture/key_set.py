@@ -389,7 +389,10 @@ class KeySet:
     # On disk
 
     def snapshot(self) -> KeySnapshot:
-        """Return the changed pages to write to disk. Until `stored` is called, later snapshots include them too."""
+        """Return the tree's root and its changed or freed pages, to write to disk.
+
+        Until `stored` is called, later snapshots include these pages too.
+        """
         pages: dict[int, bytes | None] = {}
         root = self._encode(self._root, pages)
         pages.update(dict.fromkeys(self._freed))

@@ -28,7 +28,7 @@ class TopicGroupWorkers(Struct):
 
     @property
     def preferred(self) -> list[PeerId]:
-        """The members among which a new job's worker is chosen."""
+        """The members that may get a new job: those with a running worker, else the online MQTT sites, else all."""
         return self.running or self.standing_by or self.expected
 
 
@@ -111,7 +111,7 @@ def _counts(row: ReaderRow, *, is_up: bool) -> bool:
 
 
 def _leave_choice_to_workers(found: Addressees) -> None:
-    """Address the message to the workers of each group, and let them agree which worker handles it.
+    """Address the message to each group's `preferred` members and online MQTT sites, which agree who handles it.
 
     The author cannot choose while it knows a subscriber of unknown kind, which may be a worker too.
     """

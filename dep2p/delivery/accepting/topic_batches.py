@@ -21,7 +21,10 @@ _HEADERS_BYTES_MAX: Final = 4_096
 def append_batch(
     parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft], ttl_s: float, origin: object | None
 ) -> list[TopicEntry]:
-    """Append drafts with one audience, up to the first that would wait. Await `LogEntry.stored` for the commits."""
+    """Append publishes with one audience to the outbox, and return their entries. Await `LogEntry.stored` on each.
+
+    It stops before the first draft that needs a validator, might be refused, or would wait for room or the rate limit.
+    """
     assert not audience.named  # such a message may have to wait for room in gossip
     drafts = _sealed(parts, drafts)
     if not drafts or audience.version != parts.finder.version:

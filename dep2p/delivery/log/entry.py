@@ -53,14 +53,14 @@ class LogEntry(ABC):
 
     @abstractmethod
     def may_skip(self, lane: PeerSender) -> bool:
-        """Whether to give up on this lane's reader if there is no room, instead of making the sender wait."""
+        """Whether to give up on this lane's reader if there is no room, instead of making the caller wait."""
 
     def is_dispensable(self, lane: PeerSender) -> bool:
         """Whether the reader is among those that lose messages first when space runs short."""
         return False
 
     def is_awaited(self, lane: PeerSender) -> bool:
-        """Whether this reader exerts backpressure, so that the sender waits while the lane is full."""
+        """Whether this reader exerts backpressure, so that the caller waits while the lane is full."""
         return True
 
     @abstractmethod
@@ -81,7 +81,7 @@ class LogEntry(ABC):
         return {(realm, lane.key): SendWindowRow(lane.core.epoch, lane.core.epoch_end) for lane in dict(self.kept)}
 
     def accept(self) -> None:
-        """After a successful commit, queue the message for sending in each of its lanes, and wake the sender."""
+        """After a successful commit, queue the message for sending in each of its lanes, and wake the caller."""
         if self.uploads is not None:
             self.uploads.stored(self.kept)
         in_window = [lane for lane, receipt in self.kept if lane.put(receipt)]
@@ -91,7 +91,7 @@ class LogEntry(ABC):
         self._wake()
 
     def refuse(self, error: Exception) -> None:
-        """After a failed commit, withdraw the message from its lanes, and wake the sender with ``error``."""
+        """After a failed commit, withdraw the message from its lanes, and wake the caller with ``error``."""
         for lane, receipt in self.kept:
             lane.withdraw(receipt)
         if self.refusals is not None:
@@ -100,9 +100,9 @@ class LogEntry(ABC):
         self._wake()
 
     def doubt(self, error: Exception) -> None:
-        """After a commit timeout, wake the sender with ``error``, although the commit may still succeed.
+        """After a commit timeout, wake the caller with ``error``, although the commit may still succeed.
 
-        An entry with `notes` keeps waiting instead: its sender detects duplicates by them, and needs the true outcome.
+        An entry with `notes` keeps waiting instead: its caller detects duplicates by them, and needs the true outcome.
         """
         if not self.notes:
             self.error = error
@@ -143,16 +143,16 @@ class SingleEntry(Struct):
         return {(self.rows[0].realm, self.lane.key): SendWindowRow(self.lane.core.epoch, self.lane.core.epoch_end)}
 
     def accept(self) -> None:
-        """After a successful commit, queue the message for sending, and wake the sender."""
+        """After a successful commit, queue the message for sending, and wake the caller."""
         self.lane.add(self.receipt)
         self.caller.wake()
 
     def refuse(self, error: Exception) -> None:
-        """After a failed commit, withdraw the message from its lane, and wake the sender with ``error``."""
+        """After a failed commit, withdraw the message from its lane, and wake the caller with ``error``."""
         self.lane.withdraw(self.receipt)
         self.doubt(error)
 
     def doubt(self, error: Exception) -> None:
-        """After a commit timeout, wake the sender with ``error``, although the commit may still succeed."""
+        """After a commit timeout, wake the caller with ``error``, although the commit may still succeed."""
         self.error = error
         self.caller.wake()

@@ -208,6 +208,8 @@ class ReaderLanes:
     def may_skip(self, audience: Audience, lane: PeerSender, left_topic: str) -> bool:
         """Whether a publish may skip a reader whose lane is full, because that reader is absent and not required.
 
+        A job is never skipped. A critical peer or a capture is skipped only if enough others can satisfy ``wait_for``.
+
         ``left_topic``: the topic if the reader has no subscription to it now, and otherwise empty.
         """
         peer = lane.peer

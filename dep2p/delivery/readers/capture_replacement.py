@@ -60,7 +60,7 @@ class CaptureReplacement:
     """Hands the pending messages of deleted or departed captures over to other captures.
 
     It registers as `MessageLog.capture_replacement`. ``kept_since_s`` returns the time since which every publish has a
-    spare copy, from which a new reader gets it anyway.
+    spare copy. A new capture gets those messages from the copies, so they are not handed over.
     """
 
     def __init__(
