@@ -22,6 +22,12 @@ jobs:
           fetch-depth: 0  # the tests run earlier releases
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
+      # It installs kubo. A test whose tool is missing fails, since CI=true.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
       - run: bash .ci/run
 
   node:
