@@ -125,7 +125,7 @@ linters: setup  ## install the checkers of the container's and Grafana's files
 	@cd tests/packaging/linters && { cmp -s package-lock.json node_modules/.locked || { \
 	    ../../../.venv/bin/npm ci --ignore-scripts --loglevel=error && cp package-lock.json node_modules/.locked; }; }
 
-tour: setup services  ## make the moving picture of the README anew
+tour: setup services  ## make the moving picture of the dashboard anew
 	$(PY) -m tests.daemon.dashboard.tour
 
 generate: setup  ## write the reference pages and the types of the blocking client anew
