@@ -14,6 +14,7 @@ from dep2p.client.topics import ClientSubscription, TopicPlace
 from dep2p.daemon.api.caller_names import subscriber_of
 from dep2p.errors import StoreFullError
 from dep2p.pubsub.subscription import SUBSCRIBER
+from dep2p.testing import open_nodes
 from tests.delivery.test_log import in_a_fleet, numbers, read
 from tests.delivery.test_returning_programs import SENT, publish
 
@@ -298,3 +299,12 @@ async def test_keep_seat_is_refused_where_there_is_no_seat(fleet):
         fleet.hub.on_message("a.b", keep_seat="no")
     with pytest.raises(ValueError, match="keep_seat"):
         (await fleet.hub.join("a.b")).subscribe(keep_seat=True, group="g")
+
+
+async def test_a_node_without_a_disk_builds_no_stored_seats_when_subscriptions_open_and_close(autojump_clock):
+    async with open_nodes(1) as (node,):
+        with patch("dep2p.protocols.delivery.seats.table.StoredSeat") as stored:
+            async with node.subscribe("a") as first, node.subscribe("a", keep_seat=False):
+                await node.publish_reliably("a", b"x")
+                assert (await anext(first)).body == b"x"
+    stored.assert_not_called()

@@ -146,7 +146,7 @@ class SeatStore:
         if self._journal.is_durable:
             self._journal.before_commit(self._write)
         else:
-            self._keep_in_memory(self._table.take_changes().added)
+            self._keep_in_memory(self._table.take_added())
 
     def _write(self) -> None:
         changes, note = self._table.take_changes(), self._context.note
