@@ -92,7 +92,8 @@ class Step(Struct, frozen=True, gc=False):
     is_doubtful: bool = False
     """Whether this apparent repeat may in fact be unread, because the hole that included it is no longer listed."""
     ends_doubt: bool = False
-    """Whether the program was told that a message may have been skipped."""
+    """Whether the log's fingerprint starts over, since no repeat so far needs proof: none is in doubt, or the program
+    was told that a message may have been skipped."""
     covered: dict[int, int] | None = None
     """At the end of a log: the offsets up to which it has fetched the other logs. See `Position.covered`."""
     left_out: dict[int, int] | None = None
@@ -223,6 +224,17 @@ class Position(Struct):
     def skipping_step(self, log: int, after: int, end: int) -> Step:
         """Return the step that moves a log's cursor from ``after`` to ``end``, without reading what lies between."""
         return Step(log, end, skipped=[*self.skipped.get(log, ()), (after, end)])
+
+    def may_forget_skipped(self, log: int, covered: dict[int, int]) -> bool:
+        """Return whether a log that was read to its end has skipped ranges which no later proof needs.
+
+        ``covered`` is from its last page. If the log has fetched all that was read at other copies, its fingerprint can
+        start over. The ranges would otherwise be fetched at the next doubt, when retention may have removed them.
+        """
+        if self.doubted or not self.skipped.get(log):
+            return False
+        others = (each for each in self.cursors if each != log)
+        return all(self.cursors[each] <= covered.get(self.runs.get(each, 0), 0) for each in others)
 
     def may_have_forgotten(self, step: Step) -> bool:
         """Return whether a message that looks like a duplicate may be unread.

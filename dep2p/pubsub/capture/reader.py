@@ -621,6 +621,8 @@ class Reader:
         if self._position.doubted:
             self._gap(_SKIPPED)
             self._take(Step(log, OUT_OF_TURN, ends_doubt=True))
+        elif self._position.may_forget_skipped(log, page.covered):
+            self._take(Step(log, OUT_OF_TURN, ends_doubt=True))
         has_new_run = not page.left_out.keys() <= self._position.read_elsewhere.keys()
         if has_new_run or not page.covered.items() <= self._position.covered.items():
             self._take(Step(log, OUT_OF_TURN, covered=page.covered, left_out=page.left_out))

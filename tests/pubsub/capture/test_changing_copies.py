@@ -151,6 +151,38 @@ async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(
             assert await all_of(messages, 15) == []
 
 
+async def test_skipped_messages_that_have_expired_cause_no_gap_at_a_later_change(autojump_clock, network, monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.capture.position._RECENT_BYTES", 64)
+    async with fleet(3, 2, {"retention_s": 200}, network=network) as (*copies, reader):
+        async with reader.subscribe("sensors.a", durable="x") as messages:
+            for number in range(6):
+                await cut_off(network, reader, [copies[1 - number % 2]])
+                assert await all_of(messages, 5) == []
+                await copies[number % 2].publish("sensors.a", b"skipped later")
+                assert await all_of(messages, 25) == [b"skipped later"]
+                network.heal()
+                await trio.sleep(35)
+            for body in numbered(0, 100):  # the other topic leaves more holes than a position lists
+                await copies[1].publish("sensors.a", body)
+                await copies[1].publish("sensors.b", body)
+            assert await all_of(messages, 0.3) == numbered(0, 100)
+        await copies[1].queues.of().delete("readings")
+        await trio.sleep(1)
+        async with reader.subscribe("sensors.a", durable="x") as messages:
+            assert await all_of(messages, 30) == []
+
+
+def test_skipped_ranges_are_bounded_and_stay_until_their_log_has_all_that_was_read_elsewhere():
+    position = Position(cursors={1: 50}, runs={1: 7, 2: 8})
+    assert not position.may_forget_skipped(2, {7: 50})
+    for after in range(100):
+        position.take(position.skipping_step(2, after, after + 1))
+    assert position.skipped[2] == [(after, after + 1) for after in range(36, 100)]
+    assert [position.may_forget_skipped(2, covered) for covered in ({}, {7: 49}, {7: 50})] == [False, False, True]
+    position.doubted.add(2)
+    assert not position.may_forget_skipped(2, {7: 50})
+
+
 @pytest.mark.parametrize("is_announced", [True, False])
 async def test_a_missing_message_is_sought_at_a_copy_that_is_newer_than_the_reader(
     autojump_clock, monkeypatch, is_announced
