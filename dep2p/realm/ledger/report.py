@@ -119,9 +119,27 @@ def ledger_problems(core: RealmAdmission, own: PeerId, now_ms: int) -> list[str]
         )
     if conflicts[_CONFLICTS_SHOWN:]:
         texts.append(f"{len(conflicts) - _CONFLICTS_SHOWN} more members have such a conflict: see `dep2p realm ledger`")
+    texts += _regained_problems(core, own)
     texts += _name_problems(core, own)
     if ledger.fill >= _FILL_WARNED:
         texts.append(f"the ledger is {ledger.fill:.0%} full, and admits no new member at 100%: plan a new realm")
+    return texts
+
+
+def regained_text(core: RealmAdmission, peer: PeerId) -> str:
+    """Return the warning for a member of `RealmLedger.regained`."""
+    role, key = core.ledger.certificates[peer][1].grant.role, " --authority-key FILE" * core.ledger.is_appointed(peer)
+    return (
+        f"{core.roster.name_of(peer) or peer} has its earlier rights again (role {role}), because the admin that "
+        f"lowered them was overruled: confirm or correct that with `dep2p realm admit {peer}{key}` on an admin's node"
+    )
+
+
+def _regained_problems(core: RealmAdmission, own: PeerId) -> list[str]:
+    peers = [peer for peer in core.ledger.regained() if peer == own or core.ledger.is_admin(own)]
+    texts = [regained_text(core, peer) for peer in peers[:_CONFLICTS_SHOWN]]
+    if peers[_CONFLICTS_SHOWN:]:
+        texts.append(f"{len(peers) - _CONFLICTS_SHOWN} more members have earlier rights again: the log names them")
     return texts
 
 

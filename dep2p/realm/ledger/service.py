@@ -40,6 +40,7 @@ from dep2p.protocols.realm.ledger.signer import EnvelopesDraft, InviteTicket, Le
 from dep2p.realm.credentials import Realm
 from dep2p.realm.ledger.file import StoredLedger, append_joins, delete_ledger, load_ledger, save_ledger
 from dep2p.realm.ledger.links import LedgerLinks
+from dep2p.realm.ledger.report import regained_text
 from dep2p.types import PeerId
 
 LINKS_PER_CONNECTION_MAX: Final = 2
@@ -135,6 +136,7 @@ class AdmissionService:
         self._nursery: trio.Nursery | None = None
         self._is_loaded = self._had_ledger = False
         self._logged_epoch: bytes | None = None
+        self._logged_regained: list[PeerId] = []
         self._timer = trio.CancelScope()
         self._has_logged_hold = False
         self._held: deque[tuple[int, SendLedger | LinkJudged]] = deque()
@@ -596,6 +598,10 @@ class AdmissionService:
             del self.learned_s[peer]
             if not ledger.is_excerpt:
                 _logger.warning("realm %r: the removal of %s is void, since its signer was overruled", name, peer)
+        logged, self._logged_regained = set(self._logged_regained), ledger.regained()
+        for peer in self._logged_regained:
+            if peer not in logged:
+                _logger.warning("realm %r: %s", name, regained_text(self.core, peer))
         current = ledger.current_epoch()
         if current is not None and current != self._logged_epoch:
             self._logged_epoch = current

@@ -64,5 +64,13 @@ class CertificateHistory:
         return any(each.grant != heads[0][1].grant or IS_MERGE in each.kept for _, each in heads)
 
 
+def allows_more(grant: MemberGrant, other: MemberGrant) -> bool:
+    """Whether ``grant`` has a role or a right that ``other`` does not include."""
+    if grant == other:
+        return False
+    shared = _lesser(grant, other)
+    return shared.role is not grant.role or not set(grant.rights.to_wire()) <= set(shared.rights.to_wire())
+
+
 def _lesser(first: MemberGrant, second: MemberGrant) -> MemberGrant:
     return MemberGrant(first.name, lesser_role(first.role, second.role), first.rights & second.rights)

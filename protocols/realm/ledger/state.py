@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from dep2p.protocols.realm.ledger.changes import CertificateHistory, CertificateRank
+from dep2p.protocols.realm.ledger.changes import CertificateHistory, CertificateRank, allows_more
 from dep2p.protocols.realm.ledger.clocks import CLOCK_SET_MS
 from dep2p.protocols.realm.ledger.entries import (
     Charter,
@@ -70,6 +70,8 @@ class RealmLedger:
         """Rises with each change."""
         self.revision: int = 0
         """Rises with each change other than a join, which adds one member and affects no other."""
+        self._regained: dict[PeerId, bytes] = {}
+        """For `regained`: the id of the certificate that counted for each such member afterwards. It is not stored."""
         self._clear()
 
     def _revise(self) -> None:
@@ -182,6 +184,11 @@ class RealmLedger:
     def conflicts(self) -> list[PeerId]:
         """Return the members whose certificate was changed concurrently, in different ways."""
         return [peer for peer, history in self.histories.items() if peer not in self.removals and history.has_conflict]
+
+    def regained(self) -> list[PeerId]:
+        """Return the members whose rights grew when a change became void, and that no admin has changed since."""
+        members = (peer for peer in self._regained if self.may_read(peer))
+        return [peer for peer in members if self.certificates[peer][0].id == self._regained[peer]]
 
     def holders_of(self, name: str) -> list[PeerId]:
         """Return the peers, also removed ones, whose certificate has the name."""
@@ -411,12 +418,15 @@ class RealmLedger:
         void = dict.fromkeys(self._index(entry))
         if not void:
             return True
-        before = list(self.entries.values())
+        before, certificates = list(self.entries.values()), self.certificates
         self.reduce_to(each for each in before if each.id not in void)
-        if entry.id in self.entries:
-            return True
-        self.reduce_to(before[:-1])
-        return False
+        if entry.id not in self.entries:
+            self.reduce_to(before[:-1])
+            return False
+        for peer, (counting, certificate) in self.certificates.items():
+            if allows_more(certificate.grant, certificates[peer][1].grant):
+                self._regained[peer] = counting.id
+        return True
 
     def _index(self, entry: LedgerEntry) -> list[bytes]:
         """Add an entry to the indexes; return the ids of the entries that it makes void."""

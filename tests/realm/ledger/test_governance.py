@@ -92,6 +92,25 @@ async def test_a_removed_member_is_cut_off_everywhere_and_gets_no_new_key(
         await until(lambda: bob.kinds(ann)[-1] == "changed", timeout_s=1)
 
 
+async def test_rights_that_return_with_the_removal_of_an_admin_are_logged_once(autojump_clock, caplog):
+    async with realm_nodes() as nodes:
+        ann, bob, eve = await governed_realm(nodes, 3)
+        await ann.membership.governance.admit(eve.host.peer_id, ADMIN, authority=AUTHORITY)
+        await meshed(ann, bob, eve)
+        for other in (bob, eve):
+            nodes.network.partition(ann.host.peer_id, other.host.peer_id)
+        await eve.membership.governance.admit(bob.host.peer_id, MemberTerms(role=Role.READER))
+        await meshed(bob, eve)
+        await ann.membership.governance.remove(eve.host.peer_id, authority=AUTHORITY)
+        nodes.network.heal()
+        await bob.connect(ann)
+        await until(lambda: "has its earlier rights again (role member)" in problems(bob))
+        await until(lambda: "has removed this node" in problems(eve))
+        await ann.membership.governance.rotate()
+        await meshed(ann, bob)
+        assert caplog.text.count("earlier rights again") == 2, "Bob and Eve had the change, and Ann never did"
+
+
 async def test_a_node_that_was_away_admits_no_removed_member_that_reaches_it_first(
     autojump_clock: MockClock, caplog, tmp_path: Path
 ) -> None:

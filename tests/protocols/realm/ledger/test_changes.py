@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from dep2p.protocols.realm.ledger.changes import IS_MERGE, LISTS_REPLACED
+from dep2p.protocols.realm.ledger.changes import IS_MERGE, LISTS_REPLACED, allows_more
+from dep2p.protocols.realm.ledger.entries import MemberGrant
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
@@ -119,3 +120,44 @@ def test_roles_that_do_not_include_each_other_leave_a_relay():
     change(world, 1, MemberTerms(role=Role.QUEUE_HOST))
     meet(world, (0, 1))
     assert (grant(world, 0).role, str(grant(world, 0).rights)) == (Role.RELAY, "observe")
+
+
+@pytest.mark.parametrize("is_governed", [True, False])
+@pytest.mark.parametrize("is_demoted", [True, False])
+@pytest.mark.parametrize(
+    ("changes", "is_regained"),
+    [
+        ([(0, READER)], True),
+        ([(0, MemberTerms(rights=RightSet.parse("publish:a.>")))], True),
+        ([(0, READER), (1, RENAME)], True),
+        ([(1, RENAME), (0, READER)], True),
+        ([(0, RENAME)], False),
+        ([(0, READER), (1, READER)], False),
+    ],
+)
+def test_rights_that_return_because_an_admin_was_overruled_are_reported(is_governed, is_demoted, changes, is_regained):
+    def warns(at):
+        return "earlier rights again" in " ".join(ledger_problems(world.nodes[at], peer(at), world.time(at).now_ms))
+
+    world = apart(is_governed=is_governed)
+    change(world, 0, MemberTerms(role=Role.ADMIN), 3)
+    meet(world, (0, 1), (0, 2), (0, 3))
+    for at, terms in changes:
+        change(world, at, terms)
+    meet(world, (0, 1), (1, 2))
+    if is_demoted:
+        change(world, 3, MemberTerms(role=Role.MEMBER), 0)
+    else:
+        world.act(3, lambda signer: signer.remove([peer(0)], "stolen", authority=AUTHORITY))
+    meet(world, (3, 1), (1, 2))
+    assert warns(1) == warns(2) == is_regained
+    change(world, 1, MemberTerms())
+    meet(world, (1, 2))
+    assert not warns(1) and not warns(2)
+
+
+def test_a_right_that_another_includes_is_no_gain():
+    narrow, wide = (
+        MemberGrant("", Role.MEMBER, RightSet.parse(each)) for each in ("publish:a.>", "publish publish:a.b")
+    )
+    assert allows_more(wide, narrow) and not allows_more(narrow, wide)
