@@ -153,17 +153,16 @@ class ProgramFeed:
 
     def awaited_filters(self) -> list[str]:
         """Return the topics and patterns of the seats whose programs have not resubscribed since this node started."""
-        logs = self._table.logs.values()
-        return [log.filter for log in logs if any(each.state is SeatState.RETURNING for each in log.seats)]
+        return [log.filter for log in self._table.logs.values() if log.by_state[SeatState.RETURNING]]
 
     def is_awaited(self, topic: str) -> bool:
         """Whether ``topic`` matches a seat whose program has not resubscribed since this node started."""
-        return any(each.state is SeatState.RETURNING for log in self._table.logs_of(topic) for each in log.seats)
+        return any(log.by_state[SeatState.RETURNING] for log in self._table.logs_of(topic))
 
     def left_filters(self) -> list[tuple[str, float]]:
         """Return the filter and expiry time of each seat that is kept for a program that may restart."""
         ended = SeatState.CLOSING, SeatState.LEFT
-        seats = (seat for log in self._table.logs.values() for seat in log.seats if seat.state in ended)
+        seats = (seat for log in self._table.logs.values() for state in ended for seat in log.by_state[state])
         return [(each.log.filter, each.until_s) for each in seats if each.outlasts_subscription]
 
     def may_be_restarting(self, topic: str) -> bool:

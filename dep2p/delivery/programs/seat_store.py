@@ -177,7 +177,7 @@ class SeatStore:
         publisher may yet take that seat, and only the copy in memory names the topic handle that must not receive them.
         """
         logs = {log for log, _number, entry in added if entry.content.origin is not None}
-        if any(seat.state is SeatState.RETURNING for log in logs for seat in log.seats):
+        if any(log.by_state[SeatState.RETURNING] for log in logs):
             self._table.unload(added, self._spare_bytes)
         else:
             self._table.unload(added)
