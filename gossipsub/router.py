@@ -269,6 +269,11 @@ class Router:
         self._core.seen.add(message_id, now, author, seqno)
         self._core.settled(message_id)
 
+    def keep_for_iwant(self, messages: Sequence[RpcMessage]) -> None:
+        """Restart the time for which these messages can be requested. They may have spent it in a send queue."""
+        for message in messages:
+            self._core.mcache.renew(message)
+
     def next_hops(self, topic: str, sender: PeerId | None, now: float) -> list[PeerId]:
         """Return the neighbours that would get a message from a sender, or an own one. It counts as traffic."""
         core, routes = self._core, self._core.routes(topic)

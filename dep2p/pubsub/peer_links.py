@@ -15,7 +15,7 @@ from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import Dep2pError, ErrorCode, ProtocolNotSupportedError, StreamClosedError
 from dep2p.gossipsub.events import Event, PeerDown, PeerUp, StreamAccepted, StreamDown, StreamUp, Version
-from dep2p.gossipsub.rpc import Rpc
+from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.host.interface import ByteStream, Connection, Host
 from dep2p.pubsub.peer_link import (
     INBOUND_PER_PEER_MAX,
@@ -71,6 +71,8 @@ class LinksOwner(Protocol):
     def malformed(self, peer: PeerId, detail: str) -> None: ...
 
     def gossip_dropped(self, peer: PeerId, rpc: Rpc) -> None: ...
+
+    def sent_paced(self, messages: Sequence[RpcMessage]) -> None: ...
 
     def space_found(self) -> None: ...
 
@@ -175,8 +177,8 @@ class PubSubLinks:
         known.opening.cancel()
 
     def _add(self, connection: Connection) -> Neighbour:
-        peer = connection.peer
-        queue = PeerQueue(peer, self._limits, self._owner.gossip_dropped, self._on_low, self.wire.pace)
+        peer, owner = connection.peer, self._owner
+        queue = PeerQueue(peer, self._limits, owner.gossip_dropped, self._on_low, self.wire.pace, owner.sent_paced)
         known = self._known[peer] = Neighbour(peer, queue)
         return known
 

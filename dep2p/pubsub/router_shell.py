@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -185,7 +185,8 @@ class RouterShell:
         for peer, by_topic in self.links.take_bursts():
             self.counters["bursts_announced"] += 1
             for topic, ids in by_topic.items():
-                self._send(Send((peer,), Rpc(ihave=(IHave(topic, tuple(ids)),)), Lane.GOSSIP))
+                # As gossip, it would wait for the end of the burst, when the message cache may have dropped them.
+                self._send(Send((peer,), Rpc(ihave=(IHave(topic, tuple(ids)),)), Lane.CONTROL))
 
     def schedule_deadline(self) -> None:
         """Schedule the router's deadline, which may be earlier now."""
@@ -275,6 +276,11 @@ class RouterShell:
     def gossip_dropped(self, peer: PeerId, rpc: Rpc) -> None:
         """Act on gossip that made room for a message. Called by the queues."""
         self._send_dropped(peer, rpc, Lane.GOSSIP)
+
+    def sent_paced(self, messages: Sequence[RouterMessage]) -> None:
+        """Keep messages that went to a neighbour which may drop them. Called by the queues."""
+        self.wake()
+        self.router.keep_for_iwant(messages)
 
     def _send_dropped(self, peer: PeerId, rpc: Rpc, lane: Lane) -> None:
         self.counters[f"rpcs_dropped_{lane.name.lower()}_queue_full"] += 1

@@ -76,7 +76,9 @@ class PeerQueue:
         "_next_s",
         "_on_gossip_dropped",
         "_on_low",
+        "_on_paced",
         "_pace",
+        "_requested",
         "_rest_items",
         "_sent",
         "_sleeper",
@@ -107,8 +109,12 @@ class PeerQueue:
         on_gossip_dropped: Callable[[PeerId, Rpc], None],
         on_low: Callable[["PeerQueue"], None],
         pace: Pace | None = None,
+        on_paced: Callable[[Sequence[RpcMessage]], None] = lambda _messages: None,
     ) -> None:
-        """``on_low``: called when a pressed queue has shrunk, for tasks that wait for room."""
+        """``on_low``: called when a pressed queue has shrunk, for tasks that wait for room.
+
+        ``on_paced``: called with the messages of each write while there is a pace.
+        """
         self.peer: PeerId = peer
         self.items_max: int = limits.pubsub_out_items_max
         self.bytes_max: int = limits.pubsub_out_bytes_max
@@ -117,6 +123,7 @@ class PeerQueue:
         self._control_bytes_max = max(1, limits.pubsub_out_bytes_max // 8)
         self._on_gossip_dropped = on_gossip_dropped
         self._on_low = on_low
+        self._on_paced = on_paced
         self._control: list[_QueuedRpc] = []
         self._messages: dict[bytes, UnsentMessage] = {}
         """By id, the oldest first."""
@@ -145,6 +152,7 @@ class PeerQueue:
         self._next_s = 0.0
         self._sent: deque[tuple[str, bytes]] | None = None  # only a paced peer needs it
         self._announced: dict[bytes, None] = {}
+        self._requested: dict[bytes, None] = {}
         self._is_overrun = False
         """The peer has just had a burst, or has dropped messages: it may drop even a few more."""
         self.paced: int = 0
@@ -219,6 +227,11 @@ class PeerQueue:
             return True
         return self._holds(len(lane) + self._rest_items + 1, self.bytes_by_lane[_MESSAGE] + size)
 
+    def _fits_as_answer(self, entry: UnsentMessage) -> bool:
+        """Whether the peer asked for it, and it fits into twice the limits: a publisher may keep the queue full."""
+        items, size_bytes = len(self._messages), self.bytes_by_lane[_MESSAGE] + entry.size_bytes
+        return entry.message.id in self._requested and items < 2 * self.items_max and size_bytes <= 2 * self.bytes_max
+
     def put(self, lane: Lane, frame: bytes, rpc: Rpc) -> bool:
         """Queue control or gossip. Returns False, and does nothing, when its lane is full."""
         size = len(frame)
@@ -246,7 +259,7 @@ class PeerQueue:
             return fits
         message_id = entry.message.id
         if message_id not in self._messages:
-            if not self.fits(entry.size_bytes):
+            if not (self.fits(entry.size_bytes) or self._fits_as_answer(entry)):
                 return False
             self._messages[message_id] = entry
             self._came_unsigned = not entry.message.signature
@@ -413,12 +426,24 @@ class PeerQueue:
         self._is_overrun |= dropped > 0
         return dropped
 
+    def expect_answers(self, asked: Sequence[bytes]) -> None:
+        """Let the messages that a paced peer asks for go first. It lowers this node's score if they come late."""
+        if self._pace is not None:
+            self._requested.update(dict.fromkeys(asked[: _ANNOUNCED_MAX - len(self._requested)]))
+
+    def _put_answers_first(self) -> None:
+        lane, requested, self._requested = self._messages, self._requested, {}
+        if answers := {each: lane[each] for each in requested if each in lane}:
+            self._messages = answers | lane
+
     def _take(self, frame: FrameMessages) -> bytes | None:
         """Dequeue everything pending, up to the size of one write; return None if nothing is pending."""
         pieces: list[bytes] = []
         room = _JOIN_BYTES
         if self.parked is not None:
             self._unpark(self.parked)
+        if self._requested:
+            self._put_answers_first()
         if self._control:
             room = self._take_rpcs(self._control, _CONTROL, pieces, room)
         if self._messages and room > 0:
@@ -455,6 +480,7 @@ class PeerQueue:
             self._taken_messages = len(taken)
             self._sent = self._sent or deque(maxlen=_SENT_MAX)
             self._sent.extend([(message.topic, message.id) for message in taken])
+            self._on_paced(taken)
         pieces += frame(taken)
         return room - size
 

@@ -16,6 +16,8 @@ _COPIES_MAX: Final = 5_000
 """Ids of one further route and heartbeat: a peer asks for no more by default."""
 _UNCHECKED_MAX: Final = 4_096
 """Signatures that may have to be checked in one step: a quarter of a second."""
+_NO_ROUTE: Final = ""
+"""No topic has this name, so the messages under it are not announced."""
 
 IsAuthentic = Callable[[Sequence[RpcMessage]], bool]
 """Checks the MAC and the signature of a lone message or a whole batch."""
@@ -91,6 +93,7 @@ class MessageCache:
         "_items_max",
         "_last_own",
         "_last_route",
+        "_renewals",
         "_transmissions",
         "_unindexed",
         "_unindexed_count",
@@ -114,6 +117,8 @@ class MessageCache:
         """The newest of them on each route."""
         self._last_own: RpcMessage | None = None
         self._last_route = ""
+        self._renewals: dict[bytes, int] = {}
+        """How many further times an id is listed in the windows. Its message leaves with the last one."""
         self._transmissions: dict[bytes, dict[PeerId, int]] = {}
         self.payload_bytes: int = 0
         """Bytes of payload and headers kept."""
@@ -143,6 +148,15 @@ class MessageCache:
         ids.append(message_id)
         while len(entries) + self._unindexed_count > self._items_max or self.payload_bytes > self._bytes_max:
             self._evict_oldest()
+
+    def renew(self, message: RpcMessage) -> None:
+        """Keep a message for all windows from now on, also if it has expired, without announcing it again."""
+        assert message.batch is None, "the messages of a signed batch must leave in their order"
+        if message.id in self:
+            self._renewals[message.id] = self._renewals.get(message.id, 0) + 1
+            self._windows[0].setdefault(_NO_ROUTE, deque()).append(message.id)
+        else:
+            self.put(message, _NO_ROUTE)
 
     def put_own(self, message: RpcMessage, route: str) -> None:
         """Do `put` for a message of this node, and shrink the batch before it once that is signed."""
@@ -264,13 +278,21 @@ class MessageCache:
         for window in reversed(self._windows):
             for topic, ids in window.items():
                 count = min(len(ids), 1 + len(self._entries) // 128)
-                self._remove([ids.popleft() for _ in range(count)])
+                self.evicted += self._remove([ids.popleft() for _ in range(count)])
                 if not ids:
                     del window[topic]
-                self.evicted += count
                 return
 
-    def _remove(self, message_ids: Sequence[bytes]) -> None:
+    def _use_renewal(self, message_id: bytes) -> bool:
+        count = self._renewals.pop(message_id, 0)
+        if count > 1:
+            self._renewals[message_id] = count - 1
+        return count > 0
+
+    def _remove(self, message_ids: Sequence[bytes]) -> int:
+        """Drop those of the messages that were not renewed, and return their number."""
+        if self._renewals:
+            message_ids = [each for each in message_ids if not self._use_renewal(each)]
         size = 0
         for kept in map(self._entries.pop, message_ids):
             if type(kept) is _FoldedBatch:
@@ -281,3 +303,4 @@ class MessageCache:
         if self._transmissions:
             for message_id in message_ids:
                 self._transmissions.pop(message_id, None)
+        return len(message_ids)

@@ -100,12 +100,30 @@ def test_the_message_cache_is_bounded_in_items_and_bytes(steps: list[tuple[int, 
     cache = MessageCache(3, 2, items_max=10, bytes_max=60)
     for number, (size, topic, shift) in enumerate(steps):
         cache.put(message_from(1, number, f"t{topic}", b"x" * size), f"t{topic}")
+        if size % 2:
+            cache.renew(message_from(1, max(0, number - topic)))
         assert len(cache) <= 10
         assert cache.payload_bytes <= 60
         if shift:
             cache.shift()
     for _ in range(3):
         cache.shift()
+    assert (len(cache), cache.payload_bytes) == (0, 0)
+
+
+def test_a_renewed_message_stays_for_all_windows_again_and_is_not_announced():
+    cache = MessageCache(2, 1, items_max=10, bytes_max=100)
+    kept, expired = message_from(1, 1), message_from(1, 2)
+    cache.put(kept, "t")
+    cache.count_transmission(kept.id, peer(1))
+    cache.shift()
+    for message in (kept, kept, expired):
+        cache.renew(message)
+    assert cache.gossip_ids("t") == []
+    cache.shift()
+    assert (cache.get(kept.id), cache.get(expired.id)) == (kept, expired)
+    assert cache.count_transmission(kept.id, peer(1)) == 2
+    cache.shift()
     assert (len(cache), cache.payload_bytes) == (0, 0)
 
 

@@ -14,7 +14,7 @@ from dep2p.gossipsub.rpc import Rpc
 from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.signing.policy import SigningPolicy
 from dep2p.gossipsub.subscriptions import allow_topics
-from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
+from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2, Pace
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId
 from tests.pubsub.nodes import host_of, joined, pubsub_nodes, take, until
@@ -207,6 +207,32 @@ async def test_a_peer_that_has_dropped_messages_of_a_burst_gets_them_again(autoj
         counters = a.counters()
         assert counters["public_pubsub_messages_dropped_by_peer"] == dropped == 60
         assert counters["public_pubsub_bursts_announced"] >= 1
+
+
+@pytest.mark.parametrize("lost", [range(32, 40), range(32, 600, 20), range(592, 600)], ids=["early", "always", "last"])
+async def test_drops_are_repaired_in_a_burst_that_outlasts_the_message_cache(autojump_clock, lost):
+    """The first 32 messages always fit into go's queue."""
+    async with public_pair(PublicPubSub(pace=Pace(8, 0.2))) as (a, b):
+        topic_a, topic_b = await a.join("chat", public=True), await b.join("chat", public=True)
+        await until(lambda: bool(topic_a.mesh() and topic_b.mesh()))
+        bodies = [b"%03d" % number for number in range(600)]
+        router = b.pubsub(public=True)._router
+        receive, to_drop = router.receive, {bodies[number] for number in lost}
+
+        def drop_once(peer, rpc, now):
+            if dropped := to_drop.intersection(each.data for each in rpc.messages):
+                to_drop.difference_update(dropped)
+                rpc = Rpc(tuple(each for each in rpc.messages if each.data not in dropped))
+            return receive(peer, rpc, now)
+
+        router.receive = drop_once
+        topic_b.add_validator(lambda _message: True)  # so that each message takes that way
+        async with topic_b.subscribe() as messages:
+            for body in bodies:
+                await topic_a.publish(body)
+            assert sorted(await take(messages, len(bodies))) == bodies
+        assert not to_drop
+        assert router.scores()[a.peer_id] >= 0, "a late answer counts as a broken promise"
 
 
 @pytest.mark.parametrize(("agent", "is_paced"), [("go-libp2p", True), ("dep2p/0.1.0", False)])

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+import pytest
 import trio
 import trio.testing
 
@@ -161,6 +162,23 @@ def test_what_was_sent_in_a_burst_is_announced_once_and_counted_when_it_is_asked
     assert queue.count_dropped([b"id3", b"id4", b"unknown"]) == 2
     assert queue.count_dropped([b"id3"]) == 0
     assert queue.take_burst() == {}
+
+
+@pytest.mark.parametrize("limit", [{"pubsub_out_items_max": 2}, {"pubsub_out_bytes_max": 2}])
+@pytest.mark.parametrize(("pace", "written"), [(Pace(), b"3401"), (None, b"01")])
+def test_answers_to_a_paced_peer_overtake_a_full_queue_up_to_twice_its_limit(limit, pace, written):
+    queue = Recorder(pace=pace, **limit).queue
+    queue.expect_answers([b"id3", b"id4", b"id5"])
+    for number in range(6):
+        queue.put_message(message(number, b"%d" % number))
+    assert queue._take(as_data) == written
+
+
+def test_the_requests_of_a_peer_that_does_not_read_are_bounded():
+    queue = Recorder(pace=Pace()).queue
+    for start in range(0, 8_000, 2_000):
+        queue.expect_answers([b"%d" % number for number in range(start, start + 2_000)])
+    assert len(queue._requested) == 3_000
 
 
 def test_without_a_pace_nothing_is_remembered() -> None:
