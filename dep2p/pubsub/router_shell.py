@@ -184,9 +184,10 @@ class RouterShell:
         """Announce messages that neighbours may have dropped, since mesh peers get no gossip."""
         for peer, by_topic in self.links.take_bursts():
             self.counters["bursts_announced"] += 1
-            for topic, ids in by_topic.items():
-                # As gossip, it would wait for the end of the burst, when the message cache may have dropped them.
-                self._send(Send((peer,), Rpc(ihave=(IHave(topic, tuple(ids)),)), Lane.CONTROL))
+            # All topics share an RPC, since a peer reads the IHAVE of only ten in a heartbeat.
+            rpc = Rpc(ihave=tuple(IHave(topic, tuple(ids)) for topic, ids in by_topic.items()))
+            # As gossip, it would wait for the end of the burst, when the message cache may have dropped the messages.
+            self._send(Send((peer,), rpc, Lane.CONTROL))
 
     def schedule_deadline(self) -> None:
         """Schedule the router's deadline, which may be earlier now."""

@@ -255,4 +255,4 @@ class RpcReceiver:
             self._counters["copies_spared"] += spared
         if rpc.iwant:
             self._counters["messages_dropped_by_peer"] += queue.count_dropped(rpc.iwant)
-            queue.expect_answers(rpc.iwant)
+            queue.expect_answers(filter(self._router.has_seen, rpc.iwant))

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Final
 
 import trio
@@ -426,10 +427,10 @@ class PeerQueue:
         self._is_overrun |= dropped > 0
         return dropped
 
-    def expect_answers(self, asked: Sequence[bytes]) -> None:
+    def expect_answers(self, asked: Iterable[bytes]) -> None:
         """Let the messages that a paced peer asks for go first. It lowers this node's score if they come late."""
         if self._pace is not None:
-            self._requested.update(dict.fromkeys(asked[: _ANNOUNCED_MAX - len(self._requested)]))
+            self._requested.update(dict.fromkeys(islice(asked, _ANNOUNCED_MAX - len(self._requested))))
 
     def _put_answers_first(self) -> None:
         lane, requested, self._requested = self._messages, self._requested, {}

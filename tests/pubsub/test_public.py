@@ -1,7 +1,7 @@
 """Public pub/sub between nodes of ours; against js-libp2p see tests/interop."""
 
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from unittest.mock import Mock
 
 import pytest
@@ -209,12 +209,17 @@ async def test_a_peer_that_has_dropped_messages_of_a_burst_gets_them_again(autoj
         assert counters["public_pubsub_bursts_announced"] >= 1
 
 
-@pytest.mark.parametrize("lost", [range(32, 40), range(32, 600, 20), range(592, 600)], ids=["early", "always", "last"])
-async def test_drops_are_repaired_in_a_burst_that_outlasts_the_message_cache(autojump_clock, lost):
+@pytest.mark.parametrize(
+    ("lost", "topic_count"),
+    [(range(32, 40), 1), (range(32, 600, 20), 1), (range(592, 600), 1), (range(32, 600, 7), 20)],
+    ids=["early", "throughout", "last", "many-topics"],
+)
+async def test_drops_are_repaired_in_a_burst_that_outlasts_the_message_cache(autojump_clock, lost, topic_count):
     """The first 32 messages always fit into go's queue."""
-    async with public_pair(PublicPubSub(pace=Pace(8, 0.2))) as (a, b):
-        topic_a, topic_b = await a.join("chat", public=True), await b.join("chat", public=True)
-        await until(lambda: bool(topic_a.mesh() and topic_b.mesh()))
+    async with public_pair(PublicPubSub(pace=Pace(8, 0.2))) as (a, b), AsyncExitStack() as stack:
+        at_a = [await a.join(f"chat{number}", public=True) for number in range(topic_count)]
+        at_b = [await b.join(topic.name, public=True) for topic in at_a]
+        await until(lambda: all(topic.mesh() for topic in at_a + at_b))
         bodies = [b"%03d" % number for number in range(600)]
         router = b.pubsub(public=True)._router
         receive, to_drop = router.receive, {bodies[number] for number in lost}
@@ -226,13 +231,26 @@ async def test_drops_are_repaired_in_a_burst_that_outlasts_the_message_cache(aut
             return receive(peer, rpc, now)
 
         router.receive = drop_once
-        topic_b.add_validator(lambda _message: True)  # so that each message takes that way
-        async with topic_b.subscribe() as messages:
-            for body in bodies:
-                await topic_a.publish(body)
-            assert sorted(await take(messages, len(bodies))) == bodies
+        for topic in at_b:
+            topic.add_validator(lambda _message: True)  # so that each message takes that way
+        subscriptions = [await stack.enter_async_context(topic.subscribe()) for topic in at_b]
+        for number, body in enumerate(bodies):
+            await at_a[number % topic_count].publish(body)
+        for number, messages in enumerate(subscriptions):
+            assert sorted(await take(messages, len(bodies) // topic_count)) == bodies[number::topic_count]
         assert not to_drop
         assert router.scores()[a.peer_id] >= 0, "a late answer counts as a broken promise"
+
+
+async def test_no_id_of_an_unknown_message_is_kept_for_a_peer_that_asks_for_it(autojump_clock):
+    async with public_pair() as (a, b):
+        topic, _ = await a.join("chat", public=True), await b.join("chat", public=True)
+        await until(lambda: bool(topic.mesh()))
+        known = (await topic.publish(b"x")).id
+        shell = a.pubsub(public=True)._shell
+        (payload,) = shell.links.wire.codec.encode(Rpc(iwant=(known, b"unknown")))
+        shell.receive(b.peer_id, payload, is_old=False)
+        assert list(shell.links.queue_of(b.peer_id)._requested) == [known]
 
 
 @pytest.mark.parametrize(("agent", "is_paced"), [("go-libp2p", True), ("dep2p/0.1.0", False)])
