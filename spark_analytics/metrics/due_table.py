@@ -5,7 +5,7 @@ program asks for it.
 """
 
 from collections.abc import Iterator, MutableMapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 import pandas as pd
@@ -73,10 +73,11 @@ class ReportTables(dict[str, pd.DataFrame]):
         """Only if a subclass defines this do ``dict()``, ``copy`` and ``**`` call its ``__getitem__``."""
         return super().__iter__()
 
-    # Those of dict would bypass `__getitem__`.
-    get = MutableMapping.get  # type: ignore[assignment]
-    items = MutableMapping.items  # type: ignore[assignment]
-    values = MutableMapping.values  # type: ignore[assignment]
+    # Those of dict would bypass `__getitem__`. Type checkers keep its signatures.
+    if not TYPE_CHECKING:
+        get = MutableMapping.get
+        items = MutableMapping.items
+        values = MutableMapping.values
 
     def pop(self, name: str, /, *default: object) -> pd.DataFrame:
         """Remove a table and return it."""

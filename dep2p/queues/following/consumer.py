@@ -13,6 +13,7 @@ from dep2p.protocols.capture.meeting import ChannelQuery
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settled
 from dep2p.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.queues.following.locator import RETRY_S, ChannelHome, ChannelLocator
+from dep2p.queues.sealing import QueueSealing
 from dep2p.queues.types import MessageDelivery, SubscribeOptions
 
 _logger = logging.getLogger("dep2p.queues")
@@ -57,7 +58,7 @@ class FollowingConsumer(Consumer):
         self.channel: str = first.channel
         self.max_in_flight: int = first.max_in_flight
         self.is_exclusive: bool = first.is_exclusive
-        self.sealing = first.sealing
+        self.sealing: QueueSealing | None = first.sealing
         self.log_id: int = _log_of(home)
         self._locator = locator
         self._query = query
