@@ -242,6 +242,20 @@ async def test_drops_are_repaired_in_a_burst_that_outlasts_the_message_cache(aut
         assert router.scores()[a.peer_id] >= 0, "a late answer counts as a broken promise"
 
 
+async def test_a_write_after_a_long_pause_is_announced_at_the_next_heartbeat(autojump_clock):
+    async with public_pair(PublicPubSub(pace=Pace(40, 30))) as (a, b):
+        topic_a, topic_b = await a.join("chat", public=True), await b.join("chat", public=True)
+        await until(lambda: bool(topic_a.mesh() and topic_b.mesh()))
+        async with topic_b.subscribe() as messages:
+            for number in range(80):
+                await topic_a.publish(b"%d" % number)
+            await until(lambda: a.pubsub(public=True)._shell.rests)
+            announced = a.counters()["public_pubsub_bursts_announced"]
+            await take(messages, 80, within_s=90)
+        await trio.sleep(2)
+        assert a.counters()["public_pubsub_bursts_announced"] > announced
+
+
 async def test_no_id_of_an_unknown_message_is_kept_for_a_peer_that_asks_for_it(autojump_clock):
     async with public_pair() as (a, b):
         topic, _ = await a.join("chat", public=True), await b.join("chat", public=True)
