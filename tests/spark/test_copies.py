@@ -10,7 +10,7 @@ import pytest
 from deltalake import DeltaTable
 
 from bench.upgrade.releases import plain_environment
-from dep2p.errors import QueueMessageNotFoundError
+from dep2p.errors import NotCapturedError, QueueMessageNotFoundError
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.spark import copies
 from dep2p.spark.author_chains import check_chains, previous_in
@@ -145,10 +145,22 @@ def test_a_new_query_starts_with_what_retention_leaves(hub):
         assert numbers(rows_of(stream.options, slices)) == [3]
 
 
+def until_captures_known(authors, name, count):
+    """News of a capture takes a moment to reach an author, which chains its messages only from then on."""
+
+    def knows(author):
+        with pytest.raises(NotCapturedError) as refusal:  # it asks for too many copies, so nothing is published
+            author.client.publish_reliably(f"{name}.0", b"", wait_for=9)
+        return f"only {count} members capture" in str(refusal.value)
+
+    until(lambda: all(map(knows, authors)), f"each author knows of {count} captures")
+
+
 def publish_reliably(author, hub, name, values):
+    """Wait for each acknowledgement. Without it, the author would give the message to the next capture too."""
     for number in values:
         topic = f"{name}.{number % 2}"
-        author.client.publish_reliably(topic, b"%d" % number, critical_peers=[hub.client.peer_id()])
+        author.client.publish_reliably(topic, b"%d" % number, critical_peers=[hub.client.peer_id()]).wait()
 
 
 @pytest.mark.parametrize(
@@ -163,6 +175,7 @@ def test_a_job_outlives_its_only_hub_if_each_chain_continues(hub, other, unread,
         member = beside(busy, stack)
         member.client.connect(quiet.client.status().listen[0])
         member.queues.create(name, {"capture": f"{name}.>"})
+        until_captures_known([busy, quiet], name, 1)
         return member
 
     with ExitStack() as stack:
@@ -176,6 +189,7 @@ def test_a_job_outlives_its_only_hub_if_each_chain_continues(hub, other, unread,
         publish_reliably(quiet, old, name, unread)
         old.until_kept(name, 3 + len(unread))
         old.queues.delete(name)  # or the authors would keep their next messages for it
+        until_captures_known([busy, quiet], name, 0)
         old.daemon.close()
 
         new = new_hub()
