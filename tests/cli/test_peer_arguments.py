@@ -1,6 +1,7 @@
 """Every command that takes a peer resolves it: a whole id, the end of one, or ``self``."""
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, Final
 from unittest.mock import AsyncMock, MagicMock
 
@@ -62,8 +63,9 @@ def test_the_places_for_a_peer_are_found() -> None:
 
 @pytest.mark.parametrize("place", PLACES)
 def test_a_peer_that_no_known_one_fits_is_refused_by_that_name(
-    cli: Callable[..., Any], fake: Any, place: str, monkeypatch: pytest.MonkeyPatch
+    cli: Callable[..., Any], fake: Any, place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.chdir(tmp_path)  # a command may create the folder that it is given
     for part in ("queues", "outbox"):  # no command gets further than the search for a host
         monkeypatch.setattr(FakeClient, part, MagicMock(hosts=AsyncMock(return_value=[])), raising=False)
     done = cli(*PLACES[place])

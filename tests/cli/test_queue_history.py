@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from tests.docs.howto.test_walks import office, people
+from tests.docs.howto.test_walks import empty_folder, office, people
 from tests.examples.programs import wait_for
 
-__all__ = ["office", "people"]
+__all__ = ["empty_folder", "office", "people"]
 pytestmark = pytest.mark.real
 
 

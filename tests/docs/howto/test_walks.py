@@ -81,7 +81,7 @@ def empty_folder(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.fixture
-def office(people: list[Person], cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
+def office(people: list[Person], cli: Cli, empty_folder: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
     office = Office(cli, *people)
     monkeypatch.setenv("DEP2P_DATA_DIR", str(office.ann.directory))
     yield office
