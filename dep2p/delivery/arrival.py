@@ -5,7 +5,7 @@ from hashlib import sha256
 from typing import Final, Literal, Protocol
 
 import trio
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dep2p.delivery.base.signatures import SignedRecords
 from dep2p.delivery.context import DeliveryContext
@@ -105,6 +105,8 @@ class Arrival(Struct, eq=False):
     """
     is_recognised: bool = False
     """Whether the final verdict is ``kept``, so that the message's readers recognise a duplicate by themselves."""
+    came_s: float = field(default_factory=trio.current_time)
+    """The time from which ``left_s`` counts."""
 
     @property
     def is_from_client(self) -> bool:

@@ -55,6 +55,7 @@ DECIDING = {
     "delivery.losses.gaps": ("_TOPICS_MAX",),
     "delivery.programs.feed": ("_REMEMBERED_MAX",),
     "delivery.programs.filters": ("_ENDED_MAX",),
+    "delivery.programs.leftovers": ("_MARGIN_S",),
     "delivery.readers.seen_subscribers": ("_PAUSE_S",),
     "delivery.log.record_entry": ("_SENT_TO_MAX",),
     "delivery.sending.dialer": ("_LAST_DIAL_S",),

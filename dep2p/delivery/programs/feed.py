@@ -2,7 +2,7 @@
 
 Invariant: a sender keeps a message until it gets a verdict (handled or rejected), and only a program that has had the
 message gives one. If the last program returns it unhandled, it stays unacknowledged, and the sender resends it, with
-all later messages, for the next subscription.
+all later messages, for the next subscription. The one exception is in leftovers.py.
 """
 
 import math
@@ -20,6 +20,7 @@ from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.programs.filters import ProgramFilters
 from dep2p.delivery.programs.gaps import ProgramGaps
 from dep2p.delivery.programs.late_checks import LateChecks
+from dep2p.delivery.programs.leftovers import StoredLeftovers
 from dep2p.delivery.programs.seat_store import SeatedMessage
 from dep2p.delivery.programs.seats import ProgramSeats
 from dep2p.gossipsub.headers import OwnHeader
@@ -112,6 +113,7 @@ class ProgramFeed:
         self._own = context.gate.rights.own
         self._verdicts = _Verdicts()
         self._awaited: dict[bytes, list[Arrival]] = {}
+        self._leftovers = StoredLeftovers(context, self._is_left, self.handled)
         self._with_workers: dict[bytes, int] = {}
         """For each unsettled message that its author did not assign as a job, how many workers have it. Workers have no
         seats to track that."""
@@ -514,6 +516,14 @@ class ProgramFeed:
             if not self._is_held(message_id):
                 self._is_behind = True
                 self._mark_unread(message_id)
+
+    def script_left(self, message_ids: Iterable[bytes]) -> None:
+        """Note the unhandled messages of a subscription that has ended, and keeps no seat."""
+        self._leftovers.add(arrival for each in message_ids for arrival in self._awaited.get(each, ()))
+
+    def _is_left(self, arrival: Arrival) -> bool:
+        message_id = arrival.message.id
+        return self._awaited.get(message_id, [None])[-1] is arrival and not self._is_held(message_id)
 
     def _mark_unread(self, message_id: bytes) -> None:
         if len(self._unread) >= _REMEMBERED_MAX:
