@@ -184,6 +184,11 @@ class Transport:
         link.tell(_encoded(op, link), is_last=is_last)
         return True
 
+    @property
+    def is_written(self) -> bool:
+        """Whether all that was written to the link for new calls has left this process."""
+        return self._link is not None and self._link.is_written
+
     def has(self, feature: str) -> bool:
         """Whether a link is open, to a daemon with this feature."""
         core = None if self._link is None else self._link.core

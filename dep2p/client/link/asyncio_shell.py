@@ -64,6 +64,10 @@ class AsyncioLink(LinkShell, asyncio.BufferedProtocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
+    @property
+    def is_written(self) -> bool:
+        return self._transport is None or not self._transport.get_write_buffer_size()
+
     def _write_soon(self) -> None:
         self._loop.call_soon(self.write_now)
 

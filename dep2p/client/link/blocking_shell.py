@@ -88,6 +88,10 @@ class BlockingLink(LinkShell):
             self.abandon()
             raise
 
+    @property
+    def is_written(self) -> bool:
+        return True
+
     def abandon(self) -> None:
         """Close the link silently: after Ctrl-C a frame may be half written, and after a fork the link is the
         parent's. The daemon cancels what was open when the last process has closed it."""

@@ -79,6 +79,11 @@ class LinkShell(ABC):
     def _write(self, data: bytes) -> None:
         """Write without waiting."""
 
+    @property
+    @abstractmethod
+    def is_written(self) -> bool:
+        """Whether no bytes of `_write` wait in this process."""
+
     @abstractmethod
     def _write_soon(self) -> None:
         """Call `write_now` when the tasks that can run now have run."""

@@ -110,6 +110,10 @@ class TrioLink(LinkShell):
                 self._is_paused = True
                 self.on_pause(True)
 
+    @property
+    def is_written(self) -> bool:
+        return self._writer is None or not self._writer.waiting_bytes
+
     def _write_soon(self) -> None:
         self._flusher.unpark()
 

@@ -124,6 +124,7 @@ LINK_OPERATIONS = {
     "publish_reliably": "publish",
     "receipt": "request?|publish?|queue-publish?|observe",
     "confirm": "subscribe?",
+    "handled": "subscribe?",
     "queue_publish": PUBLISH,
     "finish": "queue-consume?",
 }
