@@ -55,6 +55,9 @@ class Connection(Protocol):
     @property
     def direction(self) -> Direction: ...
 
+    is_punched: bool
+    """Whether this node dialed it in a hole punch: `remote_addr` answers only while the peer dials too."""
+
     @property
     def remote_addr(self) -> str:
         """The remote multiaddr, or "" when the transport does not tell."""
@@ -81,6 +84,11 @@ class Connection(Protocol):
 
     @property
     def is_closed(self) -> bool: ...
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether it is closed, or the peer has announced its end."""
+        ...
 
     @property
     def is_superseded(self) -> bool:
@@ -534,6 +542,11 @@ class Muxer(Protocol):
     @property
     def rtt_s(self) -> float | None:
         """Round-trip time that the multiplexer measured itself; None when it did not."""
+        ...
+
+    @property
+    def peer_said_goodbye(self) -> bool:
+        """Whether the peer has announced the end of the connection, which may still deliver bytes."""
         ...
 
     @property

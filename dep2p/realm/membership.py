@@ -990,7 +990,10 @@ class Membership(LedgerStanding):
 
 
 def _dialed_addr(connection: Connection) -> str | None:
-    """Return the address at which this node has reached the peer directly."""
-    if connection.direction != "outbound" or "/p2p-circuit" in connection.remote_addr:
+    """Return the address at which this node has reached the peer directly, unless a hole punch found it.
+
+    A lone dial of a punched address leaves an entry in this node's router that spoils punches for two minutes.
+    """
+    if connection.direction != "outbound" or connection.is_punched or "/p2p-circuit" in connection.remote_addr:
         return None
     return f"{connection.remote_addr.partition('/p2p/')[0]}/p2p/{connection.peer}"

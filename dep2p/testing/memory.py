@@ -164,6 +164,7 @@ class MemoryConnection:
         self.host = host
         self.peer: PeerId = remote.peer_id
         self.direction: Direction = direction
+        self.is_punched: bool = False
         self.remote_addr: str = (
             remote.addr if direction == "outbound" else f"/ip4/127.0.0.1/tcp/{40_000 + self.id % 20_000}"
         )
@@ -232,8 +233,18 @@ class MemoryConnection:
         return stream
 
     @property
+    def is_closing(self) -> bool:
+        """The same as ``is_closed``: nothing announces the end."""
+        return self.is_closed
+
+    @property
     def carried_bytes(self) -> int:
         """Always 0: nothing is relayed."""
+        return 0
+
+    @property
+    def received_bytes(self) -> int:
+        """Always 0: they are not counted."""
         return 0
 
     def open_protocols(self) -> list[str]:

@@ -79,11 +79,14 @@ class PeerConnection:
         self.peer: PeerId = upgraded.peer
         self.direction: Direction = direction
         self.remote_addr = remote_addr
+        self.is_punched: bool = False
         self.channel_binding: bytes = upgraded.channel_binding
         self.opened_at_s: float = trio.current_time()
         self.end_reason: str = ""
         self.protected_by: dict[str, LeafEnd | None] = {}
         """The names of the parts that need it: `protect`."""
+        self.has_lost_protection: bool = False
+        """Whether it was protected, and is not any more."""
         self.leaf_end: LeafEnd | None = None
         self.is_superseded: bool = False
         self.is_limited: bool = upgraded.meter is not None and upgraded.meter.limit.is_narrow
@@ -97,7 +100,7 @@ class PeerConnection:
         self.turns: Turns = context.turns
         self.timers: DueTimes | None = context.timers
         self.resources: ConnectionResources = context.ledger.open_connection(
-            upgraded.peer, remote_addr, is_inbound=direction == "inbound", end=self.evict, now_s=self.opened_at_s
+            upgraded.peer, remote_addr, is_inbound=direction == "inbound", end=self.abort, now_s=self.opened_at_s
         )
         self._scope = new_scope()
         self._nursery: trio.Nursery | None = None
@@ -133,6 +136,10 @@ class PeerConnection:
         return self._closed
 
     @property
+    def is_closing(self) -> bool:
+        return self._closed or self._muxer.peer_said_goodbye
+
+    @property
     def circuit(self) -> CircuitUse | None:
         return None if self._meter is None else self._meter.left(trio.current_time())
 
@@ -152,6 +159,7 @@ class PeerConnection:
     def protect(self, by: str, leaf: LeafEnd | None = None) -> None:
         """``by`` has verified the peer: the connection need not make room for another one, and may hold more memory."""
         self.protected_by[by] = leaf
+        self.has_lost_protection = False
         self._update_leaf_end()
         self._ledger.prove(self.resources)
 
@@ -160,6 +168,7 @@ class PeerConnection:
         self.protected_by.pop(by, None)
         self._update_leaf_end()
         if not self.protected_by:
+            self.has_lost_protection = True
             self._ledger.unprove(self.resources)
 
     def _update_leaf_end(self) -> None:
@@ -229,13 +238,9 @@ class PeerConnection:
             self._context.on_end(self, reason)
 
     def abort(self, reason: str) -> None:
-        """End it from a synchronous caller; `run` cleans up."""
+        """End it from a synchronous caller, and release its memory at once; `run` cleans up."""
         self.end(reason)
         self._scope.cancel()
-
-    def evict(self, reason: str) -> None:
-        """`abort`, and release the memory at once."""
-        self.abort(reason)
         self._muxer.fail(reason)
 
     async def close(self) -> None:

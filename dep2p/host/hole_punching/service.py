@@ -282,6 +282,8 @@ class HolePunching:
             dial = await self._answer(stream)
             targets = self._targets(map(_text_of, dial.addrs))
             found = await self._dials.dial(peer, targets, _dial_s(stream.connection))
+            if found is not None:
+                found.is_punched = True
         finally:
             self._bounds.end(peer)
         self._counters.add("hole_punch_answered_failed" if found is None else "hole_punch_answered_succeeded")

@@ -29,6 +29,8 @@ class LoopbackConnection:
 
     id: int = LOOPBACK_ID
     direction: Direction = "outbound"
+    is_punched: bool = False
+    is_closing: bool = False
     remote_addr: str = ""
     channel_binding: bytes = b""
     rtt_s: float | None = 0.0

@@ -266,6 +266,14 @@ class NoiseSession(ISecureConn):
             except OSError as error:
                 logger.debug("ending a connection to %s: %r", self._result.remote_peer, error)
 
+    def give_up(self) -> None:
+        """Let `abort` reset a TCP socket. The kernel would otherwise hold its ports while it resends to nobody, and the
+        next dial could not leave from the listening port."""
+        if self._socket is not None and not self.is_closed:
+            with suppress(OSError):
+                linger = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
+                self._socket.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+
     def abort(self) -> None:
         """Close a TCP socket at once, from any step; other transports are closed by `close`. Idempotent."""
         self.is_closed = True

@@ -37,6 +37,10 @@ class UpstreamMuxer:
         return 0
 
     @property
+    def peer_said_goodbye(self) -> bool:
+        return False
+
+    @property
     def is_broken(self) -> bool:
         return False
 

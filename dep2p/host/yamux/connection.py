@@ -75,6 +75,7 @@ _GATHER_STEPS_MAX = 16
 FAR_RTT_S = 0.02
 """A peer with at least this round-trip time counts as distant: its packets cost more time than their encryption."""
 _NO_BYTES = memoryview(b"")
+_CANCELLED = "the connection task was cancelled"
 LINGER_S = 60.0
 """How long a locally closed stream waits for the peer to close its side before it is reset. The timer restarts whenever
 `LEFT_BYTES_MIN` of our data is sent or consumed.
@@ -104,6 +105,7 @@ class _SecureStream(Protocol):
     async def send(self, fill: Fill) -> None: ...
     async def receive(self, on_plaintext: OnPlaintext, bytes_max: int = ..., turn: Turn | None = ...) -> bool: ...
     def end_sending(self) -> None: ...
+    def give_up(self) -> None: ...
     def abort(self) -> None: ...
     async def close(self) -> None: ...
 
@@ -145,6 +147,9 @@ class _GenericPipe:
 
     def end_sending(self) -> None:
         """Do nothing: a half-close is unknown here."""
+
+    def give_up(self) -> None:
+        """Do nothing: this connection holds no listening port."""
 
     def abort(self) -> None:
         """Do nothing: this connection cannot be closed from a synchronous step."""
@@ -255,6 +260,10 @@ class YamuxConnection(IMuxedConn):
         return self.event_closed.is_set()
 
     @property
+    def peer_said_goodbye(self) -> bool:
+        return self._core.peer_said_goodbye
+
+    @property
     def is_acceptable(self) -> bool:
         """Whether `accept_stream` has something to say: a stream that the peer has opened, or the end."""
         return self._core.has_backlog or self._core.error is not None
@@ -308,7 +317,7 @@ class YamuxConnection(IMuxedConn):
                 await self._run(self._read_all, "receiving")
                 nursery.cancel_scope.cancel()
         finally:
-            self.fail("the connection task was cancelled")
+            self.fail(_CANCELLED)
             await self._finish()
 
     async def _run(self, task: Callable[[], Awaitable[None]], doing: str) -> None:
@@ -571,6 +580,9 @@ class YamuxConnection(IMuxedConn):
         self._pings.stop()
         self._core.fail(reason)
         self._left = _NO_BYTES
+        is_orderly = self._is_closing or reason == _CANCELLED  # then the kernel still delivers the last bytes
+        if not is_orderly and self._pipe.arrived_bytes() < self._pipe.offered_bytes:
+            self._pipe.give_up()
         self._pipe.abort()
         self._writer.unpark_all()
         self._openers.unpark_all()

@@ -31,6 +31,10 @@ class YamuxMuxer:
         return self._yamux.received_bytes
 
     @property
+    def peer_said_goodbye(self) -> bool:
+        return self._yamux.peer_said_goodbye
+
+    @property
     def is_broken(self) -> bool:
         return self._yamux.is_broken
 
