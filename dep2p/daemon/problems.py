@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import msgspec
 from msgspec import Struct
 
-from dep2p.api.control.errors import code_of, handler_fields
+from dep2p.api.control.errors import code_of, handler_fields, lost_connection_fields
 from dep2p.daemon.asgi import HttpResponse
 from dep2p.errors import Dep2pError, NotOwnerError, QueueFullError, RateLimitedError
 from dep2p.errors.codes import ERRORS
@@ -52,6 +52,7 @@ def problem_of(error: BaseException) -> dict[str, object]:
         "code": code,
         "try": info.what_to_try,
         **handler_fields(error),
+        **lost_connection_fields(error),
         **extra,
     }
 

@@ -140,7 +140,10 @@ class RequestTimeoutError(WireError, TimeoutError):
 
 
 class NotMemberError(WireError):
-    """The peer is not a verified member of the realm at this moment."""
+    """The peer is not a verified member of the realm at this moment.
+
+    An error that is also a `StreamClosedError` says only that the connection was closed.
+    """
 
     code = ErrorCode.NOT_MEMBER
 
@@ -239,6 +242,20 @@ class _StreamHandlerError(HandlerError, StreamClosedError):
 def as_stream_error(error: _ErrorT) -> _ErrorT | HandlerError:
     """Return the error with which a stream ends."""
     return _StreamHandlerError(*error.args) if type(error) is HandlerError else error
+
+
+class _ConnectionLostError(NotMemberError, StreamClosedError):
+    """The connection to a member was closed. Programs catch it under either name."""
+
+
+def connection_lost(text: str) -> NotMemberError:
+    """Return the error of a call whose connection one of the two members has closed."""
+    return _ConnectionLostError(text)
+
+
+def is_connection_lost(error: BaseException) -> bool:
+    """Whether an error is a `NotMemberError` only for the programs that expect one: the peer is still a member."""
+    return isinstance(error, _ConnectionLostError)
 
 
 class ProtocolNotSupportedError(Dep2pError):

@@ -33,6 +33,7 @@ from dep2p.protocols.messaging.stream_timeouts import (
 from dep2p.protocols.wire.frame import COMPRESSED, Frame, FrameDecoder
 from dep2p.protocols.wire.headers import app_headers
 from dep2p.protocols.wire.payload import payload_bytes_max
+from dep2p.realm.links.loss import named_loss
 from dep2p.types import Headers, PeerId
 
 logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
@@ -333,7 +334,7 @@ class MessageStream:
         """End the stream with an error, both ways."""
         if self._error is not None:
             return
-        self._error = error
+        self._error = error = named_loss(error, self._connection, self._gate)
         self._failed.set()
         self._counters[
             f"streams_aborted_{error.code.name.lower()}" if isinstance(error, WireError) else "streams_lost"
@@ -361,8 +362,9 @@ class MessageStream:
         """End the stream and tell the peer: it is not a verified member any more."""
         removal = self._gate.rights.removal(self.peer)
         error = NotMemberError(removal or f"{self.peer} is not a verified member of this realm")
-        self._items.clear()
-        self._items_bytes = 0
+        if removal or not self._connection.is_closing:  # else the items came from a member, and can still be read
+            self._items.clear()
+            self._items_bytes = 0
         self._frames.clear()
         if self._error is None:
             self._counters["streams_refused_not_member"] += 1

@@ -15,7 +15,7 @@ from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.encoding.responses import answer_headers
 from dep2p.base.handler_path import handler_failures
 from dep2p.base.loading.loggers import RenamedLogger
-from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError
+from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError, is_connection_lost
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.context import MessagingContext
@@ -521,7 +521,7 @@ class InboundLink(Link):
         self.collect_counts()
         self._stalled_at = _NEVER
         self._perform(self.responder.close(str(error)))
-        if isinstance(error, NotMemberError):
+        if isinstance(error, NotMemberError) and not is_connection_lost(error):
             self.counters["notifies_dropped_not_member"] += self.inbox.clear()
         self._inbox_closed = True
         self._notify_sleeper.wake()

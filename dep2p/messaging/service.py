@@ -143,6 +143,7 @@ class Messaging:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. ``task_status.started`` is called when peers can reach the handlers."""
         unsubscribe = self._gate.subscribe_unverified(self._on_unverified)
+        unfollow = self._gate.subscribe_verified(self._pool.follow)
         try:
             async with shared_nursery(self._serve_in) as nursery:
                 self._workers.serve_in(nursery)
@@ -155,6 +156,7 @@ class Messaging:
                 await self._timer.run()
         finally:
             unsubscribe()
+            unfollow()
             self._host.remove_stream_handler(self._protocol)
             self._host.remove_stream_handler(self._streams.protocol)
             for stream in self._streams.streams:

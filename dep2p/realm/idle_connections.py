@@ -81,7 +81,7 @@ class IdleConnections:
         dialed, now = self._dialed.get(number), trio.current_time()
         if dialed is None or self._is_needed(connection := dialed.connection):
             return
-        if is_in_use(connection.open_protocols()):
+        if is_in_use(connection.open_protocols()) or self._is_beside_relayed(connection):
             dialed.open_until, dialed.unused_since = max(dialed.open_until, now + _idle_s(connection)), math.inf
             return
         dialed.unused_since = min(dialed.unused_since, now)
@@ -89,6 +89,11 @@ class IdleConnections:
         if now >= dialed.unused_since + _SURPLUS_IDLE_S and (is_surplus or now >= dialed.open_until):
             self.ended(connection)
             await connection.close()
+
+    def _is_beside_relayed(self, connection: Connection) -> bool:
+        """Whether a relayed connection is still open beside this direct one: a hole punch would open it again."""
+        others = self._host.connections(connection.peer)
+        return connection.circuit is None and any(each.circuit is not None for each in others)
 
     def _is_needed(self, connection: Connection) -> bool:
         is_kept = self._host.is_kept(connection.peer) and not is_tunnelled(connection)

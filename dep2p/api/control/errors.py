@@ -70,7 +70,9 @@ from dep2p.errors import (
     TopicNotFoundError,
     TraceError,
     TraceRunningError,
+    connection_lost,
     handler_error,
+    is_connection_lost,
 )
 from dep2p.errors.codes import ERRORS, find
 
@@ -247,6 +249,10 @@ _EXCEPTIONS: Final[dict[str, type[Dep2pError]]] = {
 }
 
 
+_CONNECTION_CLOSED: Final = "connection closed"
+_TRY_AGAIN: Final = "Try again: the next call opens a new connection."
+
+
 def code_of(error: BaseException) -> str:
     """Return the D-code of an exception, or D9001 if no table lists the exception."""
     if isinstance(error, ControlError | ConfigError):
@@ -262,6 +268,13 @@ def handler_fields(error: BaseException) -> dict[str, str]:
     if not isinstance(error, HandlerError | DeliveryFailedError) or not isinstance(error.app_code, str):
         return {}
     return {"app_code": error.app_code} | ({"field": error.field} if isinstance(error, InvalidBodyError) else {})
+
+
+def lost_connection_fields(error: BaseException) -> dict[str, str]:
+    """Return the fields that tell a closed connection from a refused member. Programs expect D4002 for both."""
+    if not is_connection_lost(error):
+        return {}
+    return {"title": "the connection was closed", "cause": _CONNECTION_CLOSED, "try": _TRY_AGAIN}
 
 
 def _whole(value: object, default: int) -> int:
@@ -287,6 +300,8 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
         full = QueueFullError(text)
         full.is_about_batch = problem.get("is_about_batch") is True
         return full
+    if kind is NotMemberError and problem.get("cause") == _CONNECTION_CLOSED:
+        return connection_lost(text)
     if kind is HandlerError:
         return handler_error(text)
     if kind is NotOwnerError:

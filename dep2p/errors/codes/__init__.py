@@ -264,7 +264,8 @@ _ROWS: Final = (
     ErrorInfo(
         "D4002",
         "not a member of the realm",
-        "The peer is not a verified member of the realm at this moment, or it does not accept this node as a member.",
+        "The peer is not a verified member of the realm at this moment, or it does not accept this node as a member. "
+        "With the cause `connection closed` it is still a member, and one side has closed the connection.",
         "See `dep2p realm members`; both sides need the same invite or realm file, and compatible releases.",
         403,
         EXIT_REFUSED,

@@ -27,8 +27,10 @@ LATE_S: Final = 10.0
 """How long the responsible side has to close the duplicate connection before the other side closes it."""
 RESUMED: Final = ("pubsub", "delivery", "session", "clock")
 """Protocols of a realm whose streams move to another connection by themselves and lose nothing."""
-_CIRCUIT: Final = "/libp2p/circuit/relay/"
-"""The prefix of the protocols whose streams carry relayed connections."""
+_JOBS: Final = ("msg", "stream", "trace")
+"""Protocols of a realm whose work would fail with its connection: requests, streams and the collection of traces."""
+_CARRIERS: Final = ("/libp2p/circuit/relay/", "/dep2p/tunnel/")
+"""The prefixes of the protocols whose streams carry other connections."""
 
 
 class DuplicateConnection(Protocol):
@@ -57,6 +59,11 @@ class DuplicateConnection(Protocol):
     @property
     def carried_bytes(self) -> int:
         """Bytes that the relay of the connection has carried for it, both ways; 0 for a direct one."""
+        ...
+
+    @property
+    def received_bytes(self) -> int:
+        """Bytes that have come; 0 when they are not counted."""
         ...
 
     def open_protocols(self) -> Collection[str]:
@@ -95,16 +102,28 @@ def _is_move_to_quic(new: DuplicateConnection, old: DuplicateConnection) -> bool
     return bool(is_quic) and old.remote_addr.startswith(f"{new_host}/tcp/")
 
 
+def _is_upgrade_beside_jobs(new: DuplicateConnection, old: DuplicateConnection) -> bool:
+    """A direct path appears although the relayed one works, which may be busy: its liveness probe judges it."""
+    return is_relayed(old) and not is_relayed(new) and has_jobs(old.open_protocols())
+
+
 def is_idle(open_protocols: Collection[str]) -> bool:
     """Whether no work of an app is in progress on a connection with these streams, and it carries no relayed one: the
     other streams move to another connection by themselves."""
-    for protocol in open_protocols:
-        if protocol.startswith(_CIRCUIT):
-            return False
-        parts = protocol.split("/")
-        if protocol.startswith("/dep2p/app/") and not (len(parts) > 4 and parts[4] in RESUMED):
-            return False
-    return True
+    return not any(each.startswith(_CARRIERS) or _app_kind(each) not in (None, *RESUMED) for each in open_protocols)
+
+
+def has_jobs(open_protocols: Collection[str]) -> bool:
+    """Whether closing a connection with these streams would fail a call, here or on a connection that it carries."""
+    return any(each.startswith(_CARRIERS) or _app_kind(each) in _JOBS for each in open_protocols)
+
+
+def _app_kind(protocol: str) -> str | None:
+    """Return KIND for ``/dep2p/app/REALM/KIND/VERSION``, and None for the protocols of others than apps."""
+    if not protocol.startswith("/dep2p/app/"):
+        return None
+    parts = protocol.split("/")
+    return parts[4] if len(parts) > 4 else ""
 
 
 class Duplicates(Generic[C]):
@@ -157,7 +176,7 @@ class Duplicates(Generic[C]):
         is_alive = await self._answers(old)
         if new.is_closed or old.is_closed:
             return
-        if not is_alive and not _is_move_to_quic(new, old):
+        if not is_alive and not _is_move_to_quic(new, old) and not _is_upgrade_beside_jobs(new, old):
             self._count("connections_replaced_silent")
             old.abort("it is silent, and there is a newer connection to the peer")
             return
@@ -174,9 +193,10 @@ class Duplicates(Generic[C]):
             await trio.sleep(LATE_S)
         grace = RelayGrace(now_s=trio.current_time()) if is_relayed(surplus) and not is_relayed(kept) else None
         while not (kept.is_closed or surplus.is_closed):
-            if is_idle(surplus.open_protocols()) or (
-                grace is not None and grace.is_over(surplus.carried_bytes, now_s=trio.current_time())
-            ):
+            protocols = surplus.open_protocols()
+            # What is neither idle nor a job, such as a queue's consumer, reconnects over the other connection.
+            is_over = grace is not None and grace.is_over(surplus.carried_bytes, now_s=trio.current_time())
+            if is_idle(protocols) or (is_over and not has_jobs(protocols)):
                 self._count("connections_duplicate_closed")
                 await surplus.close()
                 return
@@ -185,10 +205,11 @@ class Duplicates(Generic[C]):
     async def _answers(self, connection: C) -> bool:
         rtt_s = connection.rtt_s
         within_s = PROBE_S if rtt_s is None else min(max(PROBE_MIN_S, PROBE_RTTS * rtt_s), PROBE_MAX_S + 2 * rtt_s)
+        before = connection.received_bytes
         try:
             await self._probe(connection, within_s)
         except ProtocolNotSupportedError:
             return True
         except Dep2pError:
-            return False
+            return connection.received_bytes != before  # the answer may wait behind bulk data
         return True

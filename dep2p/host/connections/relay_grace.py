@@ -1,13 +1,15 @@
-"""How long a relayed connection beside a direct one is kept for the streams that are open on it. Pure."""
+"""How long a relayed connection beside a direct one is kept for streams that can reconnect. Pure."""
 
 from typing import Final
 
 RELAYED_GRACE_S: Final = 60.0
-"""How long open app streams keep the relayed connection alive, even when they are idle."""
+"""How long such streams, as of a queue's consumer, keep the relayed connection alive, even when they are idle."""
 QUIET_S: Final = 10.0
 """After the grace period, the connection closes once it has been nearly idle for this long."""
 QUIET_BYTES: Final = 1_024
 """Traffic below this counts as idle; it allows for liveness probes."""
+BUSY_S: Final = 900.0
+"""After this long it closes even if it is never quiet: a relay does not end the circuits of members by itself."""
 
 
 class RelayGrace:
@@ -22,6 +24,7 @@ class RelayGrace:
     def __init__(self, *, now_s: float) -> None:
         """``now_s``: the time at which the direct connection took over."""
         self._until_s = now_s + RELAYED_GRACE_S
+        self._latest_s = now_s + BUSY_S
         self._quiet_since_s = now_s
         self._carried_bytes = 0
 
@@ -31,4 +34,5 @@ class RelayGrace:
         if carried_bytes - self._carried_bytes > QUIET_BYTES:
             self._carried_bytes = carried_bytes
             self._quiet_since_s = now_s
-        return now_s >= self._until_s and now_s - self._quiet_since_s >= QUIET_S
+        is_quiet = now_s - self._quiet_since_s >= QUIET_S
+        return now_s >= (self._until_s if is_quiet else self._latest_s)

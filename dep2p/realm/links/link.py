@@ -29,6 +29,7 @@ from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_er
 from dep2p.realm.idle_connections import CIRCUITS_KEPT_MAX
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.fairness import Fairness
+from dep2p.realm.links.loss import named_loss
 from dep2p.realm.links.opening import open_member_stream
 from dep2p.realm.links.writer import LinkOutput
 from dep2p.types import PeerId
@@ -284,7 +285,7 @@ class Link(ABC):
         """End the link. Waiting frames are still sent unless ``abort``, for ``Limits.close_timeout_s``. Idempotent."""
         if self.error is not None:
             return
-        self.error = error
+        self.error = error = named_loss(error, self.connection, self.gate)
         self._waiting_frames.clear()
         self._abort = abort
         if abort:
@@ -399,6 +400,10 @@ class LinkPool(Generic[L]):
                 self._leave(link)
                 return None
         return link
+
+    def follow(self, connection: Connection) -> None:
+        """Leave a superseded connection to the same peer now, since an idle link would keep that one open."""
+        self.ready(connection.peer)
 
     def default_timeout_s(self, peer: PeerId) -> float:
         """Return the timeout of a call that names none. Behind a slow link, connecting alone could use it up."""

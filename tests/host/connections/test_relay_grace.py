@@ -14,7 +14,7 @@ from dep2p.host.transports.relay.messages import HOP, STOP
 from dep2p.types import PeerId
 
 SMALLER, LARGER = PeerId("A"), PeerId("B")
-APP = "/dep2p/app/realm/stream/1.0.0"
+APP = "/dep2p/app/realm/queue/1.0.0"
 
 
 def test_within_the_grace_nothing_ends_it() -> None:
@@ -46,7 +46,7 @@ class Fake:
         self.rtt_s = 0.01
         self.is_closed = False
         self.is_superseded = False
-        self.carried_bytes = 0
+        self.carried_bytes = self.received_bytes = 0
         self.protocols = protocols
 
     def open_protocols(self) -> list[str]:
