@@ -36,7 +36,8 @@ class Limits:
     """Total connections. One in eight is reserved for outbound dials, so that strangers cannot take every slot. At
     the default or above, 3,584 are reserved for members."""
     connections_per_peer_max: int = 4
-    """Connections to one peer; briefly two when both sides dial at once. Above it the oldest is closed."""
+    """Connections to one peer; briefly two when both sides dial at once. Above it the oldest is closed, first
+    those without a request or stream."""
     connections_inbound_pending_max: int = 128
     """Inbound connections that have not finished their handshake."""
     streams_per_connection_max: int = 1_024
@@ -72,9 +73,11 @@ class Limits:
     relay_circuits_max: int = 2_048
     """Connections that this node relays at a time. Strangers get the same share as of the reservations."""
     relay_circuit_bytes_max: int = 268_435_456
-    """Bytes of one relayed connection in each direction; then the peers reconnect. Pub/sub needs 16 MiB."""
+    """Bytes of one relayed connection in each direction; then the peers reconnect. It applies between members only if
+    you change it. Pub/sub needs 16 MiB."""
     relay_circuit_age_max_s: float = 3_600.0
-    """Seconds that one relayed connection may last; then the peers reconnect. Pub/sub needs 600; 0 means no limit."""
+    """Seconds that one relayed connection may last; then the peers reconnect. It applies between members only if you
+    change it. Pub/sub needs 600; 0 means no limit."""
 
     # Links (one pooled stream per peer and protocol)
     link_out_items_max: int = 4_096

@@ -472,7 +472,7 @@ class LibP2PHost:
 
         limits, is_open = self._limits, self._relay_mode == "open"
         logger.info("this node relays for %s (node.relay)", "all peers" if is_open else "the members of its realms")
-        return RelayServer(
+        server = RelayServer(
             self,
             self._counters,
             timeout_s=limits.stream_open_timeout_s,
@@ -481,6 +481,8 @@ class LibP2PHost:
             circuits=circuit_bounds(limits),
             members_only=not is_open,
         )
+        server.may_be_member = self._swarm.may_be_member
+        return server
 
     def _on_identified(self, peer: PeerId) -> None:
         self._reachability.wake()

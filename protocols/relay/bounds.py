@@ -50,7 +50,8 @@ class CircuitBounds(Struct, frozen=True, kw_only=True):
     As with reservations, the places above ``unproven_max``, and above ``unproven_per_target_max`` to one peer, are
     kept for circuits that members dial. ``per_source_max``: circuits that one stranger has dialled;
     ``per_member_max``: one member. ``per_pair_max``: circuits from one peer to another; a further one ends the oldest
-    of them. A circuit ends after ``carried_bytes_max`` in one direction, or after ``lasts_s``.
+    of them. A circuit ends after ``carried_bytes_max`` in one direction, or after ``lasts_s``; one between two members
+    only where ``limits_member_bytes`` or ``limits_member_time`` says so.
     """
 
     total_max: int = 256
@@ -67,6 +68,15 @@ class CircuitBounds(Struct, frozen=True, kw_only=True):
     asks_burst: int = 128
     member_asks_factor: int = 1
     """A member's rate and burst are this many times higher."""
+    limits_member_bytes: bool = True
+    limits_member_time: bool = True
+
+    def limit(self, *, of_members: bool) -> tuple[int, float]:
+        """Return the bytes in each direction and the seconds that one circuit may use; 0 for no limit."""
+        return (
+            self.carried_bytes_max if self.limits_member_bytes or not of_members else 0,
+            self.lasts_s if self.limits_member_time or not of_members else 0.0,
+        )
 
 
 def unproven_places(total_max: int) -> int:

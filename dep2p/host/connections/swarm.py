@@ -21,13 +21,21 @@ from dep2p.host.connections import liveness
 from dep2p.host.connections.accept_pacing import AcceptPacing
 from dep2p.host.connections.circuit_limit import meter_of
 from dep2p.host.connections.connection import ConnectionContext, PeerConnection, Upgraded
-from dep2p.host.connections.duplicates import Duplicates
+from dep2p.host.connections.duplicates import Duplicates, has_jobs
 from dep2p.host.connections.noise_yamux_upgrade import on_first_answer
 from dep2p.host.connections.ping import PingClient
 from dep2p.host.connections.protocol_gates import ProtocolGates
 from dep2p.host.connections.upgrade import UpgradeError, upgrade_inbound
 from dep2p.host.counters import Counters
-from dep2p.host.interface import Direction, HostEvent, PeerConnected, PeerDisconnected, StreamHandler, with_round_trips
+from dep2p.host.interface import (
+    Connection,
+    Direction,
+    HostEvent,
+    PeerConnected,
+    PeerDisconnected,
+    StreamHandler,
+    with_round_trips,
+)
 from dep2p.host.resources.capacity import connections_max, inbound_share, unproven_connections_max
 from dep2p.host.resources.ledger import RELAYED_UNPROVEN_MAX, Ledger
 from dep2p.host.resources.turns import Turns
@@ -49,6 +57,8 @@ PROBE_AGAIN_S = 1.2
 PROBES_AT_ONCE = 256
 NEWCOMERS_AT_ONCE = 96
 """Below the default limits on handshakes and on the strangers of an address block, so that neither evicts a member."""
+PROOF_WAIT_S = 2.0
+_PROOF_CHECK_S = 0.05
 UNPROTECTED_S = 30.0
 """How long an unprotected connection is safe from eviction: enough for a few realm handshake attempts. Without
 eviction, a peer with idle connections from many identities, or one that discovery reports often, takes every slot.
@@ -190,6 +200,22 @@ class Swarm:
         """Note that the peer has proved its membership, so the next connection may be accepted."""
         self._pacing_of(connection.remote_addr).leave(connection, is_proven=True)
 
+    async def may_be_member(self, connection: Connection) -> bool:
+        """Whether a peer that no realm has verified yet has proved a realm's secret. Waits for a proof in progress.
+
+        A member that has just connected is such a peer, and so is one that is on its way to redeem an invite.
+        """
+        with trio.move_on_after(with_round_trips(PROOF_WAIT_S, 4, connection)):
+            while AUTH_PROTOCOL in connection.open_protocols() and not self._sees_a_realm(connection):  # noqa: ASYNC110
+                await trio.sleep(_PROOF_CHECK_S)
+        if not isinstance(connection, PeerConnection) or connection.has_lost_protection:
+            return False
+        return self._sees_a_realm(connection)
+
+    def _sees_a_realm(self, connection: Connection) -> bool:
+        seen = self.gates.seen_by(connection)
+        return any(each.startswith("/dep2p/realm/") and self.gates.is_restricted(each) for each in seen)
+
     def _replaceable(self) -> PeerConnection | None:
         """The oldest connection that has had time to become protected or pinned, and is neither."""
         latest_s = trio.current_time() - UNPROTECTED_S
@@ -233,7 +259,8 @@ class Swarm:
         while len(self._connections.get(peer, ())) >= self.limits.connections_per_peer_max:
             # A peer that restarts again and again has left dead ones behind: the newest is the one that it uses.
             self.counters.add("connections_replaced_per_peer_max")
-            self._connections[peer][0].abort("the peer has opened more connections than connections_per_peer_max")
+            oldest = min(self._connections[peer], key=lambda one: has_jobs(one.open_protocols()))
+            oldest.abort("the peer has opened more connections than connections_per_peer_max")
         if upgraded.meter is not None and upgraded.meter.limit.is_narrow:
             limit = upgraded.meter.limit
             self.counters.add(f"{direction}_connections_limited")

@@ -59,7 +59,10 @@ def reservation_bounds(limits: Limits) -> "ReservationBounds":
 
 
 def circuit_bounds(limits: Limits) -> "CircuitBounds":
-    """Return the bounds of a relay's circuits. One member may command a whole fleet, or be called by it."""
+    """Return the bounds of a relay's circuits. One member may command a whole fleet, or be called by it.
+
+    The default limits of bytes and time are for strangers. Each applies to members too once the operator changes it.
+    """
     from dep2p.protocols.relay.bounds import CircuitBounds, unproven_places
 
     total = limits.relay_circuits_max
@@ -73,4 +76,6 @@ def circuit_bounds(limits: Limits) -> "CircuitBounds":
         carried_bytes_max=limits.relay_circuit_bytes_max,
         lasts_s=limits.relay_circuit_age_max_s,
         member_asks_factor=16,
+        limits_member_bytes=limits.relay_circuit_bytes_max != _DEFAULT.relay_circuit_bytes_max,
+        limits_member_time=limits.relay_circuit_age_max_s != _DEFAULT.relay_circuit_age_max_s,
     )

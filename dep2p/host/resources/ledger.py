@@ -27,8 +27,12 @@ CIRCUITS_BYTES_MAX = 67_108_864
 arrived."""
 CIRCUITS_UNPROVEN_BYTES_MAX = 50_331_648
 """Bytes of the circuits that strangers have dialled: the rest is for those of members."""
+_CIRCUIT_OTHER_BYTES = CIRCUIT_UNSENT_BYTES + MEMBER_CIRCUIT_BYTES + 2 * STREAM_BYTES
+"""The most that a circuit holds besides the receive windows of its two ends."""
 CIRCUIT_BYTES_MAX = 1_048_576
-"""Bytes of one circuit: the receive windows of both ends and `CIRCUIT_UNSENT_BYTES`."""
+"""Bytes of one circuit that a stranger has dialled."""
+MEMBER_CIRCUIT_BYTES_MAX = 2 * 1_048_576 + _CIRCUIT_OTHER_BYTES
+"""The same for a member: each end gets a window of 1 MiB."""
 RELAYED_UNPROVEN_MAX = 32
 """Unproven connections that came through one relay: strangers get no more of the circuits that a relay grants."""
 _BURST_S = 4
@@ -62,6 +66,14 @@ def address_block(addr: str) -> str:
         return "unknown"
 
 
+def circuit_window_bytes(circuit: Account) -> int:
+    """Return the widest receive window that a relay may grant to an end of a circuit.
+
+    A sender fills its window whenever the receiver stalls, so a wider one would end the circuit then.
+    """
+    return (circuit.memory_bytes_max - _CIRCUIT_OTHER_BYTES) // 2
+
+
 @dataclass(slots=True, eq=False)
 class ConnectionResources:
     """The resources of one connection."""
@@ -88,7 +100,7 @@ class Ledger:
     Example::
 
         ledger = Ledger(Limits(), lambda name, text: print(name, text))
-        held = ledger.open_connection(peer, "/ip4/192.0.2.7/tcp/4001", is_inbound=True, end=connection.evict)
+        held = ledger.open_connection(peer, "/ip4/192.0.2.7/tcp/4001", is_inbound=True, end=connection.abort)
         held.account.reserve(65_536)
         ledger.prove(held)
     """
@@ -226,14 +238,21 @@ class Ledger:
 
         ``is_proven``: its dialler has proved itself; the others together hold a part of the bytes of all circuits only.
         """
-        name = "a relayed circuit"
+        circuit = Account("a relayed circuit", CIRCUIT_BYTES_MAX, end=end, on_event=self._on_event, ends_at_limit=True)
+        self.rank_circuit(circuit, is_proven=is_proven)
+        circuit.reserve(MEMBER_CIRCUIT_BYTES if is_proven else CIRCUIT_UNSENT_BYTES)
+        return circuit
+
+    def rank_circuit(self, circuit: Account, *, is_proven: bool) -> None:
+        """Give a circuit the bounds of a member or of a stranger."""
+        if circuit.is_closed:
+            return
         scopes: tuple[Scope, ...] = (self._circuits, self._system)
         if not is_proven:
             # Checked first: its circuits are evicted before those of members.
             scopes = (self._circuits_unproven, *scopes)
-        circuit = Account(name, CIRCUIT_BYTES_MAX, scopes, end=end, on_event=self._on_event, ends_at_limit=True)
-        circuit.reserve(MEMBER_CIRCUIT_BYTES if is_proven else CIRCUIT_UNSENT_BYTES)
-        return circuit
+        circuit.memory_bytes_max = MEMBER_CIRCUIT_BYTES_MAX if is_proven else CIRCUIT_BYTES_MAX
+        circuit.move(scopes)
 
     # Look-ups
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Generic, Never, Protocol, TypeVar
 
 from dep2p.errors import LocalProtocolError, ProtocolError, StreamClosedError
-from dep2p.host.resources.ledger import STREAM_BYTES, ConnectionResources, unbounded
+from dep2p.host.resources.ledger import STREAM_BYTES, ConnectionResources, circuit_window_bytes, unbounded
 from dep2p.host.resources.scopes import Account
 from dep2p.host.yamux.frames import (
     ACK,
@@ -479,11 +479,13 @@ class YamuxCore(Generic[S]):
         sender."""
         window = stream.receive_window
         left = WINDOW_GROWTH_BUDGET_BYTES - self.grown_bytes
+        if stream.account is not None:  # a relay holds little of what it carries
+            return max(0, min(circuit_window_bytes(stream.account) - window, RECEIVE_WINDOW_NEAR_BYTES - window, left))
         if window < RECEIVE_WINDOW_NEAR_BYTES:
             return min(RECEIVE_WINDOW_NEAR_BYTES - window, left)
         # A sender that the window limits uses half of it up in a round trip; at two, the window is four times too wide.
         is_used_up = self._owner.now_s() - stream.credited_at_s < 2 * self._owner.rtt_s_min
-        if not is_used_up or stream.account is not None:  # a relay holds little of what it carries
+        if not is_used_up:
             return 0
         # TCP's slow start doubles in each round trip, and news of a wider window takes one: the first step is larger.
         wanted = 3 * window if window == RECEIVE_WINDOW_NEAR_BYTES else window

@@ -46,6 +46,7 @@ from dep2p.host.resources.receiving import (
     Receiving,
     TooMuchHeldError,
 )
+from dep2p.host.resources.scopes import Account
 from dep2p.host.scopes import shielded
 from dep2p.host.transports.listening_ports import source_towards
 from dep2p.host.transports.quic.admission import DATAGRAM_BYTES_MIN, QuicAdmission, Start
@@ -129,6 +130,7 @@ class _ReceivedBytes:
         self._muxed: QUICConnection | None = None
         self._connection: MuxedConnection | None = None
         self._streams_seen: Callable[[], int] = lambda: 0
+        self.circuits: dict[int, Account] = {}
         bound_receiving(quic, self)
 
     @property
@@ -335,6 +337,7 @@ class _QuicByteStream(MuxedByteStream):
         on_done: Callable[[MuxedByteStream], None],
         close_timeout_s: float,
         sender: OneSender,
+        circuits: dict[int, Account],
     ) -> None:
         """Take over from py-libp2p's stream; before anything else is awaited."""
         super().__init__(muxed, connection, nursery, on_done=on_done, close_timeout_s=close_timeout_s)
@@ -345,6 +348,7 @@ class _QuicByteStream(MuxedByteStream):
         self._quic = muxed.muxed_conn
         self._send = partial(sender.write_now, muxed)
         self._stream_id = int(muxed.stream_id)
+        self._circuits = circuits
         self._received, self._has_fin = take_over_receiving(muxed)
         self._read_bytes = 0
         """Bytes read since the peer was last given a wider window for them."""
@@ -396,6 +400,15 @@ class _QuicByteStream(MuxedByteStream):
     def reserve_stream(self) -> bool:
         return super().reserve_stream() and self._reserve(len(self._received))
 
+    def charge_to(self, account: Account) -> None:
+        if not self._done:
+            self._circuits[self._stream_id] = account
+        super().charge_to(account)
+
+    def _finish(self) -> None:
+        self._circuits.pop(self._stream_id, None)
+        super()._finish()
+
     def _settle(self) -> None:
         self._received.clear()
         super()._settle()
@@ -406,7 +419,7 @@ class _QuicMuxer(UpstreamMuxer):
 
     def __init__(self, connection: QUICConnection, received: _ReceivedBytes) -> None:
         self._sender = OneSender(connection, self._stalled)
-        super().__init__(connection, partial(_QuicByteStream, sender=self._sender))
+        super().__init__(connection, partial(_QuicByteStream, sender=self._sender, circuits=received.circuits))
         self._quic = connection
         self._received = received
         on_peer_close(connection, self._peer_closed)

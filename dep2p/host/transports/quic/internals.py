@@ -9,7 +9,7 @@ import copy
 import socket
 import time
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Protocol
 
@@ -36,7 +36,9 @@ from libp2p.transport.quic.utils import create_server_config_from_base, custom_q
 from multiaddr import Multiaddr
 
 from dep2p.errors import StreamClosedError
+from dep2p.host.resources.ledger import circuit_window_bytes
 from dep2p.host.resources.receiving import Held
+from dep2p.host.resources.scopes import Account
 from dep2p.host.transports.quic.certificate import without_expiry
 
 PROBE_WAIT_MAX_S = 0.8
@@ -333,6 +335,10 @@ def drop_held(quic: QuicConnection) -> None:
     quic._events.clear()
 
 
+_OPENING_BYTES = 16_384
+"""A stream keeps its first window for this many bytes: it may turn out to be a circuit, and a window never shrinks."""
+
+
 class GrantWindows(Protocol):
     """The windows that a connection grants."""
 
@@ -341,6 +347,11 @@ class GrantWindows(Protocol):
 
     @property
     def stream_window_bytes(self) -> int: ...
+
+    @property
+    def circuits(self) -> Mapping[int, Account]:
+        """The accounts of the streams that this node relays, by stream id. They get narrower windows."""
+        ...
 
     def waiting_bytes(self) -> int:
         """Called after each datagram: bytes that have come and wait. When it raises, the datagram fails."""
@@ -355,7 +366,7 @@ def bound_receiving(quic: QuicConnection, windows: GrantWindows) -> None:
     """Grant what ``windows`` says beyond what was read, instead of doubling the limit each time."""
     receive = quic.receive_datagram
     write_limits, write_stream_limits = quic._write_connection_limits, quic._write_stream_limits
-    stream_window_bytes = windows.stream_window_bytes
+    stream_window_bytes, circuits = windows.stream_window_bytes, windows.circuits
 
     def receive_and_check(data: bytes, addr: NetworkAddress, now: float) -> None:
         receive(data, addr, now)
@@ -377,7 +388,9 @@ def bound_receiving(quic: QuicConnection, windows: GrantWindows) -> None:
     def write_stream_bounded(builder: QuicPacketBuilder, space: QuicPacketSpace, stream: QuicStream) -> None:
         receiver, granted, most = stream.receiver, stream.max_stream_data_local, stream_window_bytes
         highest = receiver.highest_offset
-        if granted and not receiver.is_finished and granted - highest <= most // 2:
+        if circuits and (circuit := circuits.get(stream.stream_id or 0)) is not None:
+            most = min(most, circuit_window_bytes(circuit))
+        if highest > _OPENING_BYTES and not receiver.is_finished and granted - highest <= most // 2:
             read = receiver.starting_offset() - windows.unread_bytes(stream.stream_id or 0)
             stream.max_stream_data_local = max(granted, read + most)
         if stream.max_stream_data_local == stream.max_stream_data_local_sent:

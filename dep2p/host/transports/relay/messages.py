@@ -2,19 +2,16 @@
 
 import math
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from google.protobuf.message import DecodeError
-from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Limit, StopMessage
+from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, StopMessage
 
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
 from dep2p.errors import ProtocolError
 from dep2p.host.connections.circuit_limit import CircuitLimit
 from dep2p.host.interface import ByteStream, Connection, HostEvent, StreamHandler
 from dep2p.types import PeerId
-
-if TYPE_CHECKING:
-    from dep2p.protocols.relay.bounds import CircuitBounds
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 STOP = "/libp2p/circuit/relay/0.2.0/stop"
@@ -104,7 +101,8 @@ def limit_of(message: HopMessage | StopMessage) -> CircuitLimit:
     return CircuitLimit(message.limit.data, float(message.limit.duration))
 
 
-def write_limit(limit: Limit, bounds: "CircuitBounds") -> None:
-    """Write the limit of this relay's circuits, as far as the fields hold it."""
-    limit.duration = math.ceil(min(bounds.lasts_s, 2**32 - 1))
-    limit.data = min(bounds.carried_bytes_max, 2**63 - 1)
+def write_limit(message: HopMessage | StopMessage, limit: CircuitLimit) -> None:
+    """Write the limit of a circuit, as far as the fields hold it. No limit at all is an absent field."""
+    if limit.data_bytes or limit.duration_s:
+        message.limit.duration = math.ceil(min(limit.duration_s, 2**32 - 1))
+        message.limit.data = min(limit.data_bytes, 2**63 - 1)

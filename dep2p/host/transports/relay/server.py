@@ -3,6 +3,7 @@
 import logging
 import math
 from collections import Counter, OrderedDict
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 import trio
@@ -19,11 +20,13 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import (
     Status,
     StopMessage,
 )
+from msgspec import structs
 from multiaddr import Multiaddr
 
 from dep2p.base.limits import Limits
 from dep2p.base.seams import time
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
+from dep2p.host.connections.circuit_limit import CircuitLimit
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, Connection, HostEvent, PeerDisconnected
 from dep2p.host.resources.ledger import Ledger, address_block
@@ -54,7 +57,8 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 CIRCUIT_FIRST_S = 15.0
 """Seconds within which the dialler has to begin its handshake, else the circuit ends."""
 CIRCUIT_IDLE_S = 120.0
-"""Seconds after which a circuit that carries nothing ends: connections are probed at least every 30 s."""
+"""Seconds after which a stranger's circuit that carries nothing ends: connections are probed at least every 30 s.
+Members may have turned their probes off."""
 CIRCUIT_HALF_CLOSED_S = 5.0
 """How long the second end of a circuit has to close after the first: a libp2p connection has no half-close."""
 UNREAD_MAX = 256
@@ -88,6 +92,8 @@ class RelayServer:
 
     With ``members_only`` only members hold reservations, so every circuit ends at a member. A stranger may still dial
     one: a peer with an invite is a stranger until it has reached the member that invited it.
+
+    Membership can begin and end during a circuit, so it is checked when a limit is reached.
     """
 
     def __init__(
@@ -111,6 +117,8 @@ class RelayServer:
         self._unread: OrderedDict[trio.CancelScope, PeerId] = OrderedDict()
         self._addrs: tuple[float, list[bytes]] = (-_ADDRS_S, [])
         self._members_only = members_only
+        self.may_be_member: Callable[[Connection], Awaitable[bool]] | None = None
+        """Whether a dialler is about to prove its membership. Both ends keep to the limit that they hear at first."""
         self._serves = False
         host.subscribe(self._on_event)
         self.set_serves(True)
@@ -247,7 +255,7 @@ class RelayServer:
             answer = HopMessage(type=HopMessage.STATUS, status=OK)
             answer.reservation.expire = int(time.time()) + RESERVATION_S
             answer.reservation.addrs.extend(self._own_addrs())
-            write_limit(answer.limit, self._circuits.bounds)
+            write_limit(answer, self._limit(of_members=self._is_member(peer)))
             await send_message(stream, answer)
             await stream.close()
         finally:
@@ -286,7 +294,8 @@ class RelayServer:
         if not self._circuits.may_ask(source, now_s):
             await self._refuse(stream, RESOURCE_LIMIT_EXCEEDED, "circuits_rate")
             return None
-        wanted = Circuit(source, target)
+        limit = self._limit(of_members=self._is_member(target) and await self._counts_as_member(stream.connection))
+        wanted = Circuit(self._requester(stream.connection), target)
         outcome = self._circuits.add(wanted)
         if isinstance(outcome, str):
             await self._refuse(stream, RESOURCE_LIMIT_EXCEEDED, outcome)
@@ -296,9 +305,9 @@ class RelayServer:
         onward: ByteStream | None = None
         circuit: tuple[ByteStream, Circuit] | None = None
         try:
-            onward = await self._open_onward(source.peer, target)
+            onward = await self._open_onward(source.peer, target, limit)
             answer = HopMessage(type=HopMessage.STATUS, status=OK)
-            write_limit(answer.limit, self._circuits.bounds)
+            write_limit(answer, limit)
             await send_message(stream, answer)
             circuit = onward, wanted
         except Dep2pError as error:
@@ -320,6 +329,20 @@ class RelayServer:
         self._counters.add("relay_circuits")
         return circuit
 
+    async def _counts_as_member(self, connection: Connection) -> bool:
+        if self._is_member(connection.peer):
+            return True
+        return self.may_be_member is not None and await self.may_be_member(connection)
+
+    def _is_between_members(self, circuit: Circuit) -> bool:
+        return self._is_member(circuit.source.peer) and self._is_member(circuit.target)
+
+    def _limit(self, *, of_members: bool) -> CircuitLimit:
+        return CircuitLimit(*self._circuits.bounds.limit(of_members=of_members))
+
+    def _limit_now(self, circuit: Circuit) -> CircuitLimit:
+        return self._limit(of_members=self._is_between_members(circuit))
+
     def _end(self, circuit: Circuit, why: str) -> None:
         self._counters.add(f"relay_circuit_ended_{why}")
         self._circuits.remove(circuit)
@@ -327,7 +350,7 @@ class RelayServer:
         if carried is not None:
             carried.scope.cancel()
 
-    async def _open_onward(self, source: PeerId, target: PeerId) -> ByteStream:
+    async def _open_onward(self, source: PeerId, target: PeerId, limit: CircuitLimit) -> ByteStream:
         connection = direct_connection(self._host, target)
         if connection is None:
             raise StreamClosedError(f"{target} is not connected")
@@ -336,7 +359,7 @@ class RelayServer:
         try:
             ask = StopMessage(type=StopMessage.CONNECT)
             ask.peer.id = peer_id_bytes(source)
-            write_limit(ask.limit, self._circuits.bounds)
+            write_limit(ask, limit)
             await send_message(onward, ask)
             answer = await read_stop(onward)
             if answer.type != StopMessage.STATUS or answer.status != OK:
@@ -358,7 +381,7 @@ class RelayServer:
                     stream.charge_to(account)
             with carried.scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._watch, circuit, carried)
+                    nursery.start_soon(self._watch, circuit, carried, account)
                     async with trio.open_nursery() as pumps:
                         pumps.start_soon(self._pump, one, other, circuit, account)
                         pumps.start_soon(self._pump, other, one, circuit, account)
@@ -374,33 +397,49 @@ class RelayServer:
                 each.circuit_ended(trio.current_time())
             self._update_place(circuit.source.peer)
 
-    async def _watch(self, circuit: Circuit, carried: _Carried) -> None:
+    async def _watch(self, circuit: Circuit, carried: _Carried, account: Account) -> None:
         """End a circuit that carries nothing, has lasted its time, or was closed by one end only."""
         end_s = trio.current_time() + (self._circuits.bounds.lasts_s or math.inf)
         await trio.sleep(CIRCUIT_FIRST_S)
         seen = 0
-        while circuit.carried_bytes != seen and trio.current_time() < end_s:
+        while True:
+            left_s = end_s - trio.current_time()
+            if left_s <= 0 and self._limit_now(circuit).duration_s:
+                self._end(circuit, "time")
+                return
+            if circuit.carried_bytes == seen and not (seen and self._is_between_members(circuit)):
+                self._end(circuit, "silent")
+                return
             seen = circuit.carried_bytes
-            with trio.move_on_after(min(CIRCUIT_IDLE_S, max(0.0, end_s - trio.current_time()))):
+            self._review_dialler(circuit, account)
+            with trio.move_on_after(min(CIRCUIT_IDLE_S, left_s) if left_s > 0 else CIRCUIT_IDLE_S):
                 await carried.half_closed.wait()
                 moved = -1
                 while circuit.carried_bytes != moved:  # the other direction still flows
                     moved = circuit.carried_bytes
                     await trio.sleep(CIRCUIT_HALF_CLOSED_S)
                 self._end(circuit, "half_closed")
-        self._end(circuit, "time" if trio.current_time() >= end_s else "silent")
+                return
+
+    def _review_dialler(self, circuit: Circuit, account: Account) -> None:
+        """Give a circuit the place and the memory of a member or a stranger, whichever its dialler is by now."""
+        is_member = self._is_member(circuit.source.peer)
+        if is_member != circuit.source.is_member:
+            circuit.source = structs.replace(circuit.source, is_member=is_member)
+            self._ledger.rank_circuit(account, is_proven=is_member)
 
     async def _pump(self, source: ByteStream, sink: ByteStream, circuit: Circuit, account: Account) -> None:
         carried = charged = 0
+        charges_unsent = circuit.source.is_member  # a stranger's circuit has paid for them in advance
         try:
             while data := await source.read(_READ_BYTES):
                 carried += len(data)
                 circuit.carried_bytes += len(data)
-                if carried > self._circuits.bounds.carried_bytes_max:
+                if carried > self._circuits.bounds.carried_bytes_max and self._limit_now(circuit).data_bytes:
                     self._end(circuit, "bytes")
                     return
                 sink.write_nowait(data, urgent=True)
-                if circuit.source.is_member and sink.unsent_bytes != charged:
+                if charges_unsent and sink.unsent_bytes != charged:
                     account.release(charged)
                     charged = sink.unsent_bytes
                     if not account.reserve(charged):
