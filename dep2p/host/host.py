@@ -192,10 +192,12 @@ class LibP2PHost:
         )
         self._back_dialer: BackDialer | None = None
         self._lossy_paths = options.lossy_paths
+        self._has_proxy = options.web.proxy is not None
         self._relay_mode: RelayMode = options.relay
         self._relay_client: RelayClient | None = None
         self._relay_server: RelayServer | None = None
         self._hole_punching: HolePunching | None = None
+        self._call_watchers: list[Callable[[Connection], bool]] = []
         self._nursery: trio.Nursery | None = None
         self._dialer: Dialer[PeerConnection] | None = None
         self._interest = ConnectionInterest()
@@ -437,10 +439,7 @@ class LibP2PHost:
         self._transports.relays = self._relay_client
         self._update_relay_duties()
         nursery.start_soon(self._supervisor.run, "relay client", self._relay_client.run)
-        rng = entropy.rng()
-        self._hole_punching = HolePunching(
-            self, DirectDials(self._transports, self._counters, rng), self._counters, rng, timeout_s=timeout_s
-        )
+        self._hole_punching = HolePunching(self, self._transports, self._counters, entropy.rng(), timeout_s=timeout_s)
         nursery.start_soon(self._supervisor.run, "hole punching", self._hole_punching.run)
 
     def _on_reservations(self) -> None:
@@ -577,6 +576,16 @@ class LibP2PHost:
         """
         return self._observations.addrs()
 
+    def guessed_addrs(self) -> list[str]:
+        """Return the public addresses that this host's TCP listeners have if the router keeps port numbers.
+
+        A dial leaves from another port while an old socket holds the listening one, and then no peer sees that port.
+        """
+        if self._has_proxy:
+            return []  # peers see the proxy's address
+        hosts = [("ip6" if ":" in host else "ip4", host) for host in self._observations.hosts("tcp")]
+        return [f"/{family}/{host}/tcp/{port}" for family, host in hosts for port in self._transports.tcp_ports(family)]
+
     def nat_kind(self, transport: ObservedTransport) -> NatKind:
         """Return how routers translate the connections of a transport, by what peers see."""
         return self._observations.nat_kind(transport)
@@ -672,6 +681,14 @@ class LibP2PHost:
     def avoid_relays(self, is_removed: Callable[[PeerId], bool]) -> None:
         if self._relay_client is not None:
             self._relay_client.is_removed = is_removed
+
+    def watch_calls(self, has_calls: Callable[[Connection], bool]) -> Callable[[], None]:
+        self._call_watchers.append(has_calls)
+        return partial(self._call_watchers.remove, has_calls)
+
+    def has_calls(self, connection: Connection) -> bool:
+        """Whether a request or a stream is in progress on a connection."""
+        return any(has_calls(connection) for has_calls in self._call_watchers)
 
     def set_blocked(self, peer: PeerId, *, blocked: bool) -> None:
         if not blocked:

@@ -383,6 +383,13 @@ class Host(Protocol):
         """Make no reservation at a relay that a realm has removed, unless it is a member of another realm."""
         ...
 
+    def watch_calls(self, has_calls: Callable[[Connection], bool]) -> Callable[[], None]:
+        """Ask ``has_calls`` whether a quiet connection carries work, so that a direct path is worth seeking often.
+
+        Returns a function that ends it.
+        """
+        ...
+
     def set_blocked(self, peer: PeerId, *, blocked: bool) -> None:
         """Block the peer (close its connections within this call, and neither dial nor accept it), or unblock it."""
         ...

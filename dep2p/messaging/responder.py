@@ -503,6 +503,10 @@ class InboundLink(Link):
         """Refuse new work from now on."""
         self.responder.is_draining = True
 
+    @property
+    def is_busy(self) -> bool:
+        return super().is_busy or bool(self._works)
+
     def peer_half_closed(self) -> None:
         self._half_closed = True
         self._end_when_done()

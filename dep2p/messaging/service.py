@@ -144,6 +144,7 @@ class Messaging:
         """Serve until cancelled. ``task_status.started`` is called when peers can reach the handlers."""
         unsubscribe = self._gate.subscribe_unverified(self._on_unverified)
         unfollow = self._gate.subscribe_verified(self._pool.follow)
+        unwatch = self._host.watch_calls(self._has_calls)
         try:
             async with shared_nursery(self._serve_in) as nursery:
                 self._workers.serve_in(nursery)
@@ -157,6 +158,7 @@ class Messaging:
         finally:
             unsubscribe()
             unfollow()
+            unwatch()
             self._host.remove_stream_handler(self._protocol)
             self._host.remove_stream_handler(self._streams.protocol)
             for stream in self._streams.streams:
@@ -183,6 +185,11 @@ class Messaging:
             if deadline is not None:
                 following = min(following, deadline)
         return following
+
+    def _has_calls(self, connection: Connection) -> bool:
+        links = [*self._pool.running(), *self._inbound]
+        has_requests = any(link.connection is connection and link.is_busy for link in links)
+        return has_requests or any(stream.is_on(connection) for stream in self._streams.streams)
 
     def _on_unverified(self, connection: Connection) -> None:
         for link in [*self._pool.running(), *self._inbound]:

@@ -719,6 +719,10 @@ class MemoryHost:
     def avoid_relays(self, is_removed: Callable[[PeerId], bool]) -> None:
         del is_removed  # this network has no relays
 
+    def watch_calls(self, has_calls: Callable[[Connection], bool]) -> Callable[[], None]:
+        del has_calls  # this network has no hole punching
+        return lambda: None
+
     def set_blocked(self, peer: PeerId, *, blocked: bool) -> None:
         if not blocked:
             self._blocked.discard(peer)

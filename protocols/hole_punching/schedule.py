@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dep2p.protocols.hole_punching.ports import ROUTER_MEMORY_S
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import Rng
 
@@ -14,6 +15,10 @@ FIRST_WAITS_S: Final = (5.0, 30.0, 300.0)
 """The delays before the second and following rounds, in which a peer that has just started learns its addresses."""
 LATER: Final = Backoff(600.0, 3_600.0)
 """The backoff for later rounds, since networks change."""
+WORKING_WAIT_S: Final = ROUTER_MEMORY_S + 5.0
+"""The longest delay for a pair with work on the relay. The routers have forgotten the last round by then."""
+WORKING_BYTES: Final = 2_048
+"""A pair whose relay carries more in that time has work. Idle members send only probes, which take less."""
 UNREADY: Final = Backoff(0.25, 30.0)
 """The delays while this node does not know its own addresses yet."""
 

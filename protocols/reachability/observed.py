@@ -124,11 +124,13 @@ class ObservedAddresses:
         of_members = self._counted(vote for vote in self._votes.values() if self.is_member(vote.observer))
         return tuple(dict.fromkeys([*self.confirmed(), *(addr for addr, _ in of_members)]))[:ADDRS_MAX]
 
-    def hosts(self) -> tuple[str, ...]:
+    def hosts(self, transport: ObservedTransport | None = None) -> tuple[str, ...]:
         """Return the public IP addresses of this node by the same rule as `addrs`, whatever the port."""
         everyone: dict[str, dict[str, None]] = {}
         members: dict[str, None] = {}
         for vote in self._votes.values():
+            if transport not in (None, vote.transport):
+                continue
             host = _host(vote.addr)
             everyone.setdefault(host, {})[self._voter(vote)] = None
             if self.is_member(vote.observer):

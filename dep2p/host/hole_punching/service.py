@@ -5,11 +5,13 @@ the peer, then exchanges addresses and dials together with it, and tries again w
 """
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
+from cachetools import FIFOCache
 from multiaddr import Multiaddr
 from multiaddr.exceptions import Error as MultiaddrError
 
@@ -18,8 +20,10 @@ from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_len
 from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError, RequestTimeoutError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.addresses import Address, parse_address
+from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.counters import Counters
 from dep2p.host.hole_punching.dials import DIAL_ROUND_TRIPS, DIAL_S, DirectDials
+from dep2p.host.hole_punching.own_side import OwnSide, PunchTransports
 from dep2p.host.interface import (
     ByteStream,
     Connection,
@@ -40,6 +44,7 @@ from dep2p.protocols.hole_punching.messages import (
     decode,
     encode,
 )
+from dep2p.protocols.hole_punching.ports import PortTurns
 from dep2p.types import PeerId, Rng
 
 if TYPE_CHECKING:
@@ -50,6 +55,9 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 
 UPGRADES_MAX: Final = 256
 """The most peers for which a direct path is sought at once."""
+FINDS_AT_ONCE: Final = 2
+"""After this many direct connections beside one relayed one have ended, each further search waits. A peer may close
+every direct connection as unused."""
 REVERSE_S: Final = 0.75
 REVERSE_RTTS: Final = 3
 """The timeout of a connection reversal, in seconds and relay round trips. A router drops such a dial silently, and the
@@ -66,6 +74,10 @@ class PunchHost(Protocol):
     def listen_addrs(self) -> list[str]: ...
 
     def observed_addrs(self) -> list[str]: ...
+
+    def guessed_addrs(self) -> list[str]: ...
+
+    def has_calls(self, connection: Connection) -> bool: ...
 
     def addrs(self, peer: PeerId) -> list[str]: ...
 
@@ -108,18 +120,32 @@ class _Upgrade:
     """This machine's network has changed: the search restarts."""
 
 
+@dataclass(slots=True)
+class _AnswerDial:
+    """The dial of a punch that a peer has asked for."""
+
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
+
+
 class HolePunching:
     """Looks for direct paths, and answers peers that look for one to this host. `run` carries the searches."""
 
-    def __init__(self, host: PunchHost, dials: DirectDials, counters: Counters, rng: Rng, *, timeout_s: float) -> None:
+    def __init__(
+        self, host: PunchHost, transports: PunchTransports, counters: Counters, rng: Rng, *, timeout_s: float
+    ) -> None:
         """``timeout_s``: the time for each message of the peer."""
         self._host = host
-        self._dials = dials
+        self._transports = transports
         self._counters = counters
         self._rng = rng
         self._timeout_s = timeout_s
         self._bounds = PunchBounds()
         self._upgrades: dict[PeerId, _Upgrade] = {}
+        self._port_turns = PortTurns()
+        self._answer_dials: dict[PeerId, _AnswerDial] = {}
+        self._finds: FIFOCache[int, int] = FIFOCache(UPGRADES_MAX)
+        """How many direct connections were found beside each relayed one, by its id."""
         self._nursery: trio.Nursery | None = None
         host.restrict(DCUTR, _RelayedOnly())
         host.set_stream_handler(DCUTR, self._serve)
@@ -182,17 +208,19 @@ class HolePunching:
             self.consider(peer)
 
     async def _upgrade(self, upgrade: _Upgrade) -> None:
-        from dep2p.protocols.hole_punching.schedule import Schedule, TryKind
+        from dep2p.protocols.hole_punching.schedule import WORKING_WAIT_S, NextTry, Schedule, TryKind
 
         connection = upgrade.connection
         peer = connection.peer
         schedule = Schedule(self._rng)
         step = schedule.next()
+        if self._finds.get(connection.id, 0) >= FINDS_AT_ONCE:
+            step = NextTry(step.kind, WORKING_WAIT_S)
         is_said = False
         while True:
-            with trio.move_on_after(step.wait_s):
-                await upgrade.connected.wait()
+            await self._wait(upgrade, step.wait_s)
             if self._is_direct(peer):
+                self._finds[connection.id] = self._finds.get(connection.id, 0) + 1
                 logger.info("%s is now connected directly: new streams no longer use the relay", peer)
                 return
             upgrade.connected = trio.Event()  # a direct connection may have come and gone
@@ -221,6 +249,23 @@ class HolePunching:
                     "no direct path to %s was found: it stays on the relay; retrying in %.0f s", peer, step.wait_s
                 )
 
+    async def _wait(self, upgrade: _Upgrade, wait_s: float) -> None:
+        """Wait until the next try is due, or there is a direct connection. A pair with work waits less."""
+        from dep2p.protocols.hole_punching.schedule import WORKING_WAIT_S
+
+        with trio.move_on_after(wait_s):
+            while not upgrade.connected.is_set():
+                before_bytes = _carried_bytes(upgrade.connection)
+                with trio.move_on_after(WORKING_WAIT_S):
+                    await upgrade.connected.wait()
+                if self._has_work(upgrade.connection, before_bytes):
+                    return
+
+    def _has_work(self, relayed: Connection, before_bytes: int) -> bool:
+        from dep2p.protocols.hole_punching.schedule import WORKING_BYTES
+
+        return _carried_bytes(relayed) - before_bytes > WORKING_BYTES or self._host.has_calls(relayed)
+
     def _may_try(self, peer: PeerId, kind: "TryKind") -> bool:
         """Whether this host has addresses for hole punching and a free slot for the attempt. Takes the slot."""
         from dep2p.protocols.hole_punching.schedule import TryKind
@@ -235,17 +280,19 @@ class HolePunching:
         if kind is TryKind.REVERSE:
             peer = upgrade.connection.peer
             with trio.move_on_after(REVERSE_S + REVERSE_RTTS * (upgrade.connection.rtt_s or 0.0)):
-                await self._dials.dial(peer, self._targets(self._host.addrs(peer)), _dial_s(upgrade.connection))
+                dials = DirectDials(self._transports, self._counters, self._rng)
+                await dials.dial(peer, self._targets(self._host.addrs(peer)), _dial_s(upgrade.connection))
         else:
-            await self._punch(upgrade, self._own_addrs())
+            with self._own_side(upgrade.connection.peer) as own:
+                await self._punch(upgrade, own)
 
-    async def _punch(self, upgrade: _Upgrade, own: Sequence[bytes]) -> None:
+    async def _punch(self, upgrade: _Upgrade, own: OwnSide) -> None:
         from dep2p.protocols.hole_punching.exchange import Asking
 
         stream = await upgrade.connection.open_stream(DCUTR, timeout_s=self._timeout_s)
         try:
             with trio.fail_after(self._timeout_s):
-                asking = Asking(own, now_s=trio.current_time())
+                asking = Asking(_encoded(own.addrs), now_s=trio.current_time())
                 await _send(stream, asking.connect)
                 dial = asking.answered(await _receive(stream), now_s=trio.current_time())
                 await _send(stream, asking.sync)
@@ -257,7 +304,8 @@ class HolePunching:
         if not targets:
             raise ProtocolError("the peer gave no public address")
         await trio.sleep(dial.wait_s)
-        await self._dials.answer(upgrade.connection.peer, targets, upgrade.connected, _dial_s(upgrade.connection))
+        dials = DirectDials(own, self._counters, self._rng)
+        await dials.answer(upgrade.connection.peer, targets, upgrade.connected, _dial_s(upgrade.connection))
 
     # The side that answers
 
@@ -274,25 +322,38 @@ class HolePunching:
                 return
             upgrade.scope.cancel()
             await upgrade.ended.wait()
+        if (earlier := self._answer_dials.get(peer)) is not None:
+            # The peer has given that try up. Each side measures the round trip for its timeout, so they differ.
+            earlier.scope.cancel()
+            await earlier.ended.wait()
         refusal = self._bounds.begin(peer, is_member=self._is_member(peer), now_s=trio.current_time())
         if refusal is not None:
             self._refuse(stream, refusal)
             return
         try:
-            dial = await self._answer(stream)
-            targets = self._targets(map(_text_of, dial.addrs))
-            found = await self._dials.dial(peer, targets, _dial_s(stream.connection))
-            if found is not None:
-                found.is_punched = True
+            with self._own_side(peer) as own:
+                dial = await self._answer(stream, own)
+                found = await self._dial_as_asked(stream.connection, own, self._targets(map(_text_of, dial.addrs)))
         finally:
             self._bounds.end(peer)
         self._counters.add("hole_punch_answered_failed" if found is None else "hole_punch_answered_succeeded")
 
-    async def _answer(self, stream: ByteStream) -> "DialTogether":
+    async def _dial_as_asked(self, relayed: Connection, own: OwnSide, targets: Sequence[Address]) -> Connection | None:
+        dial = self._answer_dials[relayed.peer] = _AnswerDial()
+        found: Connection | None = None
+        try:
+            with dial.scope:
+                found = await DirectDials(own, self._counters, self._rng).dial(relayed.peer, targets, _dial_s(relayed))
+        finally:
+            del self._answer_dials[relayed.peer]
+            dial.ended.set()
+        return found
+
+    async def _answer(self, stream: ByteStream, own: OwnSide) -> "DialTogether":
         """Exchange addresses; return at the time of the dial."""
         from dep2p.protocols.hole_punching.exchange import Answering, DialTogether
 
-        answering = Answering(self._own_addrs())
+        answering = Answering(_encoded(own.addrs))
         try:
             while True:
                 with trio.fail_after(self._timeout_s):
@@ -314,7 +375,17 @@ class HolePunching:
     def _is_member(self, peer: PeerId) -> bool:
         return any(map(self._host.is_protected, self._host.connections(peer)))
 
-    def _own_addrs(self) -> list[bytes]:
+    @contextmanager
+    def _own_side(self, peer: PeerId) -> Generator[OwnSide]:
+        own = OwnSide(self._transports, self._own_addrs())
+        try:
+            if self._port_turns.takes_spare(peer, trio.current_time()):
+                own.take_spare_ports()
+            yield own
+        finally:
+            own.close()
+
+    def _own_addrs(self) -> list[str]:
         """The multiaddrs at which others see this host's listeners. A relayed one begins with that of the relay."""
         from dep2p.protocols.hole_punching.targets import is_punchable
 
@@ -323,7 +394,8 @@ class HolePunching:
             for text in [*self._host.observed_addrs(), *self._host.listen_addrs()]
             if "/p2p-circuit" not in text and is_punchable(addr := text.partition("/p2p/")[0])
         )
-        return [Multiaddr(text).to_bytes() for text in list(own)[:ADDRS_MAX]]
+        has_tcp = any("/tcp/" in addr for addr in own)
+        return [*own, *(() if has_tcp else self._host.guessed_addrs())][:ADDRS_MAX]
 
     def _targets(self, addrs: Iterable[str]) -> list[Address]:
         from dep2p.protocols.hole_punching.targets import punch_targets
@@ -334,6 +406,14 @@ class HolePunching:
 
 def _dial_s(relayed: Connection) -> float:
     return with_round_trips(DIAL_S, DIAL_ROUND_TRIPS, relayed)
+
+
+def _carried_bytes(relayed: Connection) -> int:
+    return relayed.carried_bytes if isinstance(relayed, PeerConnection) else 0
+
+
+def _encoded(addrs: Iterable[str]) -> list[bytes]:
+    return [Multiaddr(text).to_bytes() for text in addrs]
 
 
 def _text_of(addr: bytes) -> str:

@@ -87,9 +87,9 @@ class Observations:
         """Return those of them on which peers of different networks, or members, agree."""
         return list(self._observed.confirmed())
 
-    def hosts(self) -> list[str]:
-        """Return the public IP addresses at which others see this node."""
-        return list(self._observed.hosts())
+    def hosts(self, transport: ObservedTransport | None = None) -> list[str]:
+        """Return the public IP addresses at which others see this node, over one transport or any."""
+        return list(self._observed.hosts(transport))
 
     def nat_kind(self, transport: ObservedTransport) -> NatKind:
         """Return how routers translate the connections of a transport."""
@@ -112,7 +112,8 @@ def _transport(addr: str) -> ObservedTransport:
 
 
 def _port_use(connection: Connection) -> tuple[int | None, PortUse]:
-    if connection.direction == "inbound":
-        return None, "inbound"
     port = connection.listening_port if isinstance(connection, PeerConnection) else None
+    is_from_spare_port = port is None and isinstance(connection, PeerConnection) and connection.is_punched
+    if connection.direction == "inbound" and not is_from_spare_port:
+        return None, "inbound"
     return port, "other" if port is None else "listening"

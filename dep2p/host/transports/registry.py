@@ -28,7 +28,7 @@ from dep2p.host.transports.listening_ports import ListeningPorts
 from dep2p.host.transports.nat64 import Nat64
 from dep2p.host.transports.racing import first_connection
 from dep2p.host.transports.small_segments import SmallSegments
-from dep2p.host.transports.tcp import TCPListener, connect_tcp, has_ipv6, listenable, open_tcp_listener
+from dep2p.host.transports.tcp import TCPListener, connect_tcp, has_ipv6, listenable, open_tcp_listener, tcp_stream
 from dep2p.host.transports.web import WebLayers, WebOptions
 from dep2p.types import PeerId
 
@@ -284,12 +284,39 @@ class Transports:
         if found is None:
             raise UpgradeError("no listening port can be reused to dial that address")
         raw, port = found
+        return await self._answer(raw, address, peer, listening_port=port)
+
+    def tcp_ports(self, family: str) -> list[int]:
+        """Return the ports of the plain TCP listeners of ``ip4`` or ``ip6``."""
+        addresses = (listener.address for listener in self._tcp)
+        return [each.port for each in addresses if each.transport == "tcp" and each.family == family]
+
+    async def connect_from(
+        self, sock: trio.socket.SocketType, address: Address, peer: PeerId, direction: Direction
+    ) -> PeerConnection:
+        """Dial a TCP address from a bound socket, which it takes over; ``inbound``: the peer is the client.
+
+        Raises OSError, IOException, UpgradeError, StreamClosedError.
+        """
+        try:
+            self._require_direct(address)
+            self._small_segments.preparer(address.text)(sock)
+            await sock.connect((address.host, address.port))
+            raw = tcp_stream(trio.SocketStream(sock), address.host, address.port)
+        except BaseException:
+            sock.close()
+            raise
+        return await (self._answer if direction == "inbound" else self._upgrade)(raw, address, peer)
+
+    async def _answer(
+        self, raw: ReadWriteCloser, address: Address, peer: PeerId, *, listening_port: int | None = None
+    ) -> PeerConnection:
         admitted = False
         try:
             upgraded = await upgrade_inbound(self._swarm.upgrader, raw)
             if upgraded.peer != peer:
                 raise UpgradeError(f"another node answers there: {upgraded.peer}")
-            connection = await self._admit(replace(upgraded, listening_port=port), "inbound", address.text)
+            connection = await self._admit(replace(upgraded, listening_port=listening_port), "inbound", address.text)
             admitted = True
             return connection
         finally:
