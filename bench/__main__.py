@@ -100,7 +100,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
         spark_readings,
         "a million readings through Spark and into a queue, with kills, against JSON files",
     ),
-    "spark": (spark, "reports over a synthetic trace, warm and cold, against DuckDB; needs `make spark`"),
+    "spark": (spark, "reports over a synthetic trace, warm and cold, against DuckDB; needs `make spark-tools`"),
     "spark-month": (spark_month, "a round of the trace pipeline on day 30, against one on day 1; needs `make spark`"),
 }
 

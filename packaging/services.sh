@@ -25,23 +25,16 @@ command -v tinyproxy >/dev/null || missing+=(tinyproxy-bin)
 command -v microsocks >/dev/null || missing+=(microsocks)
 [ ${#missing[@]} -gt 0 ] || exit 0
 
-line="apt-get update && apt-get install -y --no-install-recommends ${missing[*]}"
 if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
     say "missing: ${missing[*]}. Without them their tests are skipped, and fail where CI=true"
-    say "try:   sudo sh -c '$line'"
+    say "try:   sudo $0, on Debian or a similar system"
     exit 0
 fi
 say "installing ${missing[*]}"
 export DEBIAN_FRONTEND=noninteractive
-# A server that the package starts would take the usual port of this machine.
-policy=/usr/sbin/policy-rc.d
-if [ ! -e $policy ]; then
-    printf '#!/bin/sh\nexit 101\n' >$policy
-    chmod 755 $policy
-    trap 'rm -f $policy' EXIT
-fi
-if ! { apt-get update -qq && apt-get install -y -qq --no-install-recommends "${missing[@]}"; } >/dev/null; then
+install=("$(dirname "$0")/without_services.sh" apt-get install -y -qq --no-install-recommends "${missing[@]}")
+if ! { apt-get update -qq && "${install[@]}"; } >/dev/null; then
     say "error: apt could not install ${missing[*]}"
-    say "try:   $line"
+    say "try:   fix what its lines above name, and run $0 again"
     exit 1
 fi

@@ -1,4 +1,4 @@
-"""An S3 server on loopback for tests: moto, which `make spark` installs."""
+"""An S3 server on loopback for tests: moto, which `make spark-tools` installs."""
 
 import os
 import subprocess
@@ -34,7 +34,7 @@ _SETTINGS = {
 def s3_endpoint() -> Iterator[str]:
     """The URL of the server. It ends when its standard input is closed, so also when the tests are killed."""
     if not (find_spec("moto") and find_spec("pyarrow")):
-        missing("needs moto and pyarrow: make spark")
+        missing("needs moto and pyarrow: make spark-tools")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     with subprocess.Popen([sys.executable, "-c", _SERVER], env=os.environ | _SETTINGS, **pipes) as server:
         yield f"http://127.0.0.1:{int(server.stdout.readline())}"

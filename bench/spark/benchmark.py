@@ -60,7 +60,7 @@ async def spark(run: Run) -> list[Result]:
     """
     missing = [name for name in ("pyspark", "duckdb") if find_spec(name) is None]
     if missing:
-        raise WorkerError(f"needs {', '.join(missing)}: make spark")
+        raise WorkerError(f"needs {', '.join(missing)}: make spark-tools")
     events = int(os.environ.get("DEP2P_BENCH_EVENTS", 0))
     events = events or {FULL: 10_000_000, QUICK: 50_000}.get(run.effort, 20_000)
     sizes = os.environ.get("DEP2P_BENCH_FLAT_EVENTS", "1000000" if run.effort is FULL else "")
@@ -91,7 +91,7 @@ def _measure(run: Run, scratch: Path, events: int, sizes: Sequence[int]) -> list
     counts = {"events": trace.events, "is_default": int(is_small([str(trace.raw)]))}
     results.append(_result("spark/warm/local", PEER, here, warm[1], **counts))
     if find_spec("polars") is None:
-        _say("spark/warm/polars is left out: polars is not installed (make spark)")
+        _say("spark/warm/polars is left out: polars is not installed (make spark-tools)")
     else:
         agree(found, registered(trace.by_polars()), "Polars")
         others = [_timed(run, "polars", trace.by_polars) for _ in warm[0]]

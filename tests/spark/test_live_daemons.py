@@ -62,8 +62,8 @@ def _pushed(server: Person, client: Person, lines: str) -> str:
     return opened.communicate(timeout=60)[0]
 
 
-def test_the_report_counts_what_two_daemons_did(tmp_path: Path) -> None:
-    traces, report = tmp_path / "traces", tmp_path / "report"
+def test_the_report_counts_what_two_daemons_did(tmp_path: Path, spark_engine) -> None:
+    traces = tmp_path / "traces"
     with ExitStack() as stack:
         ann, bob = (stack.enter_context(Person(tmp_path, name)) for name in ("ann", "bob"))
         for person in (ann, bob):
@@ -76,7 +76,13 @@ def test_the_report_counts_what_two_daemons_did(tmp_path: Path) -> None:
         _use_everything(ann, bob, tmp_path)
         for person in (ann, bob):
             person.run("trace", "stop")
-    run(LocalEngine(), [str(traces)], report)
+    for name, engine in {"local": LocalEngine(), "spark": spark_engine}.items():
+        run(engine, [str(traces)], tmp_path / name)
+        _check(tmp_path / name)
+    assert "Made with Spark" in (tmp_path / "spark" / "report.html").read_text()
+
+
+def _check(report: Path) -> None:
     found = json.loads((report / "summary.json").read_text())
     assert found["nodes"] == 2 and found["missing_events"] == 0 and found["sample"] == 1.0
     asked = {(each["name"], each["side"]): (each["requests"], each["failed"]) for each in found["requests"]}

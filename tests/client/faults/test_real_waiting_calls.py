@@ -35,7 +35,7 @@ _numbers = itertools.count()
 
 
 def seeded(*short):
-    """Run a test for many seeds of each client, and in `make test` for the cases ``short``."""
+    """Run a test for many seeds of each client, and in `make test-all` for the cases ``short``."""
     matrix = pytest.mark.parametrize(("kind", "seed"), list(itertools.product(KINDS, range(8))))
     return lambda test: pytest.mark.long_except(*short)(matrix(test))
 

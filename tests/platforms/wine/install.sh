@@ -11,7 +11,7 @@ skip() { echo "wine: $1, so the tests on Windows are skipped" >&2; exit 0; }
 if ! command -v wine >/dev/null; then
     [ "$(id -u)" = 0 ] || skip "Wine is missing (sudo apt-get install wine wine64)"
     apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends wine wine64 >/dev/null
+    DEBIAN_FRONTEND=noninteractive packaging/without_services.sh apt-get install -y -qq --no-install-recommends wine wine64 >/dev/null
 fi
 if cmp -s requirements.lock "$out/locked"; then exit 0; fi
 

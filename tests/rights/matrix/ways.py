@@ -74,7 +74,7 @@ class Row(NamedTuple):
     """Whether the queue is on another member than the hub."""
     changes_queue: bool = False
     tried_with: str = ""
-    """For a slow call that no right allows: `make test` makes it only for the holders that meet this need."""
+    """For a slow call that no right allows: `make test-all` makes it only for the holders that meet this need."""
 
 
 @cache

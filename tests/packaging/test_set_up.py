@@ -1,0 +1,85 @@
+"""What the set-up of the tests installs, and what it leaves alone."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import bootstrap
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE_SCRIPT = """
+cd "$DPKG_ROOT"
+usr/sbin/policy-rc.d new start || echo "start refused: $?"
+ln -s /lib/systemd/system/new.service etc/systemd/system/multi-user.target.wants/
+ln -s /dev/null etc/systemd/system/masked.service
+ln -s ../init.d/new etc/rc2.d/S01new
+exit $0
+"""
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("status", [0, 100])
+def test_an_installation_enables_no_service_and_leaves_the_old_ones(tmp_path, status):
+    wanted, runlevel = tmp_path / "etc/systemd/system/multi-user.target.wants", tmp_path / "etc/rc2.d"
+    for folder in (wanted, runlevel, tmp_path / "usr/sbin"):
+        folder.mkdir(parents=True)
+    (wanted / "old.service").symlink_to("/lib/systemd/system/old.service")
+    (runlevel / "S01old").symlink_to("../init.d/old")
+    command = [ROOT / "packaging/without_services.sh", "sh", "-c", PACKAGE_SCRIPT, str(status)]
+    done = subprocess.run(command, env=os.environ | {"DPKG_ROOT": str(tmp_path)}, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (status, "start refused: 101\n"), done.stderr
+    left = sorted(name for _, _, names in os.walk(tmp_path) for name in names)
+    assert left == ["K01new", "S01old", "masked.service", "old.service"]
+
+
+@pytest.fixture
+def steps(tmp_path, monkeypatch):
+    """What a set-up would install on a machine that has Python with `venv`, and no compiler."""
+    taken = []
+
+    def pip_install(*words):
+        if "-r" in words:
+            taken.extend(re.findall(r"(?m)^([\w.-]+)==", Path(words[-1]).read_text()))
+
+    python = tmp_path / "python"
+    python.write_text("#!/bin/sh\n")
+    python.chmod(0o755)
+    replaced = {"VENV": tmp_path, "STAMP": tmp_path / "stamp", "PYTHON": python, "pip_install": pip_install}
+    replaced |= {"works": lambda program, *_, **__: program != "gcc"}
+    replaced |= {"install_system_packages": lambda names: taken.extend(names.split())}
+    for name, value in replaced.items():
+        monkeypatch.setattr(bootstrap, name, value)
+    return taken
+
+
+def test_the_tools_of_the_tests_need_no_compiler(steps):
+    bootstrap.set_up(is_dev=True)
+    assert "pytest" in steps and not {"gcc", "libgmp-dev", "fastecdsa"} & set(steps)
+
+
+def test_the_compiled_package_is_added_to_an_existing_environment_once(steps):
+    bootstrap.set_up(is_dev=True)
+    steps.clear()
+    bootstrap.add_compiled()
+    assert steps == ["gcc", "libc6-dev", "libgmp-dev", "fastecdsa"]
+    steps.clear()
+    bootstrap.set_up(is_dev=True)
+    bootstrap.add_compiled()
+    assert not steps
+
+
+def planned_by_make(target):
+    # -n still runs a recursive make, and passes the flag on.
+    command = ["make", "-n", "--no-print-directory", target]
+    return subprocess.run(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True).stdout
+
+
+@pytest.mark.real
+def test_the_readme_targets_install_only_what_they_need():
+    assert "--compiled" in planned_by_make("test-all") and "services.sh" in planned_by_make("test-all")
+    short, demo = planned_by_make("test"), planned_by_make("demo-spark")
+    assert "--dev" in short and "demo_spark.py" in demo and "--dev" not in demo
+    for word in ("--compiled", "services.sh", "install.sh", "moto", "--output-sync"):
+        assert word not in short + demo
