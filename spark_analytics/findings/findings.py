@@ -4,10 +4,12 @@ from typing import Final
 
 from dep2p.spark_analytics.findings.apps import count_lost_publishes, of_apps
 from dep2p.spark_analytics.findings.attacks import of_attacks
+from dep2p.spark_analytics.findings.dropped_events import with_dropped_events
 from dep2p.spark_analytics.findings.loss_periods import with_loss_periods
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.findings.outages import with_outages
 from dep2p.spark_analytics.findings.pubsub import of_pubsub
+from dep2p.spark_analytics.findings.row_bound import of_row_bound
 from dep2p.spark_analytics.findings.trace import of_trace
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
@@ -25,7 +27,9 @@ def findings(found: Analysis, figures: Figures) -> list[Finding]:
     """Findings about an analysis: sentences with their evidence."""
     others = [*of_pubsub(found, figures), *of_apps(found, figures), *of_trace(found, figures)]
     others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, count_lost_publishes(found))
-    return sorted([*of_attacks(found), *others], key=lambda item: _ORDER[item.level])
+    # Cut tables come first, since they put all other findings in doubt.
+    listed = [*of_row_bound(found), *of_attacks(found), *with_dropped_events(found, others)]
+    return sorted(listed, key=lambda item: _ORDER[item.level])
 
 
 def _by_losses(items: list[Finding], figures: Figures, lost_publishes: int) -> list[Finding]:

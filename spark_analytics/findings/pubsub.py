@@ -7,6 +7,8 @@ from typing import Final
 import pandas as pd
 
 from dep2p.spark_analytics.findings.model import Finding, capped, clock_time
+from dep2p.spark_analytics.findings.publishers import PublisherFaults
+from dep2p.spark_analytics.findings.receivers import of_receivers
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
@@ -20,6 +22,7 @@ _TOPICS_MAX: Final = 500
 
 def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
     """Nodes that ended or were silent, parted meshes, missing and late deliveries, and suspicious peers."""
+    publishers = PublisherFaults(found)
     return [
         *_runs(found),
         *_silent(found),
@@ -28,8 +31,8 @@ def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
         *_topics(figures),
         *_waiting(found, figures),
         *_repeats(figures),
-        *_lossy_nodes(found),
-        *_late_nodes(found),
+        *of_receivers(found, publishers.explained_losses()),
+        *publishers.findings(),
         *_mesh(found, figures),
         *_without_witness(figures),
         *_drops(found, figures),
@@ -273,60 +276,6 @@ def _repeats(figures: Figures) -> list[Finding]:
         if topic["repeated_deliveries"]
     ]
     return capped(result, "topics")
-
-
-def _per_node(found: Analysis) -> pd.DataFrame:
-    return found.tables["node_coverage"].groupby("node")[["eligible", "reached", "late_sum"]].sum()
-
-
-def _lossy_nodes(found: Analysis) -> list[Finding]:
-    nodes = _per_node(found)
-    nodes = nodes[nodes["eligible"] >= 10]
-    nodes = nodes.assign(share=nodes["reached"] / nodes["eligible"])
-    usual = float(nodes["share"].median()) if len(nodes) else 1.0
-    spread = float((nodes["share"] - usual).abs().median()) if len(nodes) else 0.0
-    poor = nodes[nodes["share"] < min(0.99, usual - max(0.01, 6 * spread))].sort_values("share")
-    return capped(
-        [
-            Finding(
-                "bad",
-                "lossy",
-                f"{found.label(node)} got {row.share:.1%} of the {int(row.eligible):,} messages that it should have "
-                f"(the median node: {usual:.1%})",
-                str(node),
-                evidence={"share": float(row.share), "expected": int(row.eligible), "median": usual},
-            )
-            for node, row in poor.iterrows()
-        ],
-        "nodes",
-    )
-
-
-def _late_nodes(found: Analysis) -> list[Finding]:
-    """Find nodes that get messages much later than the median node: slow themselves, or badly connected."""
-    nodes = _per_node(found)
-    nodes = nodes[nodes["reached"] >= 10]
-    if len(nodes) < 5:
-        return []
-    # The median over time: one outage, with messages that come late by gossip, makes no slow node.
-    steps = found.tables["node_coverage"]
-    late = (steps["late_sum"] / steps["reached"]).groupby(steps["node"]).median()[nodes.index]
-    middle = float(late.median())
-    spread = float((late - middle).abs().median()) or 1.0
-    slow = late[(late - middle > 6 * spread) & (late - middle > 50_000)].sort_values(ascending=False)
-    return capped(
-        [
-            Finding(
-                "look",
-                "slow",
-                f"{found.label(node)} usually gets messages {value / 1000:.0f} ms later than the median node",
-                str(node),
-                evidence={"late_ms": float(value) / 1000, "median_ms": middle / 1000, "mad_ms": spread / 1000},
-            )
-            for node, value in slow.items()
-        ],
-        "nodes",
-    )
 
 
 def _mesh(found: Analysis, figures: Figures) -> list[Finding]:

@@ -18,7 +18,6 @@ _DRIFT_PPM: Final = 500
 def of_trace(found: Analysis, figures: Figures) -> list[Finding]:
     """Faults of the trace itself, and limits of its figures."""
     return [
-        *_cut_tables(found),
         *_clocks(found),
         *_gaps(found),
         *_snapshots(found),
@@ -29,18 +28,6 @@ def of_trace(found: Analysis, figures: Figures) -> list[Finding]:
         *capped(_rejected_lines(found), "kinds of lines: the table rejected_lines lists them all"),
         *_key_clashes(found),
     ]
-
-
-def _cut_tables(found: Analysis) -> list[Finding]:
-    if not found.cut_tables:
-        return []
-    tables, rows = sorted(found.cut_tables), max(found.cut_tables.values())
-    text = (
-        f"the tables {', '.join(tables)} are truncated at {rows:,} rows, so the figures and findings based on them "
-        "are incomplete: the network is very large, or peers invent ids and topics. Raise --rows-max, or analyse "
-        "fewer files"
-    )
-    return [Finding("bad", "tables-cut", text, evidence={"tables": tables, "rows": rows})]
 
 
 def _clocks(found: Analysis) -> list[Finding]:

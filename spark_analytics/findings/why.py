@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 
+from dep2p.spark_analytics.findings.dropped_events import why_doubtful
 from dep2p.spark_analytics.findings.outages import outage_text
 from dep2p.spark_analytics.findings.pubsub import silences
 from dep2p.spark_analytics.ingest.keys import keys_of
@@ -380,7 +381,11 @@ class _Scene:
             (not peers & self._traced, "untraced", f"its {len(peers)} mesh peers have no trace, and sent no copy"),
             (True, "upstream", "none of its traced mesh peers had the message"),
         )
-        return next((reason, text) for holds, reason, text in reasons if holds)
+        reason, text = next((reason, text) for holds, reason, text in reasons if holds)
+        is_proven = reason in ("slow-subscriber", "discarded", "given-up", "rejected")
+        if not is_proven and (doubt := why_doubtful(self._found, [node])):
+            text += f"; it may have arrived, since {doubt}"
+        return reason, text
 
     def tree(self) -> list[MessageHop]:
         had = self._route

@@ -30,6 +30,7 @@ from dep2p.spark_analytics.metrics.loss_periods import loss_periods
 from dep2p.spark_analytics.metrics.mesh_samples import sampled
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, matching, short
+from dep2p.spark_analytics.metrics.table_growth import NEAR_BOUND, TableGrowth, growth_of
 from dep2p.spark_analytics.metrics.topics import (
     TopicCatalogue,
     catalogue,
@@ -131,6 +132,8 @@ class Analysis:
     selected_nodes: list[str] = field(default_factory=list)
     cut_tables: dict[str, int] = field(default_factory=dict)
     """The rows of each table that has reached `AnalysisOptions.rows_max`."""
+    growth: dict[str, TableGrowth] = field(default_factory=dict)
+    """The tables that are near that bound, or at it."""
     window_us: tuple[int, int] | None = None
     """The selected time, from the first value to before the second; None for the whole trace."""
     is_live: bool = False
@@ -267,6 +270,8 @@ def analyse(
     ids, texts = pd.Index(list(names), dtype=np.int64), np.array([*names.values(), np.nan], dtype=object)
     named = {name: _with_names(table, ids, texts) for name, table in tables.items()}
     due = DueTable(_with_names(topics.routes.sort_values("topic_id"), ids, texts), named["reader_spans"])
+    span_us = int(named["runs"]["last_t"].max() - named["runs"]["first_t"].min())
+    found.growth = {name: each.over(span_us) for name, each in found.growth.items()}
     found.tables = ReportTables(named, due=due, tree=tree)
     for row in sorted(found.tables["clocks"].itertuples(), key=lambda row: abs(row.ahead_us)):
         found.offsets[row.node] = row.ahead_us
@@ -275,10 +280,13 @@ def analyse(
 
 
 def _frames(tables: Tables, found: Analysis, rows_max: int) -> _Frames:
-    """Sort the results, so that nothing after this depends on the engine; note in ``found`` those that are cut."""
+    """Sort the results, so that nothing after this depends on the engine; note in ``found`` those near the bound."""
+    near_rows = math.ceil(NEAR_BOUND * rows_max)
     for name, rows in tables.items():
-        if is_full(rows, rows_max) or (name == "changes" and len(rows) >= rows_max):
-            found.cut_tables[name] = len(rows)
+        if is_full(rows, near_rows) or (name == "changes" and len(rows) >= near_rows):
+            found.growth[name] = growth_of(rows, rows_max)
+            if len(rows) >= rows_max:
+                found.cut_tables[name] = len(rows)
     return {name: ordered(tables[name]).to_pandas(use_threads=False) for name in sorted(tables)}
 
 

@@ -5,7 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from dep2p.spark_analytics.findings.dropped_events import doubtful_losses
 from dep2p.spark_analytics.findings.model import Finding, clock_time
+from dep2p.spark_analytics.findings.row_bound import cut_warning
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 from dep2p.spark_analytics.report import sections, tables
@@ -56,7 +58,7 @@ def page(
     shown = [part for part in parts if part[2]]
     body = [
         f"<h1>{escape(title)}</h1><p class=sub>{escape(sub)}</p>",
-        _answer(figures, findings),
+        _answer(found, figures, findings),
         _tiles(figures),
         "<nav>" + "".join(f"<a href=#{anchor}>{anchor}</a>" for anchor, _, _ in shown) + "</nav>",
         *(f"<h2 id={anchor}>{heading}</h2>{content}" for anchor, heading, content in shown),
@@ -67,12 +69,16 @@ def page(
     return document(title, "".join(body), refresh_s)
 
 
-def _answer(figures: Figures, findings: Sequence[Finding]) -> str:
+def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> str:
     """Say first whether messages arrived, and name the worst finding."""
     expected, reached = _delivered(figures)
     messages = sum(topic["messages"] for topic in figures["topics"])
-    if reached < expected:
+    if warning := cut_warning(found):
+        head = f"{warning}."
+    elif reached < expected:
         head = f"{expected - reached:,} of {expected:,} deliveries are missing."
+        if doubtful := int(doubtful_losses(found).sum()):
+            head += f" Up to {doubtful:,} of them may have arrived, since their nodes dropped trace events."
     elif expected:
         head = f"All {expected:,} deliveries that were due arrived."
     elif messages and figures["nodes"] == 1:
@@ -88,7 +94,7 @@ def _answer(figures: Figures, findings: Sequence[Finding]) -> str:
         )
     if unknown := sum(topic["unknown_deliveries"] for topic in figures["topics"]):
         hidden = f"Holes in the trace leave {unknown:,} {'more' if expected else 'deliveries'} unknown."
-        head = f"{head} {hidden}" if expected else hidden
+        head = f"{head} {hidden}" if expected or warning else hidden
     alarms = [item for item in findings if item.level != "note"]
     rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}." if alarms else "No finding."
     level = f" is-{alarms[0].level}" if alarms else ""
@@ -193,5 +199,5 @@ def _evidence(evidence: dict[str, object]) -> str:
     return ", ".join(
         f"{name}={value:.6g}" if isinstance(value, float) else f"{name}={value}"
         for name, value in evidence.items()
-        if name not in ("peers", "lost_for", "name")  # the text has these, with names instead of ids
+        if name not in ("peers", "lost_for", "name", "warning")  # the text has these, with names instead of ids
     )[:400]

@@ -175,7 +175,7 @@ def _delay_map(found: Analysis) -> str:
     ]
     rows = [(found.label(node), found.label(node) + tip) for node, tip in zip(nodes, tips, strict=True)]
     scale = svg.Scale(0, max(high, 0.001), _HOT)
-    return svg.heat_map(cells, scale, x_label="from, in the same order", y_label="to", rows=rows)
+    return svg.heat_map(cells, scale, x_label="from", y_label="to", rows=rows, columns=[label for label, _ in rows])
 
 
 def _tree_words(tree: pd.DataFrame) -> str:

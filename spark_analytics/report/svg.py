@@ -233,10 +233,11 @@ def heat_map(
     y_label: str,
     x_ends: tuple[str, str] = ("", ""),
     rows: Sequence[tuple[str, str]] = (),
+    columns: Sequence[str] = (),
 ) -> str:
     """Rows of cells, the first on top; None is left empty. The picture is a PNG within the SVG: small at any size.
 
-    ``rows``: the label and the tooltip of each row.
+    ``rows``: the label and the tooltip of each row. ``columns``: the label of each column.
     """
     if not cells or not cells[0]:
         return ""
@@ -263,7 +264,23 @@ def heat_map(
         if place % math.ceil(10 / step) == 0:
             frame += f'<text class="small" x="{left - 3}" y="{y + step / 2 + 3:.1f}" text-anchor="end">'
             frame += f"{escape(_margin_label(label))}</text>"
-    return _svg(image + frame + key + ends + _labels(x_label, y_label), f"{y_label} by {x_label}")
+    whole = HEIGHT + (_margin(columns) - 24 if columns else 0)
+    frame += _column_labels(columns, left, width, _TOP + height)
+    return _svg(image + frame + key + ends + _labels(x_label, y_label, whole), f"{y_label} by {x_label}", whole)
+
+
+def _column_labels(labels: Sequence[str], left: float, width: float, top: float) -> str:
+    """Write the labels upright below their columns. Where not all fit, each column still has a tooltip."""
+    text = ""
+    for place, label in enumerate(labels):
+        step = width / len(labels)
+        x = left + place * step
+        if place % math.ceil(10 / step) == 0:
+            text += f'<text class="small" transform="translate({x + step / 2 + 3:.1f} {top + 4}) rotate(-90)" '
+            text += f'text-anchor="end">{escape(_margin_label(label))}</text>'
+        text += f'<rect class="row" x="{x:.1f}" y="{top}" width="{step:.1f}" height="{_margin(labels) - 8}">'
+        text += f"<title>{escape(label)}</title></rect>"
+    return text
 
 
 def tree(rows: Sequence[tuple[str, str | None, int, float]]) -> str:

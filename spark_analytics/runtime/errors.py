@@ -12,6 +12,11 @@ from dep2p.spark_analytics.runtime.java import spark_home
 _CAUSE_LENGTH_MAX: Final = 600
 _CONNECT_PORT: Final = 15002
 _REACH_TIMEOUT_S: Final = 10.0
+_UNSHARED: Final = re.compile(
+    # The first file that a pipeline's workers read is the driver's list of new traces. Spark 3.5 has the second name.
+    r"(FAILED_READ_FILE|FileNotFoundException)[^\n]*/checkpoint/pending/\d+"
+    r"|workers wrote \d+ files below [^\n]* that others cannot see"
+)
 
 
 class UnreachableError(Exception):
@@ -36,6 +41,12 @@ def explained(error: BaseException) -> SparkError:
             advice = advice.replace("HADOOP", _hadoop()) if "HADOOP" in advice else advice
             return SparkError(what(found), _shortened(text[found.start() :]), advice)
     return SparkError("Spark could not finish the job", _shortened(text))
+
+
+def unshared_cause(error: BaseException) -> str:
+    """Return the words that show that the workers and the driver see different files at one path; "" if none do."""
+    found = _UNSHARED.search(str(error))
+    return "" if found is None else found[0][:_CAUSE_LENGTH_MAX]
 
 
 def is_of_spark(error: BaseException) -> bool:
@@ -82,7 +93,7 @@ _KNOWN: Final[tuple[tuple[str, Callable[[re.Match[str]], str], str], ...]] = (
     (
         r"PATH_NOT_FOUND\][^\n]*",
         lambda found: "Spark cannot find a path",
-        "check the path, as workers see it",
+        "check the path; on a cluster, this machine and all workers must share it",
     ),
     (r"PACKAGE_NOT_INSTALLED\][^\n]*", lambda found: "a library is missing", "pip install 'pyspark[connect]'"),
     (r"No module named '([^']+)'", lambda found: f"the workers' Python has no {found[1]}", _PYTHON),

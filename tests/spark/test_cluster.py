@@ -50,6 +50,20 @@ def test_two_workers_find_what_one_process_finds(master: str, tmp_path: Path) ->
     assert (tmp_path / "used").exists(), "workers may have their Python elsewhere"
 
 
+@pytest.mark.long
+@pytest.mark.needs(os.geteuid() == 0, reason="a mount namespace needs root")
+def test_a_pipeline_whose_workers_do_not_share_its_directory_says_so(tmp_path: Path) -> None:
+    write_days(tmp_path / "traces", 1)
+    (out := tmp_path / "out").mkdir()
+    with_own_disk = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(out)]
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_")}
+    with standalone_cluster(tmp_path, with_own_disk) as master:
+        words = ["trace", "pipeline", tmp_path / "traces", "--once", "--out", out, "--master", master, "--memory", "1g"]
+        done = subprocess.run([sys.executable, "-m", "dep2p", *words], env=environ, capture_output=True, text=True)
+    assert done.returncode == 1 and f"do not share {out}" in done.stderr, done.stderr
+    assert "put --out on" in done.stderr and "Traceb" not in done.stderr and "--memory" not in done.stderr
+
+
 _ONE_DAY = """
 import json, sys
 from dep2p.spark_analytics.dataframes import create_views

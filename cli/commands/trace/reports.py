@@ -44,7 +44,7 @@ def analyze(run: Invocation, /, places: PlacesArgument, **given: object) -> int:
 
 @request_options(
     *("out", "topic", "since", "fail_on", "master", "memory", "conf", "title", "once", "every", "upload"),
-    *("query", "group", "delta", "keep_days", "files_per_batch", "verbose"),
+    *("query", "group", "delta", "keep_days", "files_per_batch", "rows_max", "verbose"),
     every=10.0,
     files_per_batch=2_000,
 )
@@ -135,6 +135,9 @@ def _show(run: Invocation, result: "JobResult") -> None:
     if run.json:
         run.emit(result.as_object())
         return
+    for item in result.findings:
+        if warning := item.evidence.get("warning"):
+            run.print(run.paint(f"{warning}: see the first finding below.", "red"))
     rows: list[tuple[str, ...]] = []
     for topic in figures["topics"][:_SHOWN]:
         latency = topic["latency_ms"] or {}

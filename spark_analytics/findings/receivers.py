@@ -1,0 +1,122 @@
+"""Findings about nodes that miss messages or get them late, as behind a bad downlink."""
+
+from typing import Final
+
+import pandas as pd
+
+from dep2p.spark_analytics.findings.model import Finding, capped
+from dep2p.spark_analytics.ingest.screen import T_END_US
+from dep2p.spark_analytics.metrics.analysis import Analysis
+
+LATE_US: Final = 1_000_000
+DELIVERIES_MIN: Final = 30
+"""With fewer deliveries, a node is not judged by its links."""
+_SLOW_LINK_US: Final = 250_000
+
+
+def of_receivers(found: Analysis, explained: pd.Series) -> list[Finding]:
+    """Lossy and slow nodes. ``explained``: the losses of each node that are its publishers' fault."""
+    late = _late_nodes(found)
+    return [*_lossy_nodes(found, explained), *late, *_behind_slow_links(found, {each.subject for each in late})]
+
+
+def readers_of_topics(found: Analysis) -> pd.DataFrame:
+    """Return the pairs (topic, node) of the report's topics and the nodes at which their messages were due."""
+    spans = found.tables["reader_spans"][["route", "node"]].drop_duplicates()
+    spans = spans[spans["node"].isin(found.tables["node_coverage"]["node"])]
+    return found.tables["routes"].merge(spans, on="route")[["topic", "node"]].drop_duplicates()
+
+
+def missing_by_node(found: Analysis) -> pd.Series:
+    """Return the number of deliveries that each reading node lacks."""
+    sums = found.tables["node_coverage"].groupby("node")[["eligible", "reached"]].sum()
+    return sums["eligible"] - sums["reached"]
+
+
+def returning_readers(found: Analysis) -> set[str]:
+    """Return the nodes whose reader was away for a while. Reliable messages wait for it, and so arrive late."""
+    spans = found.tables["reader_spans"]
+    is_absence = (spans["ready"] == T_END_US) & (spans["end"] - spans["begin"] >= 2 * found.settle_us + LATE_US)
+    return set(spans.loc[is_absence, "node"])
+
+
+def _per_node(found: Analysis) -> pd.DataFrame:
+    return found.tables["node_coverage"].groupby("node")[["eligible", "reached", "late_sum"]].sum()
+
+
+def _lossy_nodes(found: Analysis, explained: pd.Series) -> list[Finding]:
+    """Find nodes that miss more than others."""
+    nodes = _per_node(found)
+    nodes = nodes[nodes["eligible"] >= 10]
+    nodes = nodes.assign(share=nodes["reached"] / nodes["eligible"])
+    usual = float(nodes["share"].median()) if len(nodes) else 1.0
+    spread = float((nodes["share"] - usual).abs().median()) if len(nodes) else 0.0
+    own = (nodes["reached"] + explained.reindex(nodes.index, fill_value=0)) / nodes["eligible"]
+    poor = nodes[own < min(0.99, usual - max(0.01, 6 * spread))].sort_values("share")
+    return capped(
+        [
+            Finding(
+                "bad",
+                "lossy",
+                f"{found.label(node)} got {row.share:.1%} of the {int(row.eligible):,} messages that it should have "
+                f"(the median node: {usual:.1%})",
+                str(node),
+                evidence={"share": float(row.share), "expected": int(row.eligible), "median": usual},
+            )
+            for node, row in poor.iterrows()
+        ],
+        "nodes",
+    )
+
+
+def _late_nodes(found: Analysis) -> list[Finding]:
+    """Find nodes that get messages much later than the median node: slow themselves, or badly connected."""
+    nodes = _per_node(found)
+    nodes = nodes[nodes["reached"] >= 10]
+    if len(nodes) < 5:
+        return []
+    # The median over time: one outage, with messages that come late by gossip, makes no slow node.
+    steps = found.tables["node_coverage"]
+    late = (steps["late_sum"] / steps["reached"]).groupby(steps["node"]).median()[nodes.index]
+    middle = float(late.median())
+    spread = float((late - middle).abs().median()) or 1.0
+    slow = late[(late - middle > 6 * spread) & (late - middle > 50_000)].sort_values(ascending=False)
+    return capped(
+        [
+            Finding(
+                "look",
+                "slow",
+                f"{found.label(node)} usually gets messages {value / 1000:.0f} ms later than the median node",
+                str(node),
+                evidence={"late_ms": float(value) / 1000, "median_ms": middle / 1000, "mad_ms": spread / 1000},
+            )
+            for node, value in slow.items()
+        ],
+        "nodes",
+    )
+
+
+def _behind_slow_links(found: Analysis, named: set[str]) -> list[Finding]:
+    """Find nodes to which most messages come slowly, from neighbours that send quickly to others.
+
+    `_late_nodes` compares the readers of one message, so it cannot judge a site that alone reads its commands.
+    """
+    links, outages = found.tables["links"], found.tables["outages"]
+    mean_us = links["delay_sum"] / links["firsts"]
+    usual_us = links["sender"].map(mean_us.groupby(links["sender"]).quantile(0.5, interpolation="lower"))
+    is_slow = (links["delay_max"] >= LATE_US) & (mean_us >= _SLOW_LINK_US + 3 * usual_us.clip(lower=0))
+    sums = links.assign(slow=links["firsts"] * is_slow).groupby("receiver")[["firsts", "slow", "delay_sum"]].sum()
+    explained = {*named, *returning_readers(found), *outages.loc[outages["delayed"] > 0, "node"]}
+    sums = sums[(sums["firsts"] >= DELIVERIES_MIN) & (2 * sums["slow"] > sums["firsts"]) & ~sums.index.isin(explained)]
+    result = [
+        Finding(
+            "look",
+            "slow-receiver",
+            f"the last hop to {found.label(node)} took {delay_ms:,.0f} ms on average, from neighbours that send "
+            "quickly to others: check its downlink",
+            str(node),
+            evidence={"delay_ms": float(delay_ms)},
+        )
+        for node, delay_ms in (sums["delay_sum"] / sums["firsts"] / 1000).sort_values(ascending=False).items()
+    ]
+    return capped(result, "nodes")
