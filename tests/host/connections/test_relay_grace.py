@@ -9,7 +9,7 @@ import trio.lowlevel
 
 from dep2p.errors import RequestTimeoutError
 from dep2p.host.connections.duplicates import LATE_S, Duplicates
-from dep2p.host.connections.relay_grace import QUIET_BYTES, QUIET_S, RELAYED_GRACE_S, RelayGrace
+from dep2p.host.connections.relay_grace import BUSY_S, QUIET_BYTES, QUIET_S, RELAYED_GRACE_S, RelayGrace
 from dep2p.host.transports.relay.messages import HOP, STOP
 from dep2p.types import PeerId
 
@@ -33,6 +33,12 @@ def test_after_the_grace_what_flows_goes_on_and_probes_do_not_count() -> None:
         carried += 10
         assert not grace.is_over(carried, now_s=float(second))
     assert grace.is_over(carried, now_s=600.0 + QUIET_S)
+
+
+def test_what_never_pauses_moves_in_the_end() -> None:
+    grace = RelayGrace(now_s=0.0)
+    assert not grace.is_over(10 * QUIET_BYTES, now_s=BUSY_S - 1)
+    assert grace.is_over(20 * QUIET_BYTES, now_s=BUSY_S)
 
 
 class Fake:
@@ -95,7 +101,7 @@ async def test_a_relayed_connection_that_comes_later_takes_no_place_of_a_direct_
     assert len(preferred) == 1 and not direct.is_superseded and not direct.is_closed and relayed.is_closed
 
 
-@pytest.mark.parametrize("protocol", [HOP, STOP])
+@pytest.mark.parametrize("protocol", [HOP, STOP, "/dep2p/tunnel/realm/1.0.0"])
 async def test_a_surplus_connection_stays_while_it_carries_a_relayed_one(autojump_clock: Any, protocol: str) -> None:
     surplus, kept = Fake(1, "/ip4/192.0.2.2/tcp/1", [protocol]), Fake(2, "/ip4/192.0.2.2/tcp/2", [])
     kept.direction = "outbound"
@@ -120,3 +126,27 @@ async def test_a_late_answer_ends_no_connection_whose_traffic_moves_to_quic(newe
     duplicates.admitted(new, [old])
     await duplicates.settle(new, [old])
     assert old.is_closed != stays and old.is_superseded and not new.is_superseded
+
+
+@pytest.mark.parametrize(
+    "kind", ["/dep2p/app/realm/msg/1.0.0", "/dep2p/app/realm/trace/1.0.0", "/dep2p/tunnel/realm/1"]
+)
+async def test_no_grace_ends_a_relayed_connection_with_a_job(autojump_clock: Any, kind: str) -> None:
+    relayed = Fake(1, "/ip4/192.0.2.1/tcp/1/p2p/R/p2p-circuit", [APP, kind])
+    direct = Fake(2, "/ip4/192.0.2.2/tcp/1", [])
+    duplicates = Duplicates[Fake](SMALLER, AsyncMock(), lambda _event: None, lambda _name: None)
+    with trio.move_on_after(2 * BUSY_S):
+        await duplicates.settle(direct, [relayed])
+    assert not relayed.is_closed
+
+
+async def test_a_connection_whose_answer_waits_behind_its_data_is_not_silent() -> None:
+    old, new = Fake(1, "/ip4/192.0.2.2/tcp/1", [APP]), Fake(2, "/ip4/192.0.2.2/tcp/2", [])
+
+    async def late(connection: Fake, _within_s: float) -> None:
+        await trio.lowlevel.checkpoint()
+        connection.received_bytes += 1
+        raise RequestTimeoutError("no answer")
+
+    await Duplicates[Fake](SMALLER, late, lambda _event: None, lambda _name: None).settle(new, [old])
+    assert not old.is_closed

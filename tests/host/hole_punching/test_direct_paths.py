@@ -14,13 +14,17 @@ from multiaddr import Multiaddr
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_length_prefixed
 from dep2p.errors import ProtocolNotSupportedError, StreamClosedError
 from dep2p.host.addresses import parse_address
-from dep2p.host.connections.upgrade import UpgradeError, upgrade_outbound
+from dep2p.host.connections.upgrade import UpgradeError, upgrade_inbound, upgrade_outbound
 from dep2p.host.counters import Counters
 from dep2p.host.hole_punching import dials, service
+from dep2p.host.hole_punching.own_side import OwnSide
 from dep2p.host.interface import ByteStream, NetworkChanged
+from dep2p.host.reachability.observations import _port_use
 from dep2p.identity import Identity
 from dep2p.protocols.hole_punching import targets
 from dep2p.protocols.hole_punching.messages import DCUTR, MESSAGE_BYTES_MAX, HolePunch, MessageType, decode, encode
+from dep2p.protocols.reachability.observed import Observation
+from dep2p.realm.membership import _dialed_addr
 
 pytestmark = pytest.mark.real
 
@@ -143,6 +147,106 @@ async def test_a_peer_that_can_be_reached_is_dialed_back_without_an_exchange(ope
         await eventually(lambda: is_direct(target, dialler))
         await eventually(lambda: target.counters().get("hole_punch_succeeded") == 1)
         assert dialler.counters().get("hole_punch_answered_succeeded", 0) == 0
+
+
+def block_punches(monkeypatch: pytest.MonkeyPatch, *hosts: Any) -> None:
+    """Let no dial from a listening port arrive, as when the routers remember a punch that was blocked."""
+
+    async def stuck(*_arguments: Any) -> None:
+        await trio.sleep_forever()
+
+    for host in hosts:
+        connect_once = host._transports.connect_once
+
+        async def connect(address: Any, peer: Any, connect_once: Any = connect_once) -> Any:
+            is_between_hosts = address.transport == "tcp" and peer in [each.peer_id for each in hosts]
+            return await (stuck if is_between_hosts else connect_once)(address, peer)
+
+        monkeypatch.setattr(host._transports, "connect_once", connect)
+        monkeypatch.setattr(host._transports, "answer_once", stuck)
+
+
+@pytest.mark.usefixtures("loopback_is_public", "no_reversal")
+async def test_the_try_after_a_failed_one_names_new_ports_and_is_not_refused_as_busy(
+    open_host: Any, eventually: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The answering side still waits for its first dial when the second try begins."""
+    monkeypatch.setattr(service, "_dial_s", lambda relayed: 0.1 if relayed.direction == "inbound" else 600.0)
+    async with (
+        open_host(relay="open") as middle,
+        open_host(relay="client") as target,
+        open_host(relay="client") as dialler,
+    ):
+        block_punches(monkeypatch, target, dialler)
+        dials_made: dict[str, tuple[int, int]] = {}
+
+        async def connect_from(sock: Any, address: Any, _peer: Any, direction: str) -> None:
+            with sock:
+                dials_made.setdefault(direction, (sock.getsockname()[1], address.port))
+                await trio.sleep_forever()
+
+        for host in (target, dialler):
+            monkeypatch.setattr(host._transports, "connect_from", connect_from)
+        await meet(middle, target, dialler, eventually)
+        await eventually(lambda: len(dials_made) == 2)
+        assert dials_made["inbound"] == dials_made["outbound"][::-1]
+        listening = {parse_address(host.listen_addrs()[0]).port for host in (target, dialler)}
+        assert not listening & set(dials_made["inbound"])
+        assert "hole_punch_refused_busy" not in dialler.counters()
+
+
+@pytest.mark.parametrize("direction", ["outbound", "inbound"])
+async def test_a_connection_from_a_spare_port_is_punched_and_shows_no_listening_port(
+    open_host: Any, direction: str
+) -> None:
+    async with open_host() as one, open_host() as other:
+        own = OwnSide(one._transports, [one.listen_addrs()[0].partition("/p2p/")[0], "/ip4/192.0.2.1/tcp/9"])
+        own.take_spare_ports()
+        assert own.addrs[1] == "/ip4/192.0.2.1/tcp/9", "a router has changed this port, so no other can be guessed"
+        listener = (await trio.open_tcp_listeners(0, host="127.0.0.1"))[0]
+        address = parse_address(f"/ip4/127.0.0.1/tcp/{listener.socket.getsockname()[1]}")
+
+        async def act_as_peer() -> None:
+            async with listener, await listener.accept() as stream:
+                assert stream.socket.getpeername()[1] == parse_address(own.addrs[0]).port
+                if direction == "inbound":
+                    await upgrade_outbound(other._swarm.upgrader, TrioTCPStream(stream), one.peer_id)
+                else:
+                    await upgrade_inbound(other._swarm.upgrader, TrioTCPStream(stream))
+                await trio.sleep_forever()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(act_as_peer)
+            connection = await (own.answer_once if direction == "inbound" else own.connect_once)(address, other.peer_id)
+            assert connection.is_punched and connection.direction == direction
+            assert _port_use(connection) == (None, "other")
+            assert _dialed_addr(connection) is None, "a lone dial of that address would spoil later punches"
+            with pytest.raises(UpgradeError, match="in use for another dial"):
+                await own.connect_once(address, other.peer_id)
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("proxy", "seen_over"), [(False, "tcp"), (True, "tcp"), (False, "ws")])
+async def test_a_host_that_has_dialed_from_another_port_guesses_its_address(
+    open_host: Any, proxy: bool, seen_over: str
+) -> None:
+    async with open_host(relay="client", listen=[TCP]) as host:
+        host._has_proxy = proxy
+        host._observations._observed.is_member = lambda _peer: True
+        suffix = "/ws" if seen_over == "ws" else ""
+        seen = Observation(
+            connection=1,
+            observer=PEER,
+            observer_addr=f"/ip4/203.0.113.1/tcp/4001{suffix}",
+            block="203.0.113.0/24",
+            transport=seen_over,
+            port_use="other",
+            listening_port=None,
+            addr=f"/ip4/203.0.113.11/tcp/50000{suffix}",
+        )
+        assert host._observations._observed.note(seen) is None
+        guessed = [f"/ip4/203.0.113.11/tcp/{parse_address(host.listen_addrs()[0]).port}"]
+        assert host._hole_punching._own_addrs() == ([] if proxy or suffix else guessed)
 
 
 async def test_addresses_of_this_machine_are_not_dialed(open_host: Any, eventually: Any) -> None:

@@ -1,0 +1,30 @@
+"""The error of a closed connection keeps both of its classes, and its code, on the way to a program."""
+
+import pickle
+
+import pytest
+
+from dep2p import NotMemberError, StreamClosedError
+from dep2p.api.control.errors import error_from_problem
+from dep2p.cli.framework.errors import describe
+from dep2p.daemon.problems import problem_of
+from dep2p.errors import connection_lost
+
+LOST = connection_lost("the connection to ann was closed")
+
+
+@pytest.mark.parametrize("error", [error_from_problem(problem_of(LOST)), pickle.loads(pickle.dumps(LOST))])
+def test_a_program_catches_it_under_either_name(error):
+    assert isinstance(error, NotMemberError) and isinstance(error, StreamClosedError) and str(error) == str(LOST)
+
+
+def test_a_refused_member_is_no_closed_connection():
+    assert type(error_from_problem(problem_of(NotMemberError("no")))) is NotMemberError
+
+
+def test_no_word_of_it_doubts_the_membership():
+    report = describe(LOST)
+    assert report.exit_code == describe(NotMemberError("no")).exit_code
+    for problem in (problem_of(LOST), report.problem()):
+        assert problem["code"] == "D4002" and "member" not in str(problem)
+    assert "member" not in report.text()

@@ -1,0 +1,223 @@
+"""Managing connections ends no work between two members whose path still works."""
+
+import math
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from dep2p import Limits, NotMemberError, StreamClosedError
+from dep2p.host.connections.relay_grace import BUSY_S, QUIET_S, RELAYED_GRACE_S
+from dep2p.host.transports.relay.server import CIRCUIT_IDLE_S
+from tests.host.wires import open_wires, paths
+
+HOUR_S = 3_600.0
+
+
+@asynccontextmanager
+async def quiet_jobs(caller, worker, *, kinds=("request", "stream")):
+    """Keep a request and a stream open and silent during the block; both must finish after it."""
+    finish, begun, results = trio.Event(), trio.Semaphore(0), {}
+
+    @worker.on_request("job")
+    async def job(_request):
+        begun.release()
+        await finish.wait()
+        return b"done"
+
+    @worker.on_stream("render")
+    async def render(stream):
+        begun.release()
+        await finish.wait()
+        await stream.send(b"done")
+
+    async def request():
+        results["request"] = await caller.request(worker.peer_id, "job", b"", timeout_s=48 * HOUR_S)
+
+    async def stream():
+        async with caller.stream(worker.peer_id, "render", idle_timeout_s=math.inf) as items:
+            results["stream"] = await anext(items)
+
+    async with trio.open_nursery() as nursery:
+        for kind in kinds:
+            nursery.start_soon({"request": request, "stream": stream}[kind])
+            await begun.acquire()
+        yield
+        finish.set()
+    assert results == dict.fromkeys(kinds, b"done")
+
+
+async def greet(caller, worker):
+    @worker.on_request("hello")
+    async def hello(request):
+        return request.body
+
+    await caller.request(worker.peer_id, "hello", b"")
+
+
+@pytest.mark.parametrize("hours", [1.2, pytest.param(24, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("leaf", [False, True], ids=["full", "leaves"])
+@pytest.mark.parametrize("path", ["direct", "relayed"])
+async def test_a_quiet_request_and_a_quiet_stream_last(autojump_clock, path, leaf, hours):
+    async with open_wires() as wires:
+        if path == "direct":
+            wires.open_direct_paths()
+        ann, bob = await wires.homes(leaf=leaf)
+        await greet(ann, bob)
+        await trio.sleep(20)
+        async with quiet_jobs(ann, bob):
+            await trio.sleep(hours * HOUR_S)
+            assert paths(ann, bob) == [path]
+
+
+async def test_a_relay_keeps_the_circuit_of_members_that_send_no_probes(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes(limits=Limits(liveness_interval_s=0))
+        bob.host._hole_punching._nursery = None  # its exchanges would keep the circuit in use
+        async with quiet_jobs(ann, bob):
+            await trio.sleep(10 * CIRCUIT_IDLE_S)
+
+
+@pytest.mark.parametrize("kind", ["request", "stream"])
+@pytest.mark.parametrize("leaf", [False, True], ids=["full", "leaves"])
+async def test_a_direct_path_comes_within_three_minutes_stays_and_ends_no_job(autojump_clock, kind, leaf):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes(leaf=leaf)
+        async with quiet_jobs(ann, bob, kinds=[kind]):
+            await trio.sleep(1_000)
+            assert paths(ann, bob) == ["relayed"]
+            wires.open_direct_paths()
+            await trio.sleep(180)
+            before = ann.host.connections(bob.peer_id)
+            assert paths(ann, bob) == ["relayed", "direct"]
+            await trio.sleep(BUSY_S + 100)
+            assert ann.host.connections(bob.peer_id) == before, "the unused direct connection was punched again"
+        await trio.sleep(15)
+        assert "relayed" not in paths(ann, bob)
+
+
+async def test_short_requests_are_work_too(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        await greet(ann, bob)
+        for second in range(0, 1_180, 10):
+            if second == 1_000:
+                wires.open_direct_paths()
+            await ann.request(bob.peer_id, "hello", b"")
+            await trio.sleep(10)
+        assert "direct" in paths(ann, bob)
+
+
+async def test_an_idle_pair_does_not_hurry(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes(limits=Limits(link_idle_timeout_s=0))
+        await greet(ann, bob)
+        await trio.sleep(HOUR_S)
+        assert paths(ann, bob) == ["relayed"]
+        rounds = bob.host.counters()["hole_punch_failed"] / 3
+        assert 4 <= rounds <= 7  # at once, after 5, 30 and 300 s, and then after 5 to 10, 10 to 20, 20 to 40 minutes
+
+
+async def test_a_peer_that_closes_each_direct_connection_is_not_punched_without_a_pause(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        async with quiet_jobs(ann, bob):
+            wires.open_direct_paths()
+            closed = 0
+            for _ in range(60):
+                await trio.sleep(9)
+                for each in ann.host.connections(bob.peer_id):
+                    if each.circuit is None:
+                        await each.close()
+                        closed += 1
+            assert 4 <= closed <= 7
+
+
+async def test_a_stall_of_the_relayed_connection_while_a_direct_one_appears_ends_no_job(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        async with quiet_jobs(ann, bob):
+            wires.open_direct_paths()
+            wires.deaf_until_s[wires.hub.peer_id] = trio.current_time() + 6
+            await wires.dial(ann, bob)
+            await trio.sleep(30)
+            assert paths(ann, bob)[0] == "relayed"
+
+
+async def test_too_many_connections_to_a_peer_end_one_without_a_job(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        async with quiet_jobs(ann, bob):
+            wires.open_direct_paths()
+            for _ in range(Limits().connections_per_peer_max):
+                await wires.dial(ann, bob)
+            await trio.sleep(30)
+            assert any("connections_replaced_per_peer_max" in each.host.counters() for each in (ann, bob))
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+async def test_a_consumer_moves_to_the_direct_path_once_no_job_remains(autojump_clock, is_busy):
+    got = []
+
+    async def consume():
+        async with ann.queues.at(bob.peer_id).consume("jobs", "workers") as messages:
+            async for message in messages:
+                got.append(message.body)
+                await message.finish()
+
+    async def publish():
+        while is_busy:
+            await bob.queues.of().publish("jobs", bytes(2_000))
+            await trio.sleep(5)
+
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        await bob.queues.of().create("jobs")
+        await greet(bob, ann)  # its idle link must not hold the consumer back
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(consume)
+            nursery.start_soon(publish)
+            async with quiet_jobs(ann, bob):
+                wires.open_direct_paths()
+                await trio.sleep(2 * RELAYED_GRACE_S)
+                assert paths(ann, bob) == ["relayed", "direct"]
+            await trio.sleep(BUSY_S if is_busy else 2 * QUIET_S)
+            assert paths(ann, bob) == ["direct"]
+            await bob.queues.of().publish("jobs", b"last")
+            await trio.sleep(5)
+            assert b"last" in got
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("closer", ["caller", "worker"])
+@pytest.mark.parametrize("kind", ["request", "stream"])
+async def test_a_closed_connection_does_not_claim_that_a_member_is_none(autojump_clock, closer, kind):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        one, other = (ann, bob) if closer == "caller" else (bob, ann)
+        with pytest.RaisesGroup(StreamClosedError) as raised:
+            async with quiet_jobs(ann, bob, kinds=[kind]):
+                await trio.sleep(1)
+                await one.disconnect(other.peer_id)
+                await trio.sleep(5)
+        (error,) = raised.value.exceptions
+        assert isinstance(error, NotMemberError), "programs catch it under this name"
+        assert str(error) == f"the connection to {bob.peer_id} was closed"
+
+
+async def test_notifies_that_have_arrived_are_handled_after_their_connection_is_closed(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        got = []
+
+        @bob.on_notify("note", concurrency=1)
+        async def note(notification):
+            await trio.sleep(1)
+            got.append(int(notification.body))
+
+        for number in range(10):
+            await ann.notify(bob.peer_id, "note", b"%d" % number)
+        await trio.sleep(0.5)
+        await ann.disconnect(bob.peer_id)
+        await trio.sleep(20)
+        assert got == list(range(10))
