@@ -552,6 +552,11 @@ class Muxer(Protocol):
         ...
 
     @property
+    def acknowledged_bytes(self) -> int:
+        """Bytes that the peer's kernel has acknowledged; 0 when the transport does not say."""
+        ...
+
+    @property
     def peer_said_goodbye(self) -> bool:
         """Whether the peer has announced the end of the connection, which may still deliver bytes."""
         ...

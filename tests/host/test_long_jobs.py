@@ -1,6 +1,8 @@
 """Managing connections ends no work between two members whose path still works."""
 
 import math
+import signal
+import sys
 from contextlib import asynccontextmanager
 
 import pytest
@@ -142,6 +144,27 @@ async def test_a_stall_of_the_relayed_connection_while_a_direct_one_appears_ends
             await wires.dial(ann, bob)
             await trio.sleep(30)
             assert paths(ann, bob)[0] == "relayed"
+
+
+async def test_a_new_interface_ends_no_relayed_job_whose_worker_is_busy(autojump_clock):
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        async with quiet_jobs(ann, bob):
+            wires.deaf_until_s[bob.peer_id] = trio.current_time() + 6
+            await ann.host._swarm.probe_all("new: 172.17.0.1")
+            await trio.sleep(30)
+
+
+@pytest.mark.real
+@pytest.mark.skipif(sys.platform == "win32", reason="it has no SIGSTOP")
+async def test_a_new_interface_ends_no_connection_to_a_busy_peer(open_host, peer_process):
+    peer = peer_process()
+    async with open_host(limits=Limits(liveness_interval_s=0)) as host:
+        connection = await host.dial(peer.peer, [peer.addr])
+        await host.ping(peer.peer)
+        peer.signal(signal.SIGSTOP)
+        await host._swarm.probe_all("new: 172.17.0.1")
+        assert not connection.is_closed
 
 
 async def test_too_many_connections_to_a_peer_end_one_without_a_job(autojump_clock):

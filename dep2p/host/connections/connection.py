@@ -127,6 +127,11 @@ class PeerConnection:
         return self._muxer.received_bytes
 
     @property
+    def acknowledged_bytes(self) -> int:
+        """Bytes that the peer's kernel has acknowledged; 0 when the transport does not say."""
+        return self._muxer.acknowledged_bytes
+
+    @property
     def may_have_timed_out(self) -> bool:
         """Whether the peer ended it without a goodbye, late enough for an unanswered probe to be the cause."""
         return self._muxer.is_broken and trio.current_time() - self.opened_at_s >= self._limits.liveness_timeout_s / 2

@@ -364,17 +364,18 @@ class Swarm:
         slots = trio.CapacityLimiter(PROBES_AT_ONCE)
         async with trio.open_nursery() as nursery:
             for connection in self.connections():
-                if connection.leaf_end != "remote":  # it pays for the probe, and cannot be redialed
+                # A remote leaf pays for the probe, and cannot be redialed. A relayed connection ends with its carrier.
+                if connection.leaf_end != "remote" and connection.circuit is None:
                     nursery.start_soon(self._probe_again, connection, slots, reason)
 
     async def _probe_again(self, connection: PeerConnection, slots: trio.CapacityLimiter, reason: str) -> None:
         async with slots:
-            before = connection.received_bytes
+            before = _signs_of_life(connection)
             try:
                 await self.pings.ping(connection, with_round_trips(PROBE_AGAIN_S, 2, connection))
             except (RequestTimeoutError, StreamClosedError):
                 # On a slow path, data may precede the reply. A peer without ping is left to its liveness check.
-                if not connection.is_closed and connection.received_bytes == before:
+                if not connection.is_closed and _signs_of_life(connection) == before:
                     self.counters.add("connections_ended_network_change")
                     connection.abort(f"it has been silent since the network changed ({reason})")
             except ProtocolNotSupportedError:
@@ -392,6 +393,11 @@ class Swarm:
                 for connection in self.connections():
                     connection.end(reason)
                     nursery.start_soon(connection.close)
+
+
+def _signs_of_life(connection: PeerConnection) -> tuple[int, int]:
+    """Return the bytes that have come, and those that the peer's kernel has taken: a busy peer answers late."""
+    return connection.received_bytes, connection.acknowledged_bytes
 
 
 def void(_value: object) -> None:

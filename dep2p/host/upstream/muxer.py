@@ -37,6 +37,10 @@ class UpstreamMuxer:
         return 0
 
     @property
+    def acknowledged_bytes(self) -> int:
+        return 0
+
+    @property
     def peer_said_goodbye(self) -> bool:
         return False
 

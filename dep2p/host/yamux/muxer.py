@@ -6,6 +6,7 @@ from contextlib import suppress
 import trio
 from libp2p.stream_muxer.exceptions import MuxedConnUnavailable
 
+from dep2p.base.system.process import IS_WINDOWS
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import LeafEnd, MuxedConnection
 from dep2p.host.resources.turns import STREAM_WEIGHT
@@ -29,6 +30,10 @@ class YamuxMuxer:
     @property
     def received_bytes(self) -> int:
         return self._yamux.received_bytes
+
+    @property
+    def acknowledged_bytes(self) -> int:
+        return 0 if IS_WINDOWS else self._yamux.progress().arrived_bytes  # Windows says only what the socket has taken
 
     @property
     def peer_said_goodbye(self) -> bool:
