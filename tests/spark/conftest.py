@@ -1,4 +1,4 @@
-"""These tests run when asked for, with the extra (`make spark` installs it).
+"""These tests run when asked for, with what `make spark-tools` installs. A named file needs only its own imports.
 
 Tests of figures use the local engine. Spark has one session, for the tests that it finds the same and for its own.
 """
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 _NEEDS_SPARK = [path.name for path in Path(__file__).parent.glob("test_*.py") if path.name != "test_plots.py"]
-collect_ignore = _NEEDS_SPARK if find_spec("pyspark") is None else []
+collect_ignore = [] if all(map(find_spec, ("pyspark", "duckdb", "polars"))) else _NEEDS_SPARK
 
 _FEW_ROWS_CONF = {
     "spark.sql.ui.explainMode": "simple",  # each query describes its plan, even without a web page
