@@ -63,8 +63,11 @@ async def until_pending(client, topic, count):
 @pytest.mark.parametrize("library", ["asyncio", "trio", "blocking"])
 async def test_a_program_that_dies_after_450_messages_leaves_450_receipts(daemon, library):
     """The daemon is paused for a while, so that the program's confirmations fill its socket."""
-    folder = daemon.root / daemon.name
-    command = [sys.executable, "-c", PROGRAM, folder, library, library]
+    await die_after_450(daemon.process, daemon.root / daemon.name, [sys.executable], library)
+
+
+async def die_after_450(daemon, folder, python, library):
+    command = [*python, "-c", PROGRAM, folder, library, library]
     async with Client.open(data_dir=folder) as client:
         async with await anyio.open_process(command, stderr=None) as program:
             await program.stdout.receive()
@@ -74,13 +77,13 @@ async def test_a_program_that_dies_after_450_messages_leaves_450_receipts(daemon
             program.send_signal(signal.SIGCONT)
             await program.stdout.receive()
             await until_pending(client, library, 400)
-            daemon.process.send_signal(signal.SIGSTOP)
+            daemon.send_signal(signal.SIGSTOP)
             try:
                 await program.stdin.send(b"\n")
                 with anyio.move_on_after(1):
                     await program.wait()
             finally:
-                daemon.process.send_signal(signal.SIGCONT)
+                daemon.send_signal(signal.SIGCONT)
         await until_pending(client, library, 50)
 
 

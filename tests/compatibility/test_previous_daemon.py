@@ -8,9 +8,10 @@ from pathlib import Path
 import anyio
 import pytest
 
-from bench.upgrade.releases import THIS_TREE, daemon_command, plain_environment
+from bench.upgrade.releases import THIS_TREE, daemon_command, plain_environment, python_of
 from dep2p import HandlerError, Realm, Response
 from dep2p.client import Client, DaemonUnreachableError, Lagged
+from tests.client.test_real_confirmation import die_after_450
 
 pytestmark = pytest.mark.real
 
@@ -134,6 +135,22 @@ async def test_a_daemon_of_0_7_0_refuses_keep_seat_and_serves_a_script_without_i
                     published = await client.publish_reliably("a", b"1")
                     assert (await anext(messages)).body == b"1"
                 await published.wait()
+        finally:
+            daemon.kill()
+            await daemon.aclose()
+
+
+@pytest.mark.parametrize("old_side", ["daemon", "subscriber"])
+async def test_each_message_is_confirmed_by_itself_with_0_8_0_on_either_side(tree_of, old_side):
+    trees = dict.fromkeys(("daemon", "subscriber"), THIS_TREE) | {old_side: tree_of("0.8.0")}
+    with tempfile.TemporaryDirectory(prefix="dep2p-") as folder:
+        command = daemon_command(trees["daemon"], Path(folder))
+        daemon = await anyio.open_process(command, env=plain_environment(), stdout=None, stderr=None)
+        try:
+            async with Client.open(data_dir=folder) as client:
+                await until_healthy(client)
+                await client.join_realm(Realm.generate("team"))
+            await die_after_450(daemon, folder, python_of(trees["subscriber"]), "asyncio")
         finally:
             daemon.kill()
             await daemon.aclose()
