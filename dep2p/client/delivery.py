@@ -25,7 +25,7 @@ from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
 from dep2p.client.models import NoticingEventStream, line_or_lag, realm_text
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
-from dep2p.client.transport import Transport
+from dep2p.client.transport import NO_TIMEOUT_S, Transport
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.delivery.states import ENDS, MAY_ARRIVE, DeliveryState, DeliveryStatus, raise_unless_acknowledged
 from dep2p.types import PeerId
@@ -37,8 +37,6 @@ logger: logging.Logger = logging.getLogger("dep2p.client")
 
 decode_receipt: Final = Decoder(DeliveryReceipt).decode
 _LOOK_TIMEOUT_S: Final = 10.0
-FULL_TIMEOUT_S: Final = 600.0
-"""The timeout of a send, which blocks while the outbox is full."""
 _WAIT_S: Final = 20.0
 """The timeout of one call that waits for a message's outcome."""
 _state_named: Final[Callable[[str], DeliveryState]] = cache(DeliveryState)
@@ -95,7 +93,7 @@ class ClientReceipt:
 
         Raises DeliveryUnknownError when the daemon was restarted or has forgotten how the message ended.
         """
-        transport, timeout_s = self._transport, _WAIT_S + _LOOK_TIMEOUT_S
+        transport, timeout_s = self._transport, self._transport.poll_timeout_s(_WAIT_S)
         while not self.has_ended:
             if transport.has(RELIABLE_OPS):
                 op = ReceiptOp(self.id, _WAIT_S)
@@ -151,7 +149,7 @@ class ClientOutbox:
         while True:
             wait_s = _WAIT_S if until is None else max(0.0, min(_WAIT_S, until - anyio.current_time()))
             call = FlushOutbox(wait_s=wait_s, realm=realm_text(realm))
-            timeout_of_call_s = wait_s + _LOOK_TIMEOUT_S
+            timeout_of_call_s = self._transport.poll_timeout_s(wait_s) if until is None else wait_s + _LOOK_TIMEOUT_S
             left = await self._transport.ask("POST", "/v1/outbox/flush", OutboxLeft, call, timeout_s=timeout_of_call_s)
             if not left.left or (until is not None and anyio.current_time() >= until):
                 return left.left
@@ -180,7 +178,7 @@ class ClientOutbox:
         everything = message_id is None and peer is None
         call = ReplayLost(id=message_id, peer=peer, all=everything, realm=realm_text(realm))
         path = "/v1/outbox/replay"
-        return (await self._transport.ask("POST", path, OutboxReplayed, call, timeout_s=FULL_TIMEOUT_S)).replayed
+        return (await self._transport.ask("POST", path, OutboxReplayed, call, timeout_s=NO_TIMEOUT_S)).replayed
 
     @asynccontextmanager
     async def statuses(

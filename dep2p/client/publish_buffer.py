@@ -16,7 +16,7 @@ from dep2p.api.control.link import BATCH_TOPICS, BatchOutcome, PublishBatchOp, T
 from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, TEXT, Payload, encode_message, encode_typed
 from dep2p.base.seams import time
 from dep2p.client.background import Background, task_getter
-from dep2p.client.transport import Transport
+from dep2p.client.transport import NO_TIMEOUT_S, Transport
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.topic_types import OnNoPeers
@@ -29,8 +29,6 @@ _PART_BYTES: Final = 96
 """The most bytes that a part needs besides its topic and headers."""
 _LINGER_S: Final = 0.002
 """A task that only publishes yields to the sender after this many seconds."""
-_BATCH_TIMEOUT_S: Final = 3_600.0
-"""The daemon holds a batch while the publish rate is used up or a neighbour's queue is full."""
 _LAST_BATCH_S: Final = 2.0
 """The timeout for flushing the buffer when the client's block fails or is cancelled."""
 _SENDERS_MAX: Final = 256
@@ -212,7 +210,7 @@ class PublishBuffer:
             parts, senders, items = self._full_batches.pop(0)
             self._notify()
             try:
-                outcome = await self._transport.perform(PublishBatchOp(parts), _OUTCOME, _BATCH_TIMEOUT_S)
+                outcome = await self._transport.perform(PublishBatchOp(parts), _OUTCOME, NO_TIMEOUT_S)
                 for index, count, problem in outcome.parts:
                     self.fail(senders[index], error_from_problem(problem), count)
                 if outcome.first_error is not None and not outcome.parts:  # a daemon of 0.3.0 does not name the parts

@@ -50,6 +50,8 @@ _logger = logging.getLogger("dep2p.client")
 
 LOOK_TIMEOUT_S: Final = 10.0  # for calls that only read the daemon's memory
 ANSWER_TIMEOUT_S: Final = 60.0
+NO_TIMEOUT_S: Final = math.inf
+"""For a call that waits as long as it takes, such as for room. Heartbeats notice a frozen daemon."""
 _LINE_BYTES_MAX: Final = 268_435_456
 _JOINING: Final = (QueuePublishOp, ReliablePublishOp, ReceiptOp)
 _INSTANT_S: Final = 0.001
@@ -202,6 +204,14 @@ class Transport:
     def lacks(self, feature: str) -> bool:
         """Whether a link is open, to a daemon without this feature."""
         return not self.has(feature) and self.has("route")
+
+    def poll_timeout_s(self, wait_s: float) -> float:
+        """Return the timeout of a call that the daemon ends after ``wait_s``, and that the client then makes again.
+
+        It has none, since it may queue here behind thousands of others that wait as long. Only the bridge to an old
+        daemon needs one: it answers the heartbeats itself.
+        """
+        return wait_s + LOOK_TIMEOUT_S if self._is_bridged else NO_TIMEOUT_S
 
     def message_bytes_max(self) -> float:
         """Return the daemon's limit on a message; no limit while no link is open."""
@@ -410,9 +420,10 @@ class Transport:
     ) -> tuple[int, bytes]:
         """Return status and body of one call. Problems with other than ``accept_statuses`` are raised as by `call`."""
         op = _route(method, path, body, params)
+        due_s = math.inf if timeout_s == NO_TIMEOUT_S else _due_s(body)
 
         async def attempt() -> tuple[int, bytes]:
-            answer = Body(self._failure, *await self._start(op, timeout_s, _due_s(body)))
+            answer = Body(self._failure, *await self._start(op, timeout_s, due_s))
             try:
                 status, content = await answer.head(), await answer.rest()
             finally:

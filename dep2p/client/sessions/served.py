@@ -13,7 +13,7 @@ from dep2p.api.control.replies import PushReply, ResponseReply, SessionEnded, Se
 from dep2p.api.sessions import BaseSessionRequest, Place
 from dep2p.base.arguments import checks_arguments
 from dep2p.client.models import FeedInterrupted, FeedLines, FeedResumed, line_or_lag
-from dep2p.client.transport import Transport
+from dep2p.client.transport import NO_TIMEOUT_S, Transport
 from dep2p.errors import Dep2pError, HandlerError, SessionClosedError, SessionFullError, SessionNotFoundError
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.types import PeerId
@@ -21,8 +21,6 @@ from dep2p.types import PeerId
 logger: logging.Logger = logging.getLogger("dep2p.client")
 
 _CALL_TIMEOUT_S: Final = 60.0
-_PUSH_TIMEOUT_S: Final = 3_600.0
-"""Seconds for a push, which waits while the session is full."""
 _LOST: Final = "the daemon that served it has disconnected"
 _ENDED_EARLY: Final = "the connection to the daemon has ended"
 
@@ -98,7 +96,7 @@ class ClientServedSession:
 
     async def _push(self, call: PushToSession) -> int:
         path = f"{self._path}/pushes"
-        pushed = await self._transport.ask("POST", path, PushReply, call, timeout_s=_PUSH_TIMEOUT_S)
+        pushed = await self._transport.ask("POST", path, PushReply, call, timeout_s=NO_TIMEOUT_S)
         return 0 if pushed.seq is UNSET else pushed.seq
 
     # Requests

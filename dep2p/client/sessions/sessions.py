@@ -119,7 +119,8 @@ class ClientOpenSession(BaseOpenSession):
         return pushes
 
     async def _next_batch(self) -> TakenPushes:
-        call, timeout_s = TakePushes(after=self._after, wait_s=_TAKE_WAIT_S), _TAKE_WAIT_S + _MARGIN_S
+        call = TakePushes(after=self._after, wait_s=_TAKE_WAIT_S)
+        timeout_s = self._transport.poll_timeout_s(_TAKE_WAIT_S)
         return await self._transport.ask("POST", f"{self._path}/take", TakenPushes, call, timeout_s=timeout_s)
 
     async def _take(self) -> None:
