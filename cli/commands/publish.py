@@ -15,7 +15,7 @@ import typer
 from dep2p.base.files.bounded_files import LineTooLongError, NotTextError, SavedLineSplitter
 from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.commands.other_uses import pointing_to_other_uses
-from dep2p.cli.commands.reliable_publish import Critical, publish_many, publish_one
+from dep2p.cli.commands.reliable_publish import CONCURRENCY_MAX, Critical, publish_many, publish_one
 from dep2p.cli.commands.send import ReliableOption, TtlOption, WaitOption, parse_ttl
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -34,7 +34,7 @@ from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
     from dep2p.client import Client
-    from dep2p.gossipsub.topic_types import OnNoPeers
+    from dep2p.gossipsub.topic_types import OnNoPeers, WaitFor
 
 _READ_BYTES: Final = 65_536
 _ON_NO_PEERS: Final[dict[str, "OnNoPeers"]] = {"error": "error", "queue": "queue", "ok": "ok"}
@@ -104,6 +104,17 @@ def publish(
         int | None,
         typer.Option("--copies", help="With --reliable: wait until N capturing members have it.", metavar="N", min=1),
     ] = None,
+    concurrency: Annotated[
+        int | None,
+        typer.Option(
+            "--concurrency",
+            help="With --reliable: publish up to N messages at once and in order, which is several times as fast. "
+            "After a failure, up to N are in doubt. The default is 1.",
+            metavar="N",
+            min=1,
+            max=CONCURRENCY_MAX,
+        ),
+    ] = None,
     timeout: WaitOption = 30.0,
     ttl: TtlOption = None,
     realm: RealmOption = None,
@@ -118,6 +129,8 @@ def publish(
         raise CliError("BODY, --file and --lines cannot be combined", "D1001")
     if copies and (any_ or not reliable):
         raise CliError("--copies needs --reliable, and cannot be combined with --any", "D1001")
+    if concurrency is not None and not reliable:
+        raise CliError("--concurrency needs --reliable: other messages are already sent as a stream", "D1001")
     if count is not None and (data is None or data == "-"):
         raise CliError(
             "--count needs BODY to repeat", "D1001", tries=("dep2p publish TOPIC 'message {{n}}' --count 5",)
@@ -141,7 +154,8 @@ def publish(
         if reliable:
             if public:
                 raise CliError("--reliable works only in a realm, and cannot be combined with --public", "D1001")
-            wanted = Critical(critical or [], copies or ("any" if any_ else "all"), timeout, ttl_s, realm, headers)
+            wait_for: WaitFor = copies or ("any" if any_ else "all")
+            wanted = Critical(critical or [], wait_for, timeout, ttl_s, realm, headers, concurrency or 1)
             if is_many:
                 return run.with_client(lambda client: publish_many(run, client, topic, source.messages(), wanted))
             return run.with_client(lambda client: publish_one(run, client, topic, content, wanted))
@@ -383,7 +397,10 @@ def register(app: typer.Typer) -> None:
             ("dep2p publish ticks 'tick {{n}} at {{time}}' --count 10 --interval 1", "ten messages, one a second"),
             ("dep2p publish orders 'sold' --header trace=42 --header kind=sale", "headers, which subscribers get too"),
             ("dep2p publish orders 'sold' --reliable --critical bob", "waits until bob's app has handled it"),
-            ("dep2p publish orders --lines --reliable < orders.txt", "waits until every line is acknowledged"),
+            (
+                "dep2p publish orders --lines --reliable --concurrency 64 < orders.txt",
+                "waits until every line is acknowledged",
+            ),
             ("dep2p publish state.valve open --retain", "later subscribers get it with --retained"),
             ("dep2p publish chat hi --on-no-peers queue", "waits up to 30 s for a subscriber"),
         ],

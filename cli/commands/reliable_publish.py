@@ -2,9 +2,11 @@
 
 import time
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal
 
 from dep2p.base.concurrency.exception_groups import first_error
@@ -18,6 +20,7 @@ from dep2p.errors.codes import EXIT_FAILED, EXIT_OK
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
+    from anyio import Event
     from anyio.abc import TaskGroup
 
     from dep2p.client import Client, ClientReceipt, ClientTopicPublish
@@ -27,6 +30,9 @@ _NOT_ENDED: Final = ("created", "sending", "delivered", "retrying")
 _UNKNOWN: Final = "the daemon has restarted or forgotten the result; see `dep2p outbox ls` and its --failed"
 _WINDOW: Final = 256
 """With this many messages unconfirmed, the command waits for the oldest before it publishes the next."""
+CONCURRENCY_MAX: Final = 256
+_SMALL_BYTES: Final = 4_096
+"""A larger message is published alone, so that no later one is in doubt if the daemon refuses its size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +45,7 @@ class Critical:
     ttl_s: float | None
     realm: str | None
     headers: dict[str, object] | None
+    concurrency: int = 1
 
     async def resolved(self, client: "Client") -> list[str] | None:
         """Return the ids of the named peers, or None for all subscribers."""
@@ -75,6 +82,19 @@ async def _until_all_ended(receipts: "Iterable[ClientReceipt]") -> None:
     async with create_task_group() as group:
         for each in receipts:
             group.start_soon(each.until_ended)
+
+
+async def _ask_together(receipts: "Iterable[ClientReceipt]") -> None:
+    """Wait for receipts with calls that the daemon answers together. The caller meets any error when it asks again."""
+    from anyio import create_task_group
+
+    async def ask(receipt: "ClientReceipt") -> None:
+        with suppress(Dep2pError):
+            await receipt.until_ended()
+
+    async with create_task_group() as group:
+        for each in receipts:
+            group.start_soon(ask, each)
 
 
 async def publish_one(run: Invocation, client: "Client", topic: str, content: bytes, wanted: Critical) -> int:
@@ -129,7 +149,7 @@ class _Confirmations:
         self.waiting.append(done)
         for each in done.receipts if self._wanted.wait_s else ():
             if each.peer not in self._followed:
-                self._followed[each.peer] = deque(maxlen=_WINDOW)
+                self._followed[each.peer] = deque(maxlen=_WINDOW + self._wanted.concurrency)
                 group.start_soon(self._follow, each.peer)
             self._followed[each.peer].append(each)
 
@@ -137,6 +157,8 @@ class _Confirmations:
         """Read a peer's results as they arrive. The input may never end, and the daemon does not keep them for long."""
         receipts = self._followed[peer]
         while receipts:
+            if self._wanted.concurrency > 1 and not receipts[0].has_ended:
+                await _ask_together(list(islice(receipts, self._wanted.concurrency)))
             receipt = receipts.popleft()
             with suppress(Dep2pError):  # take_oldest asks again
                 if await receipt.until_ended() == "acknowledged":
@@ -185,34 +207,105 @@ class _Confirmations:
                 self.missing[peer, _UNKNOWN if peer in unknown else "sending" if why in _NOT_ENDED else why] += 1
 
 
+class _Publishes:
+    """Publishes messages in order, and several at once so that they share a commit."""
+
+    def __init__(
+        self,
+        publish: "Callable[[bytes], Awaitable[ClientTopicPublish]]",
+        results: _Confirmations,
+        concurrency: int,
+    ) -> None:
+        self._publish = publish
+        self._results = results
+        self._concurrency = concurrency
+        self._latest: Event | None = None
+        """Set when the latest message and all before it are published."""
+        self.begun = 0
+        self.count = 0
+        """How many messages are published, from the first on and without a hole."""
+        self.size_bytes = 0
+
+    async def add(self, body: bytes, group: "TaskGroup") -> None:
+        """Publish a message, or start that in ``group``. The first goes alone, since most errors show at once."""
+        from anyio import Event
+
+        is_alone = self._concurrency == 1 or not self.count or len(body) > _SMALL_BYTES
+        if is_alone or self.begun - self.count >= self._concurrency:
+            await self.finish()  # not just the oldest: calls that start together are committed together
+        self.begun += 1
+        if is_alone:
+            self._note(await self._publish(body), body, group)
+        else:  # asyncio starts tasks in order, and the daemon keeps the order of the calls
+            previous, self._latest = self._latest, Event()
+            group.start_soon(self._publish_after, body, previous, self._latest, group)
+
+    async def _publish_after(self, body: bytes, previous: "Event | None", own: "Event", group: "TaskGroup") -> None:
+        done = await self._publish(body)
+        if previous is not None and not previous.is_set():
+            await previous.wait()
+        self._note(done, body, group)
+        own.set()
+
+    def _note(self, done: "ClientTopicPublish", body: bytes, group: "TaskGroup") -> None:
+        self._results.add(done, group)
+        self.count += 1
+        self.size_bytes += len(body)
+
+    async def finish(self) -> None:
+        """Wait for the publishes that have begun."""
+        if self._latest is not None and not self._latest.is_set():
+            await self._latest.wait()
+
+
+def _advise_after(run: Invocation, cause: BaseException, publishes: _Publishes) -> None:
+    """Say how far the command has come, so that its user can publish the rest."""
+    from anyio import get_cancelled_exc_class
+
+    count, begun = publishes.count, publishes.begun
+    is_interrupted = isinstance(cause, (get_cancelled_exc_class(), KeyboardInterrupt))
+    if begun > count + 1:
+        run.advise(
+            f"{'interrupted: ' if is_interrupted else ''}the first {count} messages were published; "
+            f"messages {count + 1} to {begun} are in doubt, and any of them may be missing or published; "
+            "the daemon goes on delivering those that are pending"
+        )
+    elif is_interrupted:
+        run.advise(
+            f"interrupted: the first {count} messages were published, and possibly one more; "
+            "the daemon goes on delivering those that are pending"
+        )
+    elif count and isinstance(cause, Dep2pError):
+        run.advise(f"the first {count} messages were published; the daemon goes on delivering them")
+
+
 async def publish_many(
     run: Invocation, client: "Client", topic: str, messages: AsyncGenerator[bytes, None], wanted: Critical
 ) -> int:
     """Publish messages in order, say how many are confirmed, and return the exit code."""
-    from anyio import create_task_group, get_cancelled_exc_class
+    from anyio import create_task_group
 
     started_s, peers = time.monotonic(), await wanted.resolved(client)
-    results, count, size_bytes = _Confirmations(run, wanted), 0, 0
+    results = _Confirmations(run, wanted)
+    publishes = _Publishes(partial(wanted.publish, client, topic, peers=peers), results, wanted.concurrency)
     try:
         async with create_task_group() as group, aclosing(messages):
-            async for body in messages:
-                results.add(await wanted.publish(client, topic, body, peers), group)
-                count, size_bytes = count + 1, size_bytes + len(body)
-                if len(results.waiting) >= _WINDOW:
-                    await results.take_oldest()
+            try:
+                async for body in messages:
+                    await publishes.add(body, group)
+                    while len(results.waiting) >= _WINDOW:
+                        await results.take_oldest()
+            except CliError:  # bad input must not leave the messages before it in doubt
+                await publishes.finish()
+                raise
+            await publishes.finish()
             while results.waiting:
                 await results.take_oldest()
             group.cancel_scope.cancel()
     except BaseException as error:
-        cause = first_error(error)
-        if isinstance(cause, (get_cancelled_exc_class(), KeyboardInterrupt)):
-            run.advise(
-                f"interrupted: the first {count} messages were published, and possibly one more; "
-                "the daemon goes on delivering those that are pending"
-            )
-        elif count and isinstance(cause, Dep2pError):
-            run.advise(f"the first {count} messages were published; the daemon goes on delivering them")
+        _advise_after(run, first_error(error), publishes)
         raise
+    count, size_bytes = publishes.count, publishes.size_bytes
     if run.json:
         missing = [{"peer": peer, "why": why, "messages": n} for (peer, why), n in results.missing.items()]
         figures = {"messages": count, "bytes": size_bytes, "unconfirmed": results.unconfirmed}

@@ -71,6 +71,17 @@ def test_many_reliable_publishes_are_each_confirmed_or_reported(people: tuple[Pe
     ann.run("outbox", "drop", "--all")
 
 
+def test_concurrent_lines_arrive_once_and_in_order(people: tuple[Person, Person]) -> None:
+    ann, bob = people
+    lines = [f"{number:0{5_000 if number % 100 == 50 else 4}}," for number in range(600)]
+    reading = bob.background("subscribe", "many", "--raw", "-n", "600")
+    wait_for("Bob's subscription", lambda: ann.json("topic", "peers", "many")["peers"])
+    said = ann.run("publish", "many", "--reliable", "--lines", "--concurrency", "64", data="\n".join(lines)).stderr
+    assert "published 600 messages" in said and "all acknowledged" in said
+    assert finish(reading)[0] == "".join(lines)
+    assert "needs --reliable" in ann.run("publish", "many", "x", "--concurrency", "1", expect=2).stderr
+
+
 @pytest.mark.long
 def test_an_absent_peer_does_not_hide_the_acknowledgements_of_another(people: tuple[Person, Person]) -> None:
     ann, bob = people
