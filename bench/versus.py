@@ -28,6 +28,7 @@ from bench.hub.long_jobs import job_costs
 from bench.log.backlog import backlog
 from bench.log.benchmark import log_rates
 from bench.log.fleet import fleet
+from bench.log.subscribers import subscribers
 from bench.mqtt.benchmark import mqtt_rates
 from bench.upgrade.releases import export_commit
 
@@ -49,6 +50,7 @@ class _Part(NamedTuple):
 
 _PARTS: Final = {
     "log": _Part(log_rates, runs=6),
+    "subscribers": _Part(subscribers, runs=4),
     "fleet": _Part(fleet, runs=4),
     "mqtt": _Part(partial(mqtt_rates, name="sites", brokers=2, levels=[1]), runs=4),
     "backlog": _Part(backlog, runs=1),

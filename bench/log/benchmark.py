@@ -22,6 +22,7 @@ from bench.harness.servers import missing, nats_can_sync
 from bench.log.backlog import backlog
 from bench.log.fleet import fleet
 from bench.log.stage import WORKER, create_capture, reached
+from bench.log.subscribers import subscribers
 from bench.log.worker import BODY_BYTES
 from bench.mqtt.benchmark import open_flow
 from bench.mqtt.brokers import daemons, mosquittos
@@ -36,7 +37,7 @@ async def log(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
-    return [*await log_rates(run), *await fleet(run), *await backlog(run)]
+    return [*await log_rates(run), *await subscribers(run), *await fleet(run), *await backlog(run)]
 
 
 async def log_rates(run: Run) -> list[Result]:

@@ -14,6 +14,13 @@ _LINES_MAX: Final = 50_000
 _SPREAD_S: Final = 3.0
 
 
+async def connect(hub: str, site: str) -> None:
+    """Connect the daemons in two directories, and wait until each knows what the other reads."""
+    async with Client.open(data_dir=hub) as there, Client.open(data_dir=site) as here:
+        await here.connect((await there.listen_addrs())[0])
+    await trio.sleep(_SPREAD_S)
+
+
 async def create_capture(hub: str, site: str) -> None:
     """Have the daemon in the directory ``hub`` capture the readings, and wait until the other one knows that."""
     async with Client.open(data_dir=hub) as there, Client.open(data_dir=site) as here:

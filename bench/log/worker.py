@@ -17,7 +17,7 @@ BODY_BYTES: Final = 100
 
 
 class LogProgram:
-    """The durable reader or the publisher."""
+    """A reader or the publisher."""
 
     def __init__(self, *, is_nats: bool) -> None:
         self._is_nats = is_nats
@@ -50,6 +50,17 @@ class LogProgram:
             return
         client = await self._stack.enter_async_context(Client.open(data_dir=place))
         client.on_message(PATTERN, durable=durable, since_s=86_400)(self._check if is_numbered else self._count)
+        await client.handlers_ready()
+
+    async def subscribe(self, place: str, name: str) -> None:
+        """Read new messages without a capture. ``name`` is that of JetStream's consumer."""
+        if self._is_nats:
+            stream = await self._jetstream(place)
+            await stream.add_stream(name="readings", subjects=[PATTERN])
+            await stream.subscribe(PATTERN, durable=name, cb=self._count, deliver_policy="new")
+            return
+        client = await self._stack.enter_async_context(Client.open(data_dir=place))
+        client.on_message(PATTERN)(self._count)
         await client.handlers_ready()
 
     async def connect(self, place: str) -> None:

@@ -11,6 +11,7 @@ from bench.versus import print_part, side_by_side
 
 _ROWS = {
     "log": ["log/captured/64", "log/captured/1", "log/accepted/64", "log/accepted/1", "log/mqtt-captured"],
+    "subscribers": ["log/subscriber/64", "log/subscriber/ten"],
     "fleet": ["log/fleet/64"],
     "mqtt": ["mqtt/sites/qos1"],
     "hub": ["hub/replay", "hub/copy"],
