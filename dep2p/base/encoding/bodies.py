@@ -6,6 +6,7 @@ its own models, and is reached through them: it is never imported here.
 """
 
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar, cast, get_args, overload
@@ -32,6 +33,8 @@ CONTENT_TYPE: Final = "content-type"
 TEXT: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 
+_NUMPY_KINDS: Final[Mapping[str, Callable[[Any], object]]] = {"b": bool, "i": int, "u": int, "f": float}
+"""By ``dtype.kind``. The class would not do, since numpy counts a ``timedelta64`` among its integers."""
 _DECODERS_MAX: Final = 1_024
 _FURTHER_ERRORS_MAX: Final = 4
 _LISTED_ERRORS_MAX: Final = 4_096
@@ -76,20 +79,31 @@ class HasBody(Protocol):
 # Encoding
 
 
-def _encode_model(value: object) -> msgspec.Raw:
+def _encodable(value: object) -> object:
+    """Convert a value that msgspec does not know. Raises ``TypeError``."""
     serializer = getattr(type(value), "__pydantic_serializer__", None)
-    if serializer is None:
-        raise TypeError(f"{type(value).__name__} has no JSON form")
-    return msgspec.Raw(serializer.to_json(value, by_alias=True))
+    if serializer is not None:
+        return msgspec.Raw(serializer.to_json(value, by_alias=True))
+    # The base class converts, since a subclass may override the conversion to show a unit or to hide its value.
+    if isinstance(value, int):
+        return int.__int__(value)
+    if isinstance(value, float):
+        return float.__float__(value)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if (numpy := sys.modules.get("numpy")) is not None and isinstance(value, numpy.generic):
+        if (convert := _NUMPY_KINDS.get(value.dtype.kind)) is not None:
+            return convert(value)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
-_encode_json: Final = msgspec.json.Encoder(enc_hook=_encode_model).encode
+_encode_json: Final = msgspec.json.Encoder(enc_hook=_encodable).encode
 
 
 def json_bytes(value: object) -> bytes:
     """Encode a value as JSON. Raises `WrongTypeError`, or ``ValueError`` for one that contains itself."""
     try:
-        return _encode_json(_encode_model(value) if _is_model(type(value)) else value)
+        return _encode_json(_encodable(value) if _is_model(type(value)) else value)
     except TypeError as error:
         raise WrongTypeError(
             f"the body must be bytes, text, a JSON value, a dataclass, a msgspec struct or a pydantic model: {error}"

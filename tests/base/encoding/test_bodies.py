@@ -16,6 +16,7 @@ from dep2p.api.control.errors import error_from_problem
 from dep2p.base.encoding.bodies import JSON, TEXT, encode_all, encode_message
 from dep2p.daemon.problems import problem_of
 from dep2p.errors import ErrorCode, error_from_wire
+from dep2p.testing import MemoryRealm
 
 
 @dataclass
@@ -151,3 +152,48 @@ def test_the_client_does_not_import_pydantic():
         "decode_body(encode_body([1]), list[int]); assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+class Metres(float):
+    def __float__(self):
+        return 0.0
+
+
+class Count(int):
+    pass
+
+
+class Label(str):
+    __slots__ = ()
+
+    def __str__(self):
+        return "Label"
+
+
+def test_subclasses_of_numbers_and_text_are_sent_as_their_plain_values():
+    assert encode_body({Label("a"): [Metres(1.5), Count(2), Label("b")], Count(3): None}) == (
+        b'{"a":[1.5,2,"b"],"3":null}'
+    )
+    assert (encode_body(Count(2)), encode_body(Label("b"))) == (b"2", b"b")
+
+
+def test_the_numbers_of_numpy_are_sent_and_its_other_values_are_refused():
+    numpy = pytest.importorskip("numpy")
+    numbers = [numpy.bool_(1), numpy.int8(-1), numpy.uint64(2**64 - 1), numpy.float32(0.5), numpy.float64("nan")]
+    assert encode_body({numpy.int64(1): numbers}) == b'{"1":[true,-1,18446744073709551615,0.5,null]}'
+    assert encode_body(numpy.longdouble(2)) == b"2.0"
+    for each in numpy.timedelta64(1, "ns"), numpy.datetime64(1, "ns"), numpy.complex64(1), numpy.zeros(2):
+        with pytest.raises(TypeError, match="has no JSON form"):
+            encode_body([each])
+
+
+async def test_a_number_of_numpy_can_be_a_whole_body_and_an_answer(autojump_clock):
+    numpy = pytest.importorskip("numpy")
+    async with MemoryRealm().client() as client:
+
+        @client.on_request("half")
+        async def half(number: int):
+            return numpy.float32(number / 2)
+
+        await client.handlers_ready()
+        assert await client.request(await client.peer_id(), "half", numpy.int64(3), response_type=float) == 1.5
