@@ -6,6 +6,7 @@ Each member keeps a copy of the history, so none has to stay online. What you ty
 """
 
 import asyncio
+import os
 import sys
 import time
 from contextlib import suppress
@@ -40,6 +41,7 @@ async def main(name: str) -> None:
     """Chat until the end of standard input."""
     typed = asyncio.StreamReader()  # unlike a thread that reads, it does not delay Ctrl-C
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(typed), sys.stdin)
+    os.set_blocking(sys.stdin.fileno(), True)  # on a terminal, asyncio has also made the output non-blocking
     async with Client.open(call_reconnect_s=60) as client, asyncio.TaskGroup() as tasks:
         await client.queues.of().create("chat", {"capture": "chat.said"})
         showing = [tasks.create_task(show(client)) for show in (show_messages, show_presence)]

@@ -10,6 +10,7 @@ Each laptop stores every edit, and passes on those of the others. See docs/howto
 
 import asyncio
 import math
+import os
 import sys
 from contextlib import suppress
 
@@ -58,6 +59,7 @@ async def main(directory: str) -> None:
     """Rebuild the document from its whole history, and edit it until the end of standard input."""
     typed = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(typed), sys.stdin)
+    os.set_blocking(sys.stdin.fileno(), True)  # on a terminal, asyncio has also made the output non-blocking
     async with Client.open(call_reconnect_s=60) as client, asyncio.TaskGroup() as tasks:
         await client.queues.of().create("notes", {"capture": TOPIC, "retention_s": math.inf})
         client.on_message(TOPIC, since_s=math.inf)(apply_edit)

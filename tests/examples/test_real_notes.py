@@ -2,6 +2,9 @@
 
 import ast
 import os
+import re
+import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -12,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.daemon.processes import DaemonProcess
-from tests.examples.programs import WAIT_S, Program, unexpected, wait_for
+from tests.examples.programs import EXAMPLES, WAIT_S, Program, unexpected, wait_for
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
@@ -101,3 +104,43 @@ def test_laptops_that_meet_only_in_pairs_end_with_the_same_document():
         assert sorted(ann.notes()) == ["ann alone", "bob alone", "bob without ann", "eve alone"]
         ann.power_off()
         eve.power_off()
+
+
+@pytest.mark.skipif(os.name != "posix", reason="it needs a pseudo-terminal")
+def test_the_pages_laptops_work_in_a_terminal_that_is_slow_to_read():
+    page = (EXAMPLES.parent / "docs/howto/equal-peers.md").read_text()
+    new, admit, invite = (shlex.split(each) for each in re.findall(r"^dep2p (realm .*?) +#", page, re.MULTILINE))
+    with ExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-")))
+        ann, bob = (Laptop(root / name, stack) for name in ("ann", "bob"))
+        ann.command(*new)
+        ann.command(*admit)
+        bob.command("realm", "join", ann.command(*invite))
+        ann.start_program()
+        for number in range(60):
+            ann.write(f"{number:0100}")
+
+        keyboard, terminal = os.openpty()
+        stack.callback(os.close, keyboard)
+        stack.callback(os.close, terminal)
+        command = [sys.executable, EXAMPLES / "notes.py", root / "bob/attachments"]
+        environment = os.environ | {"DEP2P_DATA_DIR": str(bob.directory)}
+        program = subprocess.Popen(command, env=environment, stdin=terminal, stdout=terminal, stderr=terminal)
+        stack.callback(program.wait)
+        stack.callback(program.kill)
+        screen = bytearray()
+
+        def shows(text):
+            while text not in screen:
+                assert select.select([keyboard], [], [], WAIT_S)[0], screen[-2_000:]
+                screen.extend(os.read(keyboard, 256))
+                assert b"Error" not in screen and b"not sent" not in screen, screen[-2_000:]
+
+        shows(b"notes: ")
+        wait_for("a full terminal", lambda: not select.select([], [terminal], [], 0)[1])
+        shows(b"%0100d']" % 59)
+        (root / "photo.jpg").write_bytes(b"photo")
+        os.write(keyboard, f"/send ann {root / 'photo.jpg'}\n".encode())
+        shows(b"sent photo.jpg")
+        os.write(keyboard, b"\x04")
+        assert program.wait(WAIT_S) == 0
