@@ -40,6 +40,8 @@ class SeatGuess:
     def __init__(self, topic: str) -> None:
         self.is_done: bool = False
         """Whether the program has ended the block by itself, and so gives up its seat."""
+        self.may_be_service: bool = False
+        """Whether something else has stopped its reader, as a web server's shutdown does, or a script's timeout."""
         self._topic = topic
         self._began_s = time.monotonic()
         self._signals = StopSignalWatch()
@@ -52,26 +54,42 @@ class SeatGuess:
         if self._signals.may_have_been_signalled():
             self._may_be_done = False
 
-    def end(self, error: BaseException | None, *, is_idle_timeout: bool) -> None:
-        """Set `is_done` from the way in which the block has ended. Only the first call counts."""
+    def end(self, error: BaseException | None, *, is_idle_timeout: bool, is_reader_stopped: bool = False) -> None:
+        """Set `is_done` from the way in which the block has ended. Only the first call counts.
+
+        ``is_reader_stopped``: another task than that of the block was waiting for a message.
+        """
         self.check_signals()
         self._signals.close()
         if self._has_ended:
             return
         self._has_ended = True
+        self.may_be_service = is_reader_stopped or (is_idle_timeout and not isinstance(error, TimeoutError))
         is_successful_exit = isinstance(error, SystemExit) and error.code in (None, 0)
         if error is None or is_idle_timeout or is_successful_exit:
             self.is_done = self._may_be_done and time.monotonic() - self._began_s < _SCRIPT_MAX_S
             if not self._signals.is_complete:
                 _left_topics.add(self._topic)
 
-    def log_dropped(self, count: int) -> None:
-        """Report the backlog that went with the seat. A web worker warns only once for each topic."""
-        _logger.log(
-            logging.INFO if self._topic in _warned_topics else logging.WARNING,
-            "the subscription to %r has ended by itself, so its backlog of %d reliable messages is dropped. Pass "
-            "keep_seat=True to keep it for the program's next run, or keep_seat=False if it wants only new messages",
-            self._topic,
-            count,
-        )
+    def log_given_up(self, dropped: int) -> None:
+        """Report the end of the seat, unless a script has lost nothing by it. It warns once for each topic."""
+        level = logging.INFO if self._topic in _warned_topics else logging.WARNING
+        if dropped > 0:
+            _logger.log(
+                level,
+                "the subscription to %r has ended by itself, so its backlog of %d reliable messages is dropped. Pass "
+                "keep_seat=True to keep it for the program's next run, or keep_seat=False if it wants only new "
+                "messages",
+                self._topic,
+                dropped,
+            )
+        elif self.may_be_service:
+            _logger.log(
+                level,
+                "the subscription to %r was stopped within its first minute without a signal, so later messages do not "
+                "wait for the program's next run. Pass keep_seat=True in a service, or keep_seat=False in a script",
+                self._topic,
+            )
+        else:
+            return
         _warned_topics.add(self._topic)

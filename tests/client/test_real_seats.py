@@ -82,3 +82,54 @@ def test_a_script_begins_anew_and_a_service_continues(node, name):
         _, log = run("first", [b"1", b"2", b"3"])
         assert f"backlog of {dropped} reliable messages is dropped. Pass keep_seat" in log if dropped else not log
         assert run("second", [b"new"])[0] == expected
+
+
+SERVICE = """
+import asyncio, contextlib, sys
+import dep2p.client
+
+async def read(messages):
+    async for _ in messages:
+        pass
+
+async def cancelled(client):
+    async def subscribe():
+        async with client.subscribe("idle") as messages:
+            began.set()
+            await read(messages)
+    began = asyncio.Event()
+    task = asyncio.create_task(subscribe())
+    await began.wait()
+    await client.status()
+    task.cancel()
+    await asyncio.wait([task])
+
+async def lifespan(client, **options):
+    async with client.subscribe("idle", **options) as messages:
+        task = asyncio.create_task(read(messages))
+        await client.status()
+        task.cancel()
+
+async def chosen(client):
+    await lifespan(client, keep_seat=True)
+
+async def script(client):
+    async with client.subscribe("idle") as messages:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.05):
+                await read(messages)
+
+async def main():
+    async with dep2p.client.Client.open(data_dir=sys.argv[1]) as client:
+        for _ in range(2):
+            await globals()[sys.argv[2]](client)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(("ending", "warnings"), [("cancelled", 1), ("lifespan", 1), ("chosen", 0), ("script", 0)])
+def test_a_reader_that_something_else_stops_is_warned_once_that_its_seat_is_gone(node, ending, warnings):
+    log = subprocess.run(
+        [sys.executable, "-c", SERVICE, node, ending], capture_output=True, text=True, check=True
+    ).stderr
+    assert len(log.splitlines()) == log.count("Pass keep_seat=True in a service") == warnings
