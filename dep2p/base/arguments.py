@@ -93,11 +93,21 @@ def check_decorated(name: object) -> None:
         raise TypeError("the decorator needs a name, like @node.on_request('greet')")
 
 
+def generator_as_handler(function: object) -> TypeError:
+    """Return the error for a handler that contains ``yield``."""
+    return WrongTypeError(
+        f"the handler {getattr(function, '__name__', 'function')}() contains yield, so it is a generator, which "
+        "nothing would run: return the answer, or use on_stream and call stream.send(item) for each item"
+    )
+
+
 def check_handler(function: object) -> None:
     """Raises ``TypeError`` for what cannot be called, and for a plain def. Other callables and wrapped functions may
     well give an awaitable."""
     if not callable(function):
         raise TypeError(f"the handler must be an async def, not {type(function).__name__} {str(function)[:80]!r}")
+    if inspect.isasyncgenfunction(function):
+        raise generator_as_handler(function)
     if (
         inspect.isfunction(function)
         and not inspect.iscoroutinefunction(function)

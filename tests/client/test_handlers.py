@@ -1,6 +1,8 @@
 """Handlers that a client adds by decorators: they run in its block, and each error ends the right thing."""
 
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
+from functools import partial
 
 import anyio
 import pytest
@@ -12,6 +14,7 @@ from dep2p.errors import DeliveryFailedError, HandlerError
 from dep2p.gossipsub.topic_types import PublishResult
 from dep2p.messaging.handlers import HandlerAwayError
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.testing import MemoryRealm
 from dep2p.types import PeerId
 from tests.daemon.api.fake_node import ANN, BOB, FakeStream, Message
 from tests.daemon.api.harness import Served, serving
@@ -292,3 +295,21 @@ def test_a_client_without_a_drain_ends_without_a_warning(served: Served, run: Ma
     with caplog.at_level("WARNING", "dep2p.client"):
         run(body)
     assert "did not finish" not in caplog.text
+
+
+def test_a_handler_with_yield_is_told_that_it_is_a_generator():
+    async def tokens(_request):
+        yield b"token"
+
+    def plain_tokens(_request):
+        yield b"token"
+
+    async def main():
+        async with MemoryRealm().client() as client:
+            for register in client.on_request("a"), client.on_stream("a"), partial(client.sessions.serve, "a"):
+                with pytest.raises(TypeError, match=r"tokens\(\) contains yield.*stream.send"):
+                    register(tokens)
+
+    anyio.run(main)
+    with closing(MemoryRealm()) as realm, pytest.raises(TypeError, match="contains yield"):
+        realm.sync_client().on_stream("a")(plain_tokens)

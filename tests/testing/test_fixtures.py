@@ -55,6 +55,23 @@ def test_no_thread_is_left():
             each.join(30)
             assert not each.is_alive()
 """
+UNFINISHED = """
+import asyncio
+
+@pytest.mark.asyncio
+async def test_work_may_be_left_unfinished(dep2p_client):
+    began, me = asyncio.Event(), await dep2p_client.peer_id()
+
+    @dep2p_client.on_notify("slow")
+    async def slow(_message):
+        began.set()
+        await asyncio.Event().wait()
+
+    await dep2p_client.handlers_ready()
+    await dep2p_client.send(me, "slow", b"", reliable=True)
+    await dep2p_client.send(me, "unread", b"", reliable=True)
+    await began.wait()
+"""
 
 
 def test_the_fixtures_serve_asyncio_and_blocking_tests(tmp_path):
@@ -63,8 +80,19 @@ def test_the_fixtures_serve_asyncio_and_blocking_tests(tmp_path):
     ).groups()
     (tmp_path / "conftest.py").write_text(conftest)
     (tmp_path / "test_app.py").write_text(f"{TESTS}@pytest.mark.asyncio\n{example}")
+    check_passes(tmp_path, 11)
+
+
+def test_the_page_tests_an_unchanged_application_that_may_leave_work_unfinished(tmp_path):
+    example = re.search(r"## An unchanged application.*?```python\n(.*?)```", HOW_TO.read_text(), re.DOTALL)[1]
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["dep2p.testing.fixtures"]')
+    (tmp_path / "test_app.py").write_text(example + UNFINISHED)
+    check_passes(tmp_path, 2)
+
+
+def check_passes(tmp_path, count):
     options = ["-q", "--disable-plugin-autoload", "-p", "asyncio", "-W", "error", "-W", "ignore::DeprecationWarning"]
     ran = subprocess.run(
         [sys.executable, "-m", "pytest", *options], cwd=tmp_path, capture_output=True, text=True, timeout=100
     )
-    assert ran.returncode == 0 and "11 passed" in ran.stdout, ran.stdout + ran.stderr
+    assert ran.returncode == 0 and f"{count} passed" in ran.stdout, ran.stdout + ran.stderr

@@ -1,5 +1,6 @@
 """The client's calls about ordered sessions: those of `dep2p.node.sessions.Sessions`."""
 
+import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Final
@@ -19,7 +20,7 @@ from dep2p.api.control.replies import (
 )
 from dep2p.api.sessions import BaseOpenSession
 from dep2p.base.aliases.hooks import has_old_names
-from dep2p.base.arguments import checks_arguments
+from dep2p.base.arguments import checks_arguments, generator_as_handler
 from dep2p.client.background import Background, tasks
 from dep2p.client.models import realm_text
 from dep2p.client.reconnection.feeds import FeedCall, opened_feed
@@ -308,6 +309,8 @@ class ClientSessions:
         Raises ``ControlError`` D5012 if this client already serves the name. If another program does, the client's
         block fails with that error; see `Client.on_request`.
         """
+        for each in filter(inspect.isasyncgenfunction, (handler, on_request)):
+            raise generator_as_handler(each)
         self._background.raise_error()
         if name in self._serving:
             raise name_taken(
