@@ -21,7 +21,7 @@ from dep2p.base.arguments import checks_arguments
 from dep2p.base.encoding.json_values import received_headers
 from dep2p.client.background import tasks
 from dep2p.client.transport import Body, Transport
-from dep2p.errors import Dep2pError, StreamClosedError, as_stream_error
+from dep2p.errors import Dep2pError, HandlerError, MessageTooLargeError, StreamClosedError, as_stream_error
 from dep2p.types import Headers, PeerId, RealmId
 
 _PENDING_BYTES_MAX: Final = 1_048_576
@@ -29,6 +29,8 @@ _PIECE_BYTES: Final = 65_536
 _ITEM_BYTES_MAX: Final = 2**31  # above the daemon's own limit, which is the one that applies
 _ABORT_TIMEOUT_S: Final = 2.0
 _OPEN_TIMEOUT_S: Final = 120.0
+_NO_SUCH_STREAM: Final = "D6002"
+_ITEM_TOO_LARGE: Final = "D6004"
 
 
 @has_old_names
@@ -203,7 +205,7 @@ class ClientStream:
                 self._body = await self._download.enter_async_context(opened)
             piece = await self._body.piece()
         except Dep2pError as error:
-            raise _end_of_stream(error) from error
+            raise await self._cause_of_end(error) from error
         if not piece:
             self._ended = True
             if self._splitter.is_inside_item:
@@ -213,6 +215,15 @@ class ClientStream:
         if self._splitter.aborted and not self._splitter.is_inside_item and self._items:
             self._ended = True
             raise as_stream_error(error_from_problem(msgspec.json.decode(self._items.pop(), type=dict[str, object])))
+
+    async def _cause_of_end(self, error: Dep2pError) -> Dep2pError:
+        """Return the error of a failed read. The daemon forgets a stream once its upload has got the cause."""
+        if code_of(error) == _NO_SUCH_STREAM and self._upload_scope is not None:
+            with anyio.move_on_after(_ABORT_TIMEOUT_S):
+                await self._uploaded.wait()
+            if isinstance(cause := self._send_error, Dep2pError) and will_recur(cause):
+                return as_stream_error(HandlerError(str(cause)) if code_of(cause) == _ITEM_TOO_LARGE else cause)
+        return _end_of_stream(error)
 
     # Closing
 
@@ -258,8 +269,13 @@ def has_ended_with(stream: ClientStream, error: StreamClosedError) -> bool:
     return stream.is_closed or error in (stream._send_error, stream._read_error)  # pyright: ignore[reportPrivateUsage]
 
 
+def will_recur(error: Dep2pError) -> bool:
+    """Whether a stream has ended by what a program did, so that another stream would end in the same way."""
+    return isinstance(error, HandlerError | MessageTooLargeError) or code_of(error) == _ITEM_TOO_LARGE
+
+
 def _end_of_stream(error: Dep2pError) -> Dep2pError:
     """Return a stream's error, with the same class however the daemon went away."""
-    if isinstance(error, DaemonUnreachableError) or code_of(error) == "D6002":
+    if isinstance(error, DaemonUnreachableError) or code_of(error) == _NO_SUCH_STREAM:
         return StreamClosedError(f"the stream was lost when the daemon stopped: {error}")
     return as_stream_error(error)

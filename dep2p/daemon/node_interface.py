@@ -14,7 +14,7 @@ from dep2p.api.control.replies import (
 )
 from dep2p.base.limits import Limits
 from dep2p.delivery.base.journal import Journal
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, ErrorCode
 from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
 from dep2p.gossipsub.topic_types import HistoryOptions, Lagged, OnFull, OnNoPeers, PublishResult, TopicMessage
@@ -124,6 +124,7 @@ class StreamInterface(IncomingMessage, Protocol):
     async def send_eof(self) -> None: ...
     def __aiter__(self) -> AsyncIterator[bytes]: ...
     def reset(self) -> None: ...
+    def abort(self, error: Dep2pError, code: ErrorCode, text: str, /) -> None: ...
 
 
 class MessagingInterface(Protocol):

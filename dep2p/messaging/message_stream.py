@@ -13,7 +13,15 @@ from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.loading.loggers import RenamedLogger
-from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError, WireError
+from dep2p.errors import (
+    Dep2pError,
+    ErrorCode,
+    HandlerError,
+    MessageTooLargeError,
+    NotMemberError,
+    StreamClosedError,
+    WireError,
+)
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.messaging.context import MessagingContext
 from dep2p.protocols.messaging.stream import (
@@ -99,6 +107,7 @@ class MessageStream:
         self._opened = False
         self._error: Dep2pError | None = None
         self._error_reported = False
+        self._refused_item: MessageTooLargeError | None = None
         self._failed = trio.Event()
         self._handler_scope: trio.CancelScope | None = None
         self.bytes_in: int = 0
@@ -117,7 +126,7 @@ class MessageStream:
     ) -> None:
         """End the stream; after an error, abort it."""
         try:
-            if error is None:
+            if error is None or abort_for_refused_item(self, error):
                 await self.aclose()
             else:
                 self.reset()
@@ -156,6 +165,9 @@ class MessageStream:
                     stream.write_nowait(payload)
                 else:
                     stream.write_nowait(header + payload)
+        except MessageTooLargeError as error:
+            self._refused_item = error
+            raise
         except StreamClosedError as error:
             raise self._reported(error) from None
 
@@ -493,6 +505,17 @@ class MessageStream:
 def timeouts_of(stream: MessageStream) -> StreamTimeouts:
     """Return the timeouts that its opener gave a stream."""
     return stream._machine.timeouts  # pyright: ignore[reportPrivateUsage]
+
+
+def abort_for_refused_item(stream: MessageStream, error: BaseException) -> bool:
+    """If a program has ended by the error for an item that is too large, tell the peer that cause, and return True.
+
+    A reset would look like a lost peer, and a caller would try again for ever.
+    """
+    if error is not stream._refused_item:  # pyright: ignore[reportPrivateUsage]
+        return False
+    stream.abort(HandlerError(str(error)), ErrorCode.HANDLER_FAILED, str(error))
+    return True
 
 
 async def wait_abandoned(stream: MessageStream) -> None:

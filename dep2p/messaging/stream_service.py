@@ -16,6 +16,7 @@ from dep2p.errors import (
     Dep2pError,
     ErrorCode,
     HandlerError,
+    MessageTooLargeError,
     NoHandlerError,
     OverloadedError,
     RateLimitedError,
@@ -25,7 +26,7 @@ from dep2p.errors import (
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.context import MessagingContext
 from dep2p.messaging.handlers import Registry
-from dep2p.messaging.message_stream import MessageStream, timeouts_of, wait_abandoned
+from dep2p.messaging.message_stream import MessageStream, abort_for_refused_item, timeouts_of, wait_abandoned
 from dep2p.messaging.stream_handlers import StreamEntry, StreamHandler, StreamTurn
 from dep2p.messaging.trace_events import trace_stream
 from dep2p.protocols.messaging.admission import PeerLoad
@@ -125,6 +126,10 @@ class StreamService:
             if not stream.is_over and self._nursery is nursery:  # the service still runs
                 lingers = True
                 nursery.start_soon(run_contained, partial(self._linger, stream), "a stream that its opener left")
+        except MessageTooLargeError as error:
+            if abort_for_refused_item(stream, error):
+                await stream.aclose()
+            raise
         finally:
             if log is not None:
                 trace_stream(log, peer, name, "out", stream, trio.current_time() - began)
@@ -277,4 +282,5 @@ class StreamService:
                 return
             self._counters["handlers_failed"] += 1
             logger.exception("the stream handler %r failed", stream.name)
-            stream.abort(HandlerError("the handler failed"), ErrorCode.HANDLER_FAILED, "the handler failed")
+            if not abort_for_refused_item(stream, error):
+                stream.abort(HandlerError("the handler failed"), ErrorCode.HANDLER_FAILED, "the handler failed")

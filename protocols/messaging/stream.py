@@ -180,7 +180,10 @@ class StreamMachine:
             raise LocalProtocolError("the stream does not accept items: it is not open, or was ended by this side")
         size = len(item)
         if size > self._item_bytes_max:
-            raise MessageTooLargeError(f"the item has {size} bytes: at most {self._item_bytes_max} are allowed")
+            raise MessageTooLargeError(
+                f"the item has {size} bytes: at most {self._item_bytes_max} are allowed "
+                "(stream_item_bytes_max in [limits] of the sender's node)"
+            )
         if size <= self._part_bytes:
             return [self._part(item, FINAL)]
         view = memoryview(item)
@@ -284,7 +287,9 @@ class StreamMachine:
         size = self._parts_bytes + len(part)
         if size > self._item_bytes_max:
             raise ProtocolError(
-                f"an item over {self._item_bytes_max} bytes is not allowed here", ErrorCode.MESSAGE_TOO_LARGE
+                f"an item over {self._item_bytes_max} bytes is not allowed here "
+                "(stream_item_bytes_max in [limits] of the receiver's node)",
+                ErrorCode.MESSAGE_TOO_LARGE,
             )
         if not flags & FINAL:
             if len(part) < PART_BYTES_MIN:

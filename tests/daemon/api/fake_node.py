@@ -165,6 +165,9 @@ class FakeStream:
         self.sent.close()
         self.from_far.close()
 
+    def abort(self, _error, _code, _text) -> None:
+        self.reset()
+
     async def echo(self) -> None:
         """The far end that sends everything back, then its end."""
         async for item in self.sent:

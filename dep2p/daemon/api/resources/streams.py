@@ -18,7 +18,7 @@ from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.lifecycle import Lifecycle
 from dep2p.daemon.node_interface import MessagingInterface, NodeInterface, StreamInterface
 from dep2p.daemon.problems import Problem
-from dep2p.errors import Dep2pError, HandlerError, StreamClosedError
+from dep2p.errors import Dep2pError, ErrorCode, HandlerError, StreamClosedError
 from dep2p.messaging.message_stream import MessageStream, timeouts_of, wait_abandoned
 from dep2p.messaging.offered_services import OfferedService
 from dep2p.types import PeerId, RealmId
@@ -81,6 +81,16 @@ class ControlStream:
         if not self.done.is_set():
             self.failure = HandlerError(text)
             self._finish(self.failure)
+
+    def refuse_item(self, cause: str) -> None:
+        """End the stream because its program has sent an item that is too large.
+
+        Both sides get a HandlerError. A reset would look like a lost peer, and a caller would try again for ever.
+        """
+        if not self.done.is_set():
+            _logger.warning("a stream %r with %s has failed: %s", self.stream.name, self.stream.peer, cause)
+            self.stream.abort(error := HandlerError(cause), ErrorCode.HANDLER_FAILED, cause)
+            self._finish(error)
 
     def _finish(self, error: Dep2pError) -> None:
         self.error = error

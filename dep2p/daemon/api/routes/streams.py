@@ -159,7 +159,9 @@ async def send_items(control: Control, request: HttpRequest) -> ASGIApp:
             try:
                 complete = splitter.feed(body_piece(message))
             except ItemTooLargeError as error:
-                raise Problem("D6004", str(error)) from None
+                cause = f"the stream was given {error} (stream_item_bytes_max in [limits] of the sender's node)"
+                entry.refuse_item(cause)
+                raise Problem("D6004", cause) from None
             if splitter.aborted:
                 raise StreamClosedError("the control client aborted the stream")
             for item in complete:
