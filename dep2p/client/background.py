@@ -21,8 +21,8 @@ _logger = logging.getLogger("dep2p.client")
 DRAIN_TIMEOUT_S: Final = 10.0
 _FLUSH_MIN_S: Final = 2.0
 """Buffered messages get this long even if the handlers have used up the time limit."""
-_CLEAN_UP_S: Final = 2.0
-"""How long the end waits for the handlers that it has cancelled."""
+CLEAN_UP_S: Final = 2.0
+"""The time that a cancelled handler has for its clean-up."""
 
 Work = Callable[[Callable[[], None]], Awaitable[None]]
 """A task of the background. It calls its argument when it has started."""
@@ -213,7 +213,7 @@ class Background:
                     scope.cancel()
         finally:
             self.abort()
-        with anyio.move_on_after(_CLEAN_UP_S):
+        with anyio.move_on_after(CLEAN_UP_S):
             for ended in list(self._draining):
                 await ended.wait()
         with anyio.move_on_after(max(_FLUSH_MIN_S, self._stopped_at + self.drain_timeout_s - anyio.current_time())):
@@ -269,7 +269,7 @@ class Background:
     def longest_drain_s(self) -> float:
         """Return the most seconds that `drain` can take. Any thread may call it."""
         limits = [self._limit_s(limit_s) for _scope, limit_s in list(self._draining.values())]
-        return max([self.drain_timeout_s, *limits]) + _CLEAN_UP_S + _FLUSH_MIN_S
+        return max([self.drain_timeout_s, *limits]) + CLEAN_UP_S + _FLUSH_MIN_S
 
     def close(self) -> None:
         """Note that the client's block has ended."""

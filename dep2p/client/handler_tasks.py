@@ -1,4 +1,4 @@
-"""One task for each request, which is cancelled at the request's deadline or when its caller gives up.
+"""One task for each call of a handler, which is cancelled at its deadline, or when its caller or its client gives up.
 
 On asyncio these are plain tasks with one timer for all, because a task of an anyio task group with a timer of its own
 costs more than everything else that a client does for a request. Handlers there follow either of two conventions, and
@@ -8,7 +8,7 @@ cancelled once, and not before it has left its shielded blocks.
 """
 
 import math
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Protocol, TypeVarTuple
@@ -17,7 +17,7 @@ import anyio
 import anyio.abc
 
 from dep2p.base.handler_path import cancelled_tasks
-from dep2p.client.background import runs_in_trio, tasks
+from dep2p.client.background import CLEAN_UP_S, runs_in_trio, tasks
 
 if TYPE_CHECKING:
     import asyncio
@@ -55,18 +55,41 @@ class HandlerTasks(Protocol):
 
 
 @asynccontextmanager
-async def handler_tasks() -> AsyncGenerator[HandlerTasks, None]:
-    """Yield the tasks of a handler; the block's end cancels them, and waits for them."""
+async def handler_tasks(*, limits_clean_up: bool = False) -> AsyncGenerator[HandlerTasks, None]:
+    """Yield the tasks of a handler; the block's end cancels them, and waits for them.
+
+    With ``limits_clean_up``, a cancelled asyncio task is cancelled for good after `CLEAN_UP_S`. That costs a scope.
+    """
     if runs_in_trio():
         async with tasks() as group:
             yield _GroupTasks(group)
         return
-    running = _AsyncioTasks()
+    running = _AsyncioTasks(limits_clean_up)
     try:
         yield running
     finally:
         with anyio.CancelScope(shield=True):
             await running.aclose()
+
+
+async def run_with_clean_up(work: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments) -> None:
+    """Run a handler so that it can await its clean-up when the caller's scope is cancelled."""
+    if runs_in_trio():
+        await work(*arguments)
+        return
+    errors: list[BaseException] = []
+
+    async def run() -> None:
+        try:
+            await work(*arguments)
+        except BaseException as error:  # SystemExit in a task would stop the event loop
+            errors.append(error)
+
+    async with handler_tasks(limits_clean_up=True) as running:
+        running.start("handler", math.inf, run)
+        await running.wait()
+    if errors:
+        raise errors.pop()
 
 
 class _GroupTasks:
@@ -109,7 +132,7 @@ class _GroupTasks:
 
 
 class _AsyncioTasks:
-    def __init__(self) -> None:
+    def __init__(self, limits_clean_up: bool) -> None:
         import asyncio  # a trio program does not load it
 
         self._loop = asyncio.get_running_loop()
@@ -117,6 +140,8 @@ class _AsyncioTasks:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._deadlines: dict[str, float] = {}
         """Of the tasks that are not cancelled yet."""
+        self._limits_clean_up = limits_clean_up
+        self._scopes: dict[str, anyio.CancelScope] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
 
@@ -132,8 +157,13 @@ class _AsyncioTasks:
     ) -> None:
         async def run() -> None:
             try:
-                await work(*arguments)
+                if self._limits_clean_up:
+                    with anyio.CancelScope() as self._scopes[key]:
+                        await work(*arguments)
+                else:
+                    await work(*arguments)
             finally:
+                self._scopes.pop(key, None)
                 self._forget(key)  # a done callback would cost a further step of the event loop
 
         task = self._loop.create_task(run(), name=key)
@@ -149,7 +179,12 @@ class _AsyncioTasks:
     def cancel(self, key: str) -> None:
         if self._deadlines.pop(key, None) is not None:
             self._tasks[key].add_done_callback(lambda _: self._forget(key))  # it may never begin to run
-            _cancel_outside_shields(self._tasks[key])
+            self._cancel(key)
+
+    def _cancel(self, key: str) -> None:
+        _cancel_outside_shields(self._tasks[key])
+        if (scope := self._scopes.get(key)) is not None:
+            scope.deadline = min(scope.deadline, self.time() + CLEAN_UP_S)
 
     def _set_timer(self, at: float) -> None:
         if self._timer is not None:
@@ -165,8 +200,10 @@ class _AsyncioTasks:
 
     async def aclose(self) -> None:
         self._set_timer(math.inf)
-        for task in self._tasks.values():
-            _cancel_outside_shields(task)
+        for key in self._tasks:
+            # A second cancellation would cut off the clean-up, so only a task without a time limit for that gets one.
+            if key in self._deadlines or not self._limits_clean_up:
+                self._cancel(key)
         await self.wait()
 
     async def wait(self) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -31,10 +32,10 @@ from dep2p.client.background import Background, tasks
 from dep2p.client.confirmation import confirm
 from dep2p.client.handler_feed import end_if_withdrawn, handler_feed
 from dep2p.client.handler_table import HandlerEntry, HandlerTable
-from dep2p.client.handler_tasks import HandlerTasks, handler_tasks
+from dep2p.client.handler_tasks import HandlerTasks, handler_tasks, run_with_clean_up
 from dep2p.client.models import EventStream, FeedLines, NoticingEventStream, line_or_lag, realm_text
 from dep2p.client.reconnection.feeds import Feed, FeedCall, opened_feed
-from dep2p.client.streams import ClientStream, has_ended_with
+from dep2p.client.streams import ClientStream, has_ended_with, will_recur
 from dep2p.client.topics import ClientSubscription
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError, StreamClosedError
@@ -313,9 +314,9 @@ class Incoming:
         async def work(started: Callable[[], None]) -> None:
             async with (
                 self.listen(name, realm, at.rate_per_s, for_handler=entry) as notifications,
-                _finished() as group,
+                handler_tasks(limits_clean_up=True) as running,
             ):
-                lanes = _Lanes(one, at.concurrency, group)
+                lanes = _Lanes(one, at.concurrency, running)
                 started()
                 async for notification in notifications:
                     if isinstance(notification, Lagged):
@@ -325,6 +326,7 @@ class Incoming:
                             )
                     else:
                         await lanes.put(notification, notifications.take())
+                await running.wait()
 
         self._handlers.start(entry, work)
 
@@ -340,9 +342,10 @@ class Incoming:
                 with its.scope:
                     async with stream, slots:
                         its.has_begun = True
-                        await self._serve_stream(handler, stream)
+                        await run_with_clean_up(self._serve_stream, handler, stream)
             except Dep2pError as error:
-                logger.debug("a stream %r of %s ended early: %s", name, stream.peer, error)
+                level = logging.WARNING if will_recur(error) else logging.DEBUG
+                logger.log(level, "a stream %r of %s ended early: %s", name, stream.peer, one_line(str(error)))
             finally:
                 del in_hand[stream.id]
 
@@ -409,11 +412,11 @@ class _Lanes:
         self,
         handle: Callable[[Notification, str | None], Awaitable[None]],
         concurrency: int,
-        group: anyio.abc.TaskGroup,
+        running: HandlerTasks,
     ) -> None:
         self._handle = handle
         self._slots = anyio.Semaphore(concurrency)
-        self._group = group
+        self._running = running
         self._inboxes: dict[PeerId, list[tuple[Notification, str | None]]] = {}
         self._room = anyio.Event()
 
@@ -422,7 +425,7 @@ class _Lanes:
         inbox = self._inboxes.get(notification.peer)
         if inbox is None:
             self._inboxes[notification.peer] = [(notification, message_id)]
-            self._group.start_soon(self._work, notification.peer)
+            self._running.start(notification.peer, math.inf, self._work, notification.peer)
             await anyio.lowlevel.checkpoint()
             return
         while len(inbox) >= _INBOX_ITEMS:

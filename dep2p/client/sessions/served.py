@@ -12,6 +12,7 @@ from dep2p.api.control.calls import EndSession, PushToSession, RespondInSession,
 from dep2p.api.control.replies import PushReply, ResponseReply, SessionEnded, SessionLine, SessionList
 from dep2p.api.sessions import BaseSessionRequest, Place
 from dep2p.base.arguments import checks_arguments
+from dep2p.client.handler_tasks import handler_tasks, run_with_clean_up
 from dep2p.client.models import FeedInterrupted, FeedLines, FeedResumed, line_or_lag
 from dep2p.client.transport import NO_TIMEOUT_S, Transport
 from dep2p.errors import Dep2pError, HandlerError, SessionClosedError, SessionFullError, SessionNotFoundError
@@ -150,17 +151,15 @@ class ClientServedSession:
 
     async def serve_requests(self, handler: ClientSessionRequestHandler) -> None:
         """Answer the client's requests concurrently with ``handler`` until the session is over."""
-        async with anyio.create_task_group() as tasks:
+        async with handler_tasks(limits_clean_up=True) as running:
             async for request in self:
-                tasks.start_soon(self._answer, handler, request)
+                # At the deadline its client gets TIMEOUT.
+                running.start(str(id(request)), request.deadline_s, self._answer, handler, request)
+            await running.wait()
 
     async def _answer(self, handler: ClientSessionRequestHandler, request: ClientSessionRequest) -> None:
-        data: bytes | None = None
         try:
-            with anyio.CancelScope(deadline=request.deadline_s) as scope:
-                data = await handler(request)
-            if scope.cancelled_caught:
-                return  # its client has got TIMEOUT
+            data = await handler(request)
             if type(data) is not bytes:
                 raise TypeError(f"the request handler of {self.name!r} must return bytes, not {type(data).__name__}")
             await self._answer_by(request.respond(data))
@@ -290,13 +289,9 @@ class ServedSessions:
 async def run_handler(session: ClientServedSession, handler: ClientSessionHandler) -> None:
     """Run the handler of one session, and end the session when it returns; a session that is over cancels it."""
     reason = ""
-    async with anyio.create_task_group() as tasks:
 
-        async def watch() -> None:
-            await session.wait_closed()
-            tasks.cancel_scope.cancel()
-
-        tasks.start_soon(watch)
+    async def handle() -> None:
+        nonlocal reason
         try:
             await handler(session)
         except HandlerError as error:
@@ -305,6 +300,15 @@ async def run_handler(session: ClientServedSession, handler: ClientSessionHandle
             if session.close_reason is None or not isinstance(error, SessionClosedError):
                 logger.exception("the session handler %r failed", session.name)
                 reason = "the handler failed"
+
+    async with anyio.create_task_group() as tasks:
+
+        async def watch() -> None:
+            await session.wait_closed()
+            tasks.cancel_scope.cancel()
+
+        tasks.start_soon(watch)
+        await run_with_clean_up(handle)
         await session.wait_responded()
         tasks.cancel_scope.cancel()
     if session.close_reason is None:
