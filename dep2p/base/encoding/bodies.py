@@ -92,8 +92,9 @@ def _encodable(value: object) -> object:
     if isinstance(value, str):
         return str.__str__(value)
     if (numpy := sys.modules.get("numpy")) is not None and isinstance(value, numpy.generic):
-        if (convert := _NUMPY_KINDS.get(value.dtype.kind)) is not None:
-            return convert(value)
+        scalar = cast(Any, value)
+        if (convert := _NUMPY_KINDS.get(scalar.dtype.kind)) is not None:
+            return convert(scalar)
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
