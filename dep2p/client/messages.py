@@ -299,17 +299,20 @@ class Incoming:
         name, realm = at.name, realm_text(at.realm)
         entry = HandlerEntry(HandlerName("notify", name, realm), replace=at.replace)
 
-        async def one(notification: Notification, message_id: str | None) -> None:
-            text = None
+        async def failure_of(notification: Notification) -> str | None:
             try:
                 await handler(notification)
-            except _EXITS as error:
-                self._background.exit(error)
-                return  # a reliable message stays pending for the next program
             except Exception as error:
-                text = report_failure(logger, "notify", name, error)
-            if message_id is not None:
-                await self._confirm(message_id, text)
+                return report_failure(logger, "notify", name, error)
+            return None
+
+        async def one(notification: Notification, message_id: str | None) -> None:
+            try:
+                text = await failure_of(notification)
+                if message_id is not None:
+                    await self._confirm(message_id, text)
+            except _EXITS as error:  # a reliable message stays pending for the next program
+                self._background.exit(error)
 
         async def work(started: Callable[[], None]) -> None:
             async with (
