@@ -368,6 +368,14 @@ async def test_equal_peers_each_read_everything(ann, bob):
 
 
 @with_clients
+async def test_a_topic_handler_shields_its_clean_up(ann, _bob):
+    async with ann.subscribe("usage") as usage, running("handlers", "shield=True", client=ann) as printed:
+        await until(lambda: ann.publish("jobs", "resize"))
+        assert await printed.receive() == ("resize",)
+        assert (await anext(usage)).body == b"resize"
+
+
+@with_clients
 async def test_the_cell_of_a_handler_runs_twice(ann, _bob):
     for _ in range(2):
         await run("handlers", "replace=True", client=ann)
