@@ -6,7 +6,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError, StreamClosedError
+from dep2p.errors import Dep2pError, NotMemberError, ProtocolError, RequestTimeoutError, StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Connection, Host
 from dep2p.node.joined_realm import Joined
@@ -101,7 +101,15 @@ class NetworkCheck:
             members=tuple(paths[member.peer] for member in members[:MEMBERS_MAX]),
             problems=self._problems(joined),
             left_out=max(0, len(members) - MEMBERS_MAX),
+            failed_addrs=self._failed_addrs(joined),
         )
+
+    def _failed_addrs(self, joined: Joined) -> tuple[str, ...]:
+        """A node that has never reached a member knows of public ones only by these."""
+        host, topology = self._host, joined.membership.topology
+        named = dict.fromkeys((*topology.introducers, *topology.bootstrap))
+        failed = [peer for peer in named if host.dial_failure(peer) and not host.connections(peer)]
+        return tuple(addr for peer in failed for addr in host.addrs(peer))
 
     @staticmethod
     def _problems(joined: Joined) -> tuple[str, ...]:
@@ -115,7 +123,12 @@ class NetworkCheck:
             connection = await joined.membership.connect(member.peer, timeout_s=self._timeout_s)
         except Dep2pError as error:
             return MemberPath(
-                peer=member.peer, state=member.state, path="none", announces=member.addrs, error=one_line(str(error))
+                peer=member.peer,
+                state=member.state,
+                path="none",
+                announces=member.addrs,
+                error=one_line(str(error)),
+                is_refused=isinstance(error, NotMemberError),
             )
         clock_ahead_ms, clock_error_ms, rtt_s = None, None, connection.rtt_s
         exchange = await joined.services.clocks.ask(connection)

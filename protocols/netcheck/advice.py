@@ -1,6 +1,6 @@
 """The advice that follows from a check of the network: for `dep2p netcheck` and `dep2p doctor`. Pure."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target, widest_scope
@@ -10,6 +10,7 @@ from dep2p.protocols.relay.duties import is_ipv6
 from dep2p.types import PeerId
 
 HOWTO: Final = "docs/howto/behind-a-router.md"
+HOWTO_443: Final = "docs/howto/port-443.md"
 _MDNS: Final = "on one local network, start each daemon with --mdns (mdns = true in [node])"
 _NAMED_MAX: Final = 4
 """Members that one advice names."""
@@ -79,13 +80,56 @@ def _about_realms(report: NetworkReport) -> Iterator[NetworkAdvice]:
             "dep2p realm new NAME, or dep2p realm join",
         )
     for realm in report.realms:
-        yield from _about_members(realm)
-        yield from _about_reach(report, realm)
+        if places := _unreached_public_places(report, realm):
+            # The realm does not lack a public member, and no forwarded port here would help.
+            yield _about_blocking(report, realm, places)
+            yield from _about_members(realm, may_be_blocked=True)
+        else:
+            yield from _about_members(realm, may_be_blocked=False)
+            yield from _about_reach(report, realm)
 
 
-def _about_members(realm: RealmPaths) -> Iterator[NetworkAdvice]:
+def _public_places(addrs: Iterable[str]) -> list[str]:
+    """Return the public addresses that a dial goes to: for an address at a relay, that of the relay."""
+    return [place for addr in addrs if looks_reachable([place := addr.partition("/p2p")[0]])]
+
+
+def _is_outside(member: MemberPath) -> bool:
+    return member.path != "none" and address_scope(member.addr.partition("/p2p")[0]) is AddressScope.PUBLIC
+
+
+def _unreached_public_places(report: NetworkReport, realm: RealmPaths) -> list[str]:
+    """Return the realm's public addresses if this node reaches none of them, and has no other way in."""
+    if report.network.relays or report.network.reachability == "public":
+        return []
+    public = [each for each in realm.members if looks_reachable(each.announces)]
+    if any(map(_is_outside, realm.members)) or any(each.path == "direct" or each.is_refused for each in public):
+        return []
+    announced = [addr for each in public for addr in each.announces if "/p2p-circuit" not in addr]
+    return list(dict.fromkeys(_public_places([*announced, *realm.failed_addrs])))
+
+
+def _about_blocking(report: NetworkReport, realm: RealmPaths, places: Sequence[str]) -> NetworkAdvice:
+    shown = ", ".join(places[:_NAMED_MAX])
+    causes = "this network may block outgoing connections, or no node is running there"
+    if any(_is_outside(member) for other in report.realms for member in other.members):
+        causes = "other public addresses answer, so no node is running there, or a firewall blocks that port"
+    if any((target := dial_target(place)) is not None and target.port == 443 for place in places):
+        remedy = "port 443 does not answer either, so name this network's proxy: proxy in [node]"
+    else:
+        remedy = "let it accept WebSockets on port 443, which most firewalls and proxies allow"
+    return _warn(
+        "blocked",
+        f"{realm.realm} has a public member, but this node cannot connect to it ({shown}): {causes}",
+        f"check from another network that it is running; if it is, {remedy}: {HOWTO_443}",
+    )
+
+
+def _about_members(realm: RealmPaths, *, may_be_blocked: bool) -> Iterator[NetworkAdvice]:
     if not realm.members:
-        if realm.problems:
+        if realm.problems and may_be_blocked:
+            yield _warn("alone", f"no member of {realm.realm} is reachable: {realm.problems[0]}")
+        elif realm.problems:
             yield _warn(
                 "alone",
                 f"no member of {realm.realm} is reachable: {realm.problems[0]}",

@@ -146,6 +146,8 @@ class MemberPath(Struct, frozen=True, kw_only=True):
     """Why it is not reached, or what failed while it was asked."""
     words: MemberWords | None = None
     """Null when the member gave none."""
+    is_refused: bool = False
+    """Whether it is not reached because one side does not admit the other, and not because of the network."""
 
 
 class RealmPaths(Struct, frozen=True, kw_only=True):
@@ -158,6 +160,8 @@ class RealmPaths(Struct, frozen=True, kw_only=True):
     """Those of `dep2p status`: for example why the peers of the invite are not reached."""
     left_out: int = 0
     """Further members, which were not asked."""
+    failed_addrs: tuple[str, ...] = ()
+    """The addresses of the peers that the invite or ``bootstrap`` names, if dialing them has failed."""
 
 
 class ClockReading(Struct, frozen=True, kw_only=True):

@@ -125,3 +125,30 @@ def test_without_a_public_member_netcheck_and_doctor_say_what_is_missing(lab: La
             doctor = each.run("doctor").stdout
             assert "docs/howto/behind-a-router.md" in doctor and "forward a port" in doctor
         assert "give others an invite" not in bob.run("doctor").stdout
+
+
+@pytest.mark.long
+def test_an_office_behind_a_firewall_is_told_of_port_443(lab: Lab, tmp_path: Path) -> None:
+    """Before it has ever reached the public member, and after."""
+    outer = lab.switch("outer")
+    hosts = lab.host("hub", ["203.0.113.1/24"], outer), home(lab, outer, "ann", 1, "strict")
+
+    def firewall(verb: str) -> None:
+        hosts[0].run("ip", "route", verb, "blackhole", "203.0.113.11")
+
+    def assert_advised() -> None:
+        wait_for("the advice", lambda: "blocked" in [each.kind for each in netcheck(ann).advice])
+        for command in ("netcheck", "doctor"):
+            shown = " ".join(ann.run(command, is_checked=False).stdout.split())
+            assert "port 443" in shown and "forward a port" not in shown and "has a public address" not in shown
+
+    with daemons_on(tmp_path, *hosts) as (hub, ann):
+        firewall("add")
+        join((hub, ann), TCP)
+        assert_advised()
+        firewall("del")
+        ann.run("peer", "connect", f"/ip4/203.0.113.1/tcp/4001/p2p/{hub.peer_id}")
+        wait_for("Ann's relay", lambda: bool(netcheck(ann).network.relays))
+        assert "blocked" not in [each.kind for each in netcheck(ann).advice]
+        firewall("add")
+        assert_advised()

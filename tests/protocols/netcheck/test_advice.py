@@ -191,3 +191,36 @@ def test_an_untested_ipv6_address_does_not_count_as_reachable() -> None:
     home = ["/ip4/192.168.1.7/tcp/4001", "/ip6/2001:db8::7/tcp/4001"]
     assert not looks_reachable(home)
     assert looks_reachable([*home, "/dns/hub.example/tcp/443/tls/ws"])
+
+
+def unreached_hub(*announces: str) -> MemberPath:
+    return MemberPath(peer=ANN, state="down", path="none", announces=announces, error="no answer within 5 s")
+
+
+def test_an_office_that_reaches_no_public_member_is_sent_to_port_443_and_not_to_its_router() -> None:
+    colleague = replace(member(BOB), addr="/ip4/192.168.1.11/tcp/4001")
+    found = advise(report(unreached_hub(PUBLIC), colleague))
+    assert kinds(found) == ["blocked", "unreached"] and "/ip4/203.0.113.1/tcp/4001" in found[0].text
+    assert "may block" in found[0].text and "accept WebSockets on port 443" in found[0].todo
+    assert not [each for each in found if "forward" in each.todo]
+
+
+def test_when_port_443_fails_too_the_proxy_is_named() -> None:
+    said = only(advise(report(unreached_hub(PUBLIC, "/dns/hub.example.org/tcp/443/tls/ws"))), "blocked")
+    assert "proxy in [node]" in said.todo
+
+
+@pytest.mark.parametrize(
+    ("invited_at", "kind"), [(PUBLIC, "blocked"), (f"{PUBLIC}/p2p-circuit/p2p/{BOB}", "blocked"), (HOME, "no_relay")]
+)
+def test_a_node_that_has_met_nobody_judges_by_its_invite(invited_at: str, kind: str) -> None:
+    realm = replace(report().realms[0], problems=("dialing failed",), failed_addrs=(invited_at,))
+    assert sorted(kinds(advise(report(realms=(realm,))))) == ["alone", kind]
+
+
+def test_a_network_that_passes_is_not_called_blocked() -> None:
+    outside = replace(member(BOB, says="public"), addr="/ip4/203.0.113.2/tcp/4001")
+    assert "blocked" not in kinds(advise(report(unreached_hub(PUBLIC), outside)))
+    assert "blocked" not in kinds(advise(report(replace(unreached_hub(PUBLIC), is_refused=True))))
+    two = report(realms=(*report(unreached_hub(PUBLIC)).realms, *report(outside).realms))
+    assert "other public addresses answer" in only(advise(two), "blocked").text
