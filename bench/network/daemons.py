@@ -38,6 +38,10 @@ class LabDaemon:
         self.processes: list[subprocess.Popen[bytes]] = []
         self._daemon: subprocess.Popen[bytes] | None = None
 
+    def use_tree(self, tree: Path) -> None:
+        """Run the daemon and the commands from another source tree, such as that of an earlier release."""
+        self._environment |= {"PYTHONPATH": str(tree), "PYTHONSAFEPATH": "1"}
+
     def start(self, *options: str, listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/4001",)) -> None:
         """Start the daemon. Others may be started before `wait_started`."""
         addresses = [word for each in listen for word in ("--listen", each)]

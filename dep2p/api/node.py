@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
 
 from dep2p.api.control.defaults import SEND_TIMEOUT_S
-from dep2p.api.files.options import ReceiveFileOptions, stream_idle_timeout_s
+from dep2p.api.files.options import ReceiveFileOptions
 from dep2p.api.realms import RealmChoice
 from dep2p.api.topic_handlers import HandlingRules, TopicHandler
 from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, check_keep_seat
@@ -312,22 +312,32 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         ``name`` is the stream's name, if the receiver does not use the default. ``progress`` is a plain function that
         is called in the event loop, at the start and after every 2 MiB.
 
-        Raises StreamClosedError if the transfer is interrupted, and RequestTimeoutError after ``timeout_s`` without
-        progress; calling it again then sends only the rest. Also raises FileTransferError, NoHandlerError (the member
-        is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or invalid), and as :meth:`stream`.
+        An interrupted transfer continues by itself, and a relayed one moves to a direct path when that pays. The
+        receiver takes four files at a time; further calls wait while one of them moves.
+
+        Raises StreamClosedError if it cannot continue within ``timeout_s`` (60 s at most), and RequestTimeoutError if
+        it stalls for ``timeout_s``; calling it again then sends only the rest. Also raises FileTransferError,
+        NoHandlerError (the member is not receiving), ``OSError``, ``ValueError`` (the file's name is hidden or
+        invalid), and as :meth:`stream`.
         """
-        from dep2p.api.files.sending import retry_while_busy, send_over
+        from dep2p.api.files.sending import check_source, send_over
         from dep2p.api.files.transfer import check_progress, local_path
+        from dep2p.api.files.turns import line_of
         from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
         check_progress(progress)
         if not timeout_s > 0:
             raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
-        idle_s = stream_idle_timeout_s(timeout_s)
-        open_stream = partial(self.stream, peer, name or PROTOCOL_NAME, realm=realm, idle_timeout_s=idle_s)
+        source, stream_name = local_path(path), name or PROTOCOL_NAME
+        check_source(source)
+
+        def open_stream(reached: PeerId | None, idle_s: float | None) -> AbstractAsyncContextManager[StreamT]:
+            return self.stream(reached or peer, stream_name, realm=realm, idle_timeout_s=idle_s)
+
+        line = line_of(self, peer, stream_name)
         try:
-            return await retry_while_busy(
-                partial(send_over, open_stream, local_path(path), timeout_s, progress), timeout_s
+            return await line.send_in_turn(
+                partial(send_over, open_stream, source, timeout_s, progress, line), timeout_s
             )
         except NoHandlerError as error:
             remedy = "call receive_files() or run `dep2p stream receive` there"

@@ -15,7 +15,7 @@ import msgspec
 from dep2p.api.control.calls import OpenAnyStream, StreamCall
 from dep2p.api.control.encoding import ItemSplitter, encode_item
 from dep2p.api.control.errors import DaemonUnreachableError, code_of, error_from_problem
-from dep2p.api.control.replies import StreamClosed, StreamLine, StreamOpenedReply
+from dep2p.api.control.replies import StreamClosed, StreamFlow, StreamLine, StreamOpenedReply
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
 from dep2p.base.encoding.json_values import received_headers
@@ -83,6 +83,10 @@ class ClientStream:
     def sent_bytes(self) -> int:
         """Bytes that the daemon has accepted, including each item's 4-byte prefix. It rises as sent data flows."""
         return self._sent_bytes
+
+    async def flow(self) -> StreamFlow:
+        """Ask the daemon whether the stream moves, and whether a new one would take a better path."""
+        return await self._transport.ask("GET", f"/v1/streams/{self.id}", StreamFlow)
 
     async def __aenter__(self) -> Self:
         # At once, so that the daemon sees when this program dies, and resets the stream.

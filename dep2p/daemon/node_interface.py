@@ -9,6 +9,7 @@ from dep2p.api.control.replies import (
     MemberSummary,
     PeerSummary,
     RealmSummary,
+    StreamFlow,
     TopicPeers,
     TopicSummary,
 )
@@ -125,6 +126,7 @@ class StreamInterface(IncomingMessage, Protocol):
     def __aiter__(self) -> AsyncIterator[bytes]: ...
     def reset(self) -> None: ...
     def abort(self, error: Dep2pError, code: ErrorCode, text: str, /) -> None: ...
+    async def flow(self) -> StreamFlow: ...
 
 
 class MessagingInterface(Protocol):

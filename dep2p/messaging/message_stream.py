@@ -9,6 +9,7 @@ from typing import Final, Self
 
 import trio
 
+from dep2p.api.control.replies import StreamFlow
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
@@ -395,6 +396,13 @@ class MessageStream:
     def progress(self) -> int:
         """A value that changes whenever bytes are received, are sent, or are consumed by the peer."""
         return self._received_bytes + self._stream.sent_bytes + self._stream.granted_bytes
+
+    async def flow(self) -> StreamFlow:
+        """Return whether the stream moves, and whether a new one would take a better path."""
+        await trio.lowlevel.checkpoint()
+        best = self._gate.verified_connection(self.peer)
+        has_better_path = self._connection.circuit is not None and best is not None and best.circuit is None
+        return StreamFlow(progress=self.progress, has_better_path=has_better_path)
 
     def next_deadline(self) -> float | None:
         """When `on_deadline` is due."""

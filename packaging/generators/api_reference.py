@@ -145,13 +145,13 @@ PARTS: Final[Mapping[str, str]] = {
     "ClientPushedMessage": "move_deadline",
     "ClientQueueMessage": "move_deadline",
     "ClientServedSession": "close take_request",
-    "ClientStream": "is_closed",
+    "ClientStream": "flow is_closed",
     "ClientTopic": "join",
     "Gathering": "answer_came published_to",
     "MemoryConnection": "is_closing is_punched received_bytes",
     "MemoryHost": "watch_calls",
     "MessageStream": (
-        "abort accept error finish is_on is_over is_unwanted lose_membership next_deadline on_deadline open "
+        "abort accept error finish flow is_on is_over is_unwanted lose_membership next_deadline on_deadline open "
         "opened_by_peer raise_unreported receive reset start wait_left"
     ),
     "Messaging": "append_notify begin_request request_now",

@@ -1,16 +1,20 @@
 """Sending one file over one dep2p stream, resumable and verified (docs/spec/file-transfer.md).
 
     sender                                 receiver
-    OFFER name, size, sha256? ──────────▶
+    OFFER name, size, id      ──────────▶
                               ◀──────────  ANSWER offset, sha256 of those first bytes      or  VERDICT not ok
     START offset              ──────────▶
     data items, exactly size - offset bytes ▶
+                              ◀──────────  READY                                           (after the last data)
     END sha256 of the whole   ──────────▶
                               ◀──────────  VERDICT ok, sha256                              (not ok: at any time)
 
 Two pure cores, :class:`FileSender` and :class:`FileReceiver`: they check order, sizes and bounds, and know no file and
 no stream. The shell compares digests, since only it has the bytes. Control items are CBOR maps; data items are raw
 bytes, distinguished by the state alone.
+
+A transfer that is interrupted continues on a new stream, with the same id. The sender holds END back until READY.
+Before that it knows that the file has not been stored, so sending it again cannot deliver it twice.
 """
 
 from dataclasses import dataclass
@@ -18,6 +22,7 @@ from enum import Enum, StrEnum
 from typing import Final
 
 from dep2p.errors import LocalProtocolError, ProtocolError
+from dep2p.protocols.messaging.file_names import check_file_name, simplified_name
 from dep2p.protocols.wire.headers import HeaderMap, decode_headers, encode_headers, headers_end
 
 PROTOCOL_NAME: Final = "dep2p.file"
@@ -26,10 +31,9 @@ VERSION: Final = 1
 DATA_ITEM_BYTES_MAX: Final = 262_144
 CONTROL_ITEM_BYTES_MAX: Final = 4_096
 FILE_BYTES_MAX: Final = 1 << 60
-NAME_BYTES_MAX: Final = 255
-"""Bytes of a file name at most, as in common file systems."""
 TEXT_BYTES_MAX: Final = 1_024
 SHA256_BYTES: Final = 32
+TRANSFER_ID_BYTES: Final = 16
 
 
 class FileVerdictCode(StrEnum):
@@ -57,6 +61,15 @@ class FileOffer:
     size: int
     mtime_ns: int | None = None
     sha256: bytes | None = None
+    transfer_id: bytes | None = None
+    """The same on every stream of one transfer. None from a sender that does not continue by itself."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileMove:
+    """The sender leaves the stream of this transfer on purpose, and will offer the file again."""
+
+    transfer_id: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +78,8 @@ class FileOfferAnswer:
 
     offset: int
     sha256: bytes
+    knows_id: bool = False
+    """Whether the receiver has read the offer's id. It then sends READY, and understands MOVE."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +94,11 @@ class FileData:
     """The next bytes of the file."""
 
     data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class FileReady:
+    """The receiver has written all data to its part file, and waits for END."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,38 +127,21 @@ class _Step(Enum):
     ANSWER = "the answer"
     START = "the start"
     DATA = "data"
+    READY = "the receipt for the data"
     END = "the end"
     VERDICT = "the verdict"
     DONE = "nothing more"
 
 
-def check_file_name(name: str) -> str:
-    """Return ``name`` when it is one plain, visible file name.
-
-    Raises ``ValueError`` with a sentence for the user: path separators, ``..``, hidden names, control and invisible
-    characters, and names too long for a file system are all refused, so that no sender chooses where a file lands.
-    """
-    try:
-        encoded = name.encode("utf-8")
-    except UnicodeEncodeError:
-        raise ValueError("a file name must be valid UTF-8") from None
-    if not 0 < len(encoded) <= NAME_BYTES_MAX:
-        raise ValueError(f"a file name has 1 to {NAME_BYTES_MAX} bytes, not {len(encoded)}")
-    if "/" in name or "\\" in name:
-        raise ValueError("a file name must not hold a path separator")
-    if name.startswith("."):
-        raise ValueError("a file name must not start with a dot")
-    if not name.isprintable():
-        raise ValueError("a file name must not hold control or invisible characters")
-    if name != name.strip():
-        raise ValueError("a file name must not start or end with a space")
-    return name
+def move_item(transfer_id: bytes) -> bytes:
+    """Return the MOVE item, the only item of its stream."""
+    return encode_headers({}, {"v": VERSION, "kind": "move", "id": transfer_id})
 
 
 class FileSender:
     """The sending side of one transfer."""
 
-    __slots__ = ("_left", "_step", "offer")
+    __slots__ = ("_is_id_known", "_left", "_step", "offer")
 
     def __init__(self, offer: FileOffer) -> None:
         """Raises ``ValueError`` when the offer breaks a bound."""
@@ -148,12 +151,23 @@ class FileSender:
         self.offer: FileOffer = offer
         self._step = _Step.OFFER
         self._left = 0
+        self._is_id_known = False
+
+    @property
+    def awaits_ready(self) -> bool:
+        """Whether all data was sent, and END must wait for the receiver's READY."""
+        return self._step is _Step.READY
 
     def first_item(self) -> bytes:
         """Return the OFFER item."""
         self._expect(_Step.OFFER)
         self._step = _Step.ANSWER
-        fields: dict[str, object] = {"v": VERSION, "kind": "offer", "name": self.offer.name, "size": self.offer.size}
+        name = simplified_name(self.offer.name)
+        fields: dict[str, object] = {"v": VERSION, "kind": "offer", "name": name, "size": self.offer.size}
+        if name != self.offer.name:
+            fields["exact_name"] = self.offer.name
+        if self.offer.transfer_id is not None:
+            fields["id"] = self.offer.transfer_id
         if self.offer.mtime_ns is not None:
             fields["mtime_ns"] = self.offer.mtime_ns
         if self.offer.sha256 is not None:
@@ -176,7 +190,7 @@ class FileSender:
             raise LocalProtocolError(f"a data item has {len(data)} bytes, but only {self._left} remain")
         self._left -= len(data)
         if not self._left:
-            self._step = _Step.END
+            self._step = _Step.READY if self._is_id_known else _Step.END
         return data
 
     def end_item(self, sha256: bytes) -> bytes:
@@ -185,7 +199,7 @@ class FileSender:
         self._step = _Step.VERDICT
         return encode_headers({}, {"kind": "end", "sha256": sha256})
 
-    def on_item(self, item: bytes) -> FileOfferAnswer | FileVerdict:
+    def on_item(self, item: bytes) -> FileOfferAnswer | FileReady | FileVerdict:
         """Take one item from the receiver. Raises :class:`ProtocolError`."""
         if self._step in (_Step.OFFER, _Step.DONE):
             raise ProtocolError(f"file transfer: the receiver sent an item where {self._step.value} was expected")
@@ -196,9 +210,13 @@ class FileSender:
                 raise ProtocolError("file transfer: the receiver confirmed a file that was not sent yet")
             self._step = _Step.DONE
             return verdict
+        if kind == "ready" and self._step is _Step.READY:
+            self._step = _Step.END
+            return FileReady()
         if kind != "answer" or self._step is not _Step.ANSWER:
             raise ProtocolError(f"file transfer: got {kind!r} where {self._step.value} was expected")
-        answer = FileOfferAnswer(_uint(fields, "offset", self.offer.size), _digest(fields))
+        self._is_id_known = self.offer.transfer_id is not None and fields.get("id") == self.offer.transfer_id
+        answer = FileOfferAnswer(_uint(fields, "offset", self.offer.size), _digest(fields), self._is_id_known)
         self._step = _Step.START
         return answer
 
@@ -223,7 +241,12 @@ class FileReceiver:
         """Whether the END item came: no more items are due."""
         return self._step in (_Step.VERDICT, _Step.DONE)
 
-    def on_item(self, item: bytes) -> FileOffer | FileStart | FileData | FileEnd:
+    @property
+    def owes_ready(self) -> bool:
+        """Whether all data has come, and the sender waits for READY."""
+        return self._step is _Step.READY
+
+    def on_item(self, item: bytes) -> FileOffer | FileMove | FileStart | FileData | FileEnd:
         """Take one item from the sender. Raises :class:`ProtocolError`."""
         step = self._step
         if step is _Step.DATA:
@@ -231,7 +254,8 @@ class FileReceiver:
                 raise ProtocolError(f"file transfer: a data item has {len(item)} bytes, but only {self._left} remain")
             self._left -= len(item)
             if not self._left:
-                self._step = _Step.END
+                assert self.offer is not None
+                self._step = _Step.END if self.offer.transfer_id is None else _Step.READY
             return FileData(item)
         if step not in (_Step.OFFER, _Step.START, _Step.END):
             raise ProtocolError(f"file transfer: the sender sent an item where {step.value} was expected")
@@ -240,6 +264,10 @@ class FileReceiver:
             self.offer = _offer(fields)
             self._step = _Step.ANSWER
             return self.offer
+        if kind == "move" and step is _Step.OFFER:
+            _check_version(fields)
+            self._step = _Step.DONE
+            return FileMove(_transfer_id(fields))
         if kind == "start" and step is _Step.START and self.offer is not None:
             offset = _uint(fields, "offset", self.offer.size)
             if offset not in (0, self._answered):
@@ -262,7 +290,17 @@ class FileReceiver:
             )
         self._answered = offset
         self._step = _Step.START
-        return encode_headers({}, {"kind": "answer", "offset": offset, "sha256": sha256})
+        fields: dict[str, object] = {"kind": "answer", "offset": offset, "sha256": sha256}
+        if self.offer.transfer_id is not None:
+            fields["id"] = self.offer.transfer_id
+        return encode_headers({}, fields)
+
+    def ready_item(self) -> bytes:
+        """Return the READY item. Send it only when all data is in the part file."""
+        if not self.owes_ready:
+            raise LocalProtocolError(f"expected {self._step.value}, not {_Step.READY.value}")
+        self._step = _Step.END
+        return encode_headers({}, {"kind": "ready"})
 
     def verdict_item(self, verdict: FileVerdict) -> bytes:
         """Return the VERDICT item; a good one only after END, a bad one at any time."""
@@ -303,10 +341,21 @@ def _digest(fields: HeaderMap) -> bytes:
     return value
 
 
-def _offer(fields: HeaderMap) -> FileOffer:
+def _transfer_id(fields: HeaderMap) -> bytes:
+    value = fields.get("id")
+    if not isinstance(value, bytes) or len(value) != TRANSFER_ID_BYTES:
+        raise ProtocolError(f"file transfer: id does not have {TRANSFER_ID_BYTES} bytes")
+    return value
+
+
+def _check_version(fields: HeaderMap) -> None:
     if fields.get("v") != VERSION:
         raise ProtocolError("file transfer: the sender speaks a version that this side does not know")
-    name = fields.get("name")
+
+
+def _offer(fields: HeaderMap) -> FileOffer:
+    _check_version(fields)
+    name = fields.get("exact_name", fields.get("name"))
     if not isinstance(name, str):
         raise ProtocolError("file transfer: the offer names no file")
     try:
@@ -314,9 +363,9 @@ def _offer(fields: HeaderMap) -> FileOffer:
     except ValueError as error:
         raise ProtocolError(f"file transfer: {error}") from None
     mtime_ns = _uint(fields, "mtime_ns", (1 << 63) - 1) if "mtime_ns" in fields else None
-    return FileOffer(
-        name, _uint(fields, "size", FILE_BYTES_MAX), mtime_ns, _digest(fields) if "sha256" in fields else None
-    )
+    sha256 = _digest(fields) if "sha256" in fields else None
+    transfer_id = _transfer_id(fields) if "id" in fields else None
+    return FileOffer(name, _uint(fields, "size", FILE_BYTES_MAX), mtime_ns, sha256, transfer_id)
 
 
 def _verdict(fields: HeaderMap) -> FileVerdict:

@@ -32,6 +32,7 @@ from dep2p.api.control.replies import (
     RealmList,
     RealmSummary,
     StoreOwnershipSummary,
+    StreamFlow,
     TopicList,
     TopicPeers,
     TopicSummary,
@@ -98,6 +99,9 @@ class FakeStream:
     def sent_bytes(self) -> int:
         """Changes as items go on: here, as the other end takes them."""
         return self.sent - len(self._queue)
+
+    async def flow(self) -> StreamFlow:
+        return StreamFlow(progress=self.sent_bytes, has_better_path=False)
 
     def _tell(self) -> None:
         for end in (self, self.other):

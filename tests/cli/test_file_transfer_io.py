@@ -13,7 +13,7 @@ import anyio
 import cbor2
 import pytest
 
-from dep2p import FileTransfer
+from dep2p import FileTransfer, PeerNotFoundError
 from dep2p.api.files import partial_file as partial
 from dep2p.api.files import receiving
 from dep2p.cli.commands.stream import receive
@@ -56,15 +56,18 @@ class World:
     async def transfer(
         self, *, break_after: int | None = None, path: Path | None = None, attempts: int = 2, **options: Any
     ) -> FileTransfer:
-        """Send the file once; ``break_after`` items of the sender, the stream breaks."""
+        """Send the file once; ``break_after`` items of the sender, the receiver is gone."""
         inbox = self._inbox(**options)
         ends = [self.pair(ANN, BOB, "dep2p.file") for _ in range(attempts)]
         mine = [mine for mine, _ in ends]
         mine[0].break_after = break_after
+        timeout_s = 10 if break_after is None else 0.2
 
         class Client:
             def stream(self, peer: str, name: str, *, realm: str | None, **_options) -> Any:
                 assert (peer, name, realm) == (BOB, "dep2p.file", None)
+                if break_after is not None and len(mine) < attempts:
+                    raise PeerNotFoundError("gone")
                 return mine.pop(0)
 
         sent: list[FileTransfer] = []
@@ -75,7 +78,7 @@ class World:
                     tasks.start_soon(inbox.take, theirs)
                 try:
                     client: Any = Client()
-                    bob = transfer.FileDestination(client, PeerId(BOB), "dep2p.file", timeout_s=10, realm=None)
+                    bob = transfer.FileDestination(client, PeerId(BOB), "dep2p.file", timeout_s, realm=None)
                     sent.append(await transfer.send_file(self.run, bob, path or self.source))
                 except Exception as raised:
                     error.append(raised)
@@ -487,3 +490,32 @@ def test_a_present_file_is_not_confirmed_to_a_sender_whose_own_has_changed(
     offer = item(**OFFER | {"sha256": hashlib.sha256(b"mine").digest()})
     items = [offer, item(kind="start", offset=offset), item(kind="end", sha256=bytes(32))]
     assert go(lambda: world.receive_items(*items, answers=1))[1]["code"] == code
+
+
+def test_an_outage_between_two_files_of_one_command_fails_neither(world: World) -> None:
+    inbox = receive.Inbox(world.run, world.inbox, force=False, only=None, wanted=None)
+    second = world.source.with_name("second.mkv")
+    second.write_bytes(b"more")
+    opened: list[str] = []
+
+    class Client:
+        tasks: Any
+
+        def stream(self, peer: str, name: str, **_options: Any) -> Any:
+            opened.append(peer)
+            if len(opened) == 2:
+                raise PeerNotFoundError("an outage")
+            mine, theirs = world.pair(ANN, BOB, name)
+            self.tasks.start_soon(inbox.take, theirs)
+            return mine
+
+    async def with_client(body: Callable[[Any], Awaitable[int]]) -> int:
+        client = Client()
+        async with anyio.create_task_group() as client.tasks:
+            return await body(client)
+
+    run: Any = SimpleNamespace(
+        json=False, quiet=True, print=print, with_client=lambda body: anyio.run(with_client, body)
+    )
+    assert transfer.send(run, BOB, [world.source, second]) == 0
+    assert sorted(each.name for each in world.inbox.iterdir()) == ["second.mkv", "video.mkv"]

@@ -198,7 +198,7 @@ def test_logs_write_texts_of_others_with_escapes() -> None:
 
 _PATHS_CHECKED = {
     "folder / store.path.name": "the last component of the store's own path",
-    "directory / offer.name": "protocols/messaging/file_transfer.py refuses every name that is not one component",
+    "directory / offer.name": "protocols/messaging/file_names.py refuses every name that is not one component",
     "self._directory / offer.name": "the same",
     "directory / f'.dep2p-{key}.part'": "hex digits of a digest",
     "self._place.root / name": "a path that the Delta table derives from a file of the pipeline",

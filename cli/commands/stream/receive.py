@@ -1,13 +1,12 @@
 """``dep2p stream receive``: files from members into a directory."""
 
-import json
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dep2p.base.files.bounded_files import read_text
+from dep2p.api.files.parts import unfinished
 from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -52,7 +51,8 @@ def receive(
     realm: RealmOption = None,
 ) -> None:
     """Receive the files that members send, each verified by its SHA-256."""
-    from dep2p.api.files.receiving import TRANSFERS_PER_PEER_MAX, ReceiveBounds
+    from dep2p.api.files.receiving import ReceiveBounds
+    from dep2p.api.files.transfer import TRANSFERS_PER_PEER_MAX
     from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
     if IS_WINDOWS:  # it renames no open file, and names such as C:x or NUL leave the directory there
@@ -98,19 +98,6 @@ def _prepare(run: Invocation, directory: Path) -> None:
     for peer, file_name, have, size in unfinished(directory):
         share = have / size if size else 1.0
         run.say(f"unfinished: {printable(file_name)} from {member_label(peer)}, {share:.0%} of {byte_count(size)}")
-
-
-def unfinished(directory: Path) -> list[tuple[str, str, int, int]]:
-    """List the transfers that can be resumed there: (peer, name, bytes held, bytes in all)."""
-    found: list[tuple[str, str, int, int]] = []
-    for state in sorted(directory.glob(".dep2p-*.json")):
-        try:
-            fields = json.loads(read_text(state))
-            have = (directory / str(fields["part"])).stat().st_size
-            found.append((str(fields["peer"]), str(fields["name"]), have, int(fields["size_bytes"])))
-        except (OSError, ValueError, KeyError, TypeError, RecursionError):
-            continue  # a state without its part, or a foreign file: nothing to resume
-    return found
 
 
 class Inbox:

@@ -50,17 +50,16 @@ class FileDestination:
     """Whether the first stream chooses ``peer``, which is empty until then."""
 
     @asynccontextmanager
-    async def opened(self) -> "AsyncGenerator[ClientStream, None]":
+    async def opened(self, reached: PeerId | None, idle_s: float | None) -> "AsyncGenerator[ClientStream, None]":
         """Open a stream for one attempt."""
-        from dep2p.api.files.options import stream_idle_timeout_s
-
-        if self.is_service and not self.peer:
-            async with self.client.stream_any(self.name, realm=self.realm, idle_timeout_s=self.timeout_s) as stream:
-                self.peer = stream.peer
-                yield stream
-            return
-        idle_s = self.timeout_s if self.is_service else stream_idle_timeout_s(self.timeout_s)
-        async with self.client.stream(self.peer, self.name, realm=self.realm, idle_timeout_s=idle_s) as stream:
+        if self.is_service:
+            idle_s = idle_s or self.timeout_s
+        if self.is_service and reached is None:
+            opening = self.client.stream_any(self.name, realm=self.realm, idle_timeout_s=idle_s)
+        else:
+            opening = self.client.stream(self.peer, self.name, realm=self.realm, idle_timeout_s=idle_s)
+        async with opening as stream:
+            self.peer = stream.peer
             yield stream
 
 
@@ -81,8 +80,10 @@ def send(
     realm: RealmOption = None,
 ) -> int:
     """Send files to a peer that runs `dep2p stream receive`."""
+    from dep2p.api.files.turns import line_of
     from dep2p.cli.commands.stream.display import result_fields, result_line
-    from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, check_file_name
+    from dep2p.protocols.messaging.file_names import check_file_name
+    from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
     if any_ and name is not None:
         raise CliError("--any and --name cannot be combined: the service's name takes the place of PEER", "D1001")
@@ -96,6 +97,7 @@ def send(
     async def body(client: "Client") -> int:
         peer = PeerId("") if any_ else await resolve_peer(client, peer_text)
         worst = EXIT_OK
+        _line = line_of(client, peer, stream_name)  # held between the files, so that an outage there fails none
         for path in files:
             destination = FileDestination(client, peer, stream_name, timeout, realm, is_service=any_)
             try:
@@ -119,12 +121,14 @@ def send(
 async def send_file(run: Invocation, destination: FileDestination, path: Path) -> "FileTransfer":
     """Send one file. Raises :class:`CliError` and what the client raises."""
     from dep2p.api.files.sending import send_over
+    from dep2p.api.files.turns import line_of
     from dep2p.cli.commands.stream.display import TransferBar
     from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
     bar, name = TransferBar(run), destination.name
+    line = line_of(destination.client, destination.peer, name)
     try:
-        return await send_over(destination.opened, path, destination.timeout_s, bar.show)
+        return await send_over(destination.opened, path, destination.timeout_s, bar.show, line)
     except FileTransferError as error:
         raise _refusal(path, destination.peer, error) from None
     except ServiceNotFoundError as error:
@@ -191,7 +195,8 @@ def register(app: typer.Typer) -> None:
             ("dep2p stream send f3Qa video.mkv", "prints the SHA-256 when the receiver has verified and stored it"),
             ("dep2p stream send f3Qa *.csv --json", "one JSON object per file"),
         ],
-        notes="If either side interrupts a transfer, run the same command again: the receiver keeps what "
-        "arrived, both sides compare the checksum of that part, and only the rest is sent.",
+        notes="An interrupted transfer continues by itself if it can within --timeout, and 60 s at most. After that, "
+        "run the same command again: the receiver keeps what arrived, "
+        "both sides compare the checksum of that part, and only the rest is sent.",
     )(send)
     receive.register(sub)

@@ -2,8 +2,6 @@
 
 from typing import TypedDict
 
-from dep2p.api.control.defaults import SEND_TIMEOUT_S
-
 
 class ReceiveFileOptions(TypedDict, total=False):
     """Which files a receiver accepts, as keyword arguments."""
@@ -16,8 +14,3 @@ class ReceiveFileOptions(TypedDict, total=False):
     """Larger files are refused; 64 GiB by default."""
     free_bytes_min: int
     """Data is refused when only this much of the disk is free; 256 MiB by default."""
-
-
-def stream_idle_timeout_s(timeout_s: float) -> float | None:
-    """Return the idle timeout for a sender's stream. The nodes' own default would cut a longer timeout short."""
-    return timeout_s if timeout_s > SEND_TIMEOUT_S else None

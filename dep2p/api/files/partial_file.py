@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import hashlib
-import json
 import os
 import shutil
 import stat
@@ -11,10 +10,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Self
 
+from dep2p.api.files.parts import (
+    CLAIMING,
+    clear_other_versions,
+    is_at,
+    is_own_part,
+    note_path,
+    part_path,
+    write_note,
+)
 from dep2p.base.seams import time
 from dep2p.base.system.files import BINARY, NO_FOLLOW, NO_WAIT, rename_new, sync_directory
 from dep2p.base.system.locks import lock_file
-from dep2p.base.system.permissions import is_own, set_mode
+from dep2p.base.system.permissions import set_mode
 from dep2p.base.text.quantities import byte_count
 from dep2p.errors import FileTransferError
 from dep2p.errors.pickling import reduce_error
@@ -127,25 +135,10 @@ class PartialFile:
         """
         if not force and os.path.lexists(directory / offer.name):
             raise Declined(FileVerdictCode.EXISTS, f"{offer.name} already exists")
-        key = hashlib.sha256(f"{peer}\0{offer.name}\0{offer.size}".encode()).hexdigest()[:16]
-        part = directory / f".dep2p-{key}.part"
-        if not part.exists() and sum(1 for _ in directory.glob(".dep2p-*.part")) >= PARTS_MAX:
-            raise Declined(FileVerdictCode.REFUSED, f"the receiver already has {PARTS_MAX} unfinished files")
-        while True:
-            descriptor = os.open(part, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600)
-            try:
-                lock_file(descriptor, wait=False)
-            except OSError:
-                os.close(descriptor)
-                raise Declined(FileVerdictCode.BUSY, f"{offer.name} is already being received") from None
-            if _same_file(descriptor, part):
-                break
-            os.close(descriptor)  # a transfer that ended just now has renamed the part file
-        try:
-            _check_own(descriptor, part)
-        except BaseException:
-            os.close(descriptor)
-            raise
+        part = part_path(directory, peer, offer.name, offer.size)
+        with CLAIMING:
+            clear_other_versions(directory, peer, offer.name, heir=part)
+            descriptor = _claim(part, offer)
         partial = cls(directory, peer, offer, descriptor, part)
         partial._free_bytes_min = free_bytes_min
         try:
@@ -156,6 +149,7 @@ class PartialFile:
         return partial
 
     def _resume(self) -> None:
+        write_note(self._part, self._peer, self._offer.name, self._offer.size)
         on_disk = os.fstat(self._descriptor).st_size
         if on_disk > self._offer.size:
             os.ftruncate(self._descriptor, 0)
@@ -173,23 +167,6 @@ class PartialFile:
                 FileVerdictCode.NO_SPACE,
                 f"{byte_count(self._offer.size - self.received)} more are needed, and only {byte_count(free)} are free",
             )
-        state = {
-            "peer": self._peer,
-            "name": self._offer.name,
-            "size_bytes": self._offer.size,
-            "part": self._part.name,
-            "started_s": int(time.time()),
-        }
-        text = json.dumps(state, ensure_ascii=False) + "\n"
-        # In a directory that other users may write to, the name can be their link: it is replaced, never written to.
-        self._state.unlink(missing_ok=True)
-        descriptor = os.open(self._state, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-            file.write(text)
-
-    @property
-    def _state(self) -> Path:
-        return self._part.with_suffix(".json")
 
     def digest(self) -> bytes:
         """The SHA-256 of the bytes received so far."""
@@ -242,19 +219,49 @@ class PartialFile:
             try:
                 rename_new(self._part, self.target)
             except FileExistsError:
+                self._remove()  # no later attempt gets as far as this part
                 raise Declined(FileVerdictCode.EXISTS, f"{self._offer.name} already exists") from None
         sync_directory(self._directory)
-        self._state.unlink(missing_ok=True)
+        note_path(self._part).unlink(missing_ok=True)
+        with CLAIMING:
+            clear_other_versions(self._directory, self._peer, self._offer.name)
+
+    def _remove(self) -> None:
+        note_path(self._part).unlink(missing_ok=True)
+        self._part.unlink(missing_ok=True)
 
     def close(self) -> None:
         """Close the part file, and remove an empty one. Safe to call twice."""
         if self._descriptor < 0:
             return
-        if self.received == 0 and _same_file(self._descriptor, self._part):
-            self._part.unlink(missing_ok=True)
-            self._state.unlink(missing_ok=True)
+        if self.received == 0 and is_at(self._descriptor, self._part):
+            self._remove()
         os.close(self._descriptor)
         self._descriptor = -1
+
+
+def _claim(part: Path, offer: FileOffer) -> int:
+    """Open or create a part file, lock it, and return its descriptor. Raises :class:`Declined` or ``OSError``."""
+    if not part.exists() and sum(1 for _ in part.parent.glob(".dep2p-*.part")) >= PARTS_MAX:
+        raise Declined(FileVerdictCode.REFUSED, f"the receiver already has {PARTS_MAX} unfinished files")
+    while True:
+        with contextlib.ExitStack() as stack:
+            descriptor = os.open(part, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600)
+            stack.callback(os.close, descriptor)
+            try:
+                lock_file(descriptor, wait=False)
+            except OSError:
+                raise Declined(FileVerdictCode.BUSY, f"{offer.name} is already being received") from None
+            if not is_at(descriptor, part):
+                continue  # a transfer that ended just now has renamed the part file
+            if not is_own_part(descriptor):
+                raise Declined(
+                    FileVerdictCode.REFUSED,
+                    f"{part.name} in the receiving directory is not a part file of this program: the receiver must "
+                    "move or delete it",
+                )
+            stack.pop_all()
+            return descriptor
 
 
 def already_there(directory: Path, offer: FileOffer) -> bool:
@@ -275,23 +282,3 @@ def _mode_of_new_file(probe: Path) -> int:
     finally:
         os.close(descriptor)
         probe.unlink(missing_ok=True)
-
-
-def _check_own(descriptor: int, part: Path) -> None:
-    """Raises :class:`Declined` for a part file that another user made, or that is another file under a second name."""
-    status = os.fstat(descriptor)
-    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or not is_own(status):
-        raise Declined(
-            FileVerdictCode.REFUSED,
-            f"{part.name} in the receiving directory is not a part file of this program: the receiver must move or "
-            "delete it",
-        )
-
-
-def _same_file(descriptor: int, path: Path) -> bool:
-    ours = os.fstat(descriptor)
-    try:
-        there = os.stat(path, follow_symlinks=False)
-    except FileNotFoundError:
-        return False
-    return (ours.st_dev, ours.st_ino) == (there.st_dev, there.st_ino)

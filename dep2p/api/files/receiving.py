@@ -4,9 +4,9 @@ import errno
 import logging
 import os
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -15,7 +15,14 @@ from anyio.to_thread import run_sync
 
 from dep2p.api.files.options import ReceiveFileOptions
 from dep2p.api.files.partial_file import BATCH_ITEMS, Declined, PartialFile, already_there
-from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
+from dep2p.api.files.transfer import (
+    END_S,
+    HASH_BYTES_PER_S_MIN,
+    TRANSFERS_PER_PEER_MAX,
+    FileTransfer,
+    OnProgress,
+    TransferStream,
+)
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.seams import time
 from dep2p.base.system.process import IS_WINDOWS
@@ -25,6 +32,7 @@ from dep2p.errors.outside_text import one_line
 from dep2p.protocols.messaging.file_transfer import (
     FileData,
     FileEnd,
+    FileMove,
     FileOffer,
     FileReceiver,
     FileStart,
@@ -34,9 +42,10 @@ from dep2p.protocols.messaging.file_transfer import (
 from dep2p.types import parse_peer_id
 
 TRANSFERS_MAX: Final = 16
-TRANSFERS_PER_PEER_MAX: Final = 4
 _UNREAD_MAX: Final = 1_024
 """The most files that may wait for the program's loop. Further senders then wait too."""
+_STORED_MAX: Final = 1_024
+"""The latest transfers that a receiver remembers, for senders that have missed the verdict."""
 _OFFER_S: Final = 30.0
 _IDLE_S: Final = 120.0
 """The idle timeout of a sender. Before START it needs time to read back the bytes that it sent earlier."""
@@ -117,9 +126,21 @@ def _ignore(_progress: FileTransfer) -> None:
 
 
 def _log_failure(failed: FailedTransfer) -> None:
+    if failed.reason == FileVerdictCode.BUSY.value:  # its sender tries again, or reports the refusal itself
+        return
     _logger.warning(
         "%s from %s was not received: %s", one_line(failed.name or "a file"), failed.peer, one_line(failed.detail)
     )
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """The stream on which a transfer runs."""
+
+    scope: anyio.CancelScope = field(default_factory=anyio.CancelScope)
+    ended: anyio.Event = field(default_factory=anyio.Event)
+    is_storing: bool = False
+    """Once the file is being given its name, the attempt must end by itself, or nobody would learn of the file."""
 
 
 class FileInbox:
@@ -132,29 +153,28 @@ class FileInbox:
         self._only = only
         self._running: Counter[str] = Counter()
         self._slots = anyio.Semaphore(TRANSFERS_MAX)
+        self._attempts: dict[tuple[str, bytes], _Attempt] = {}
+        self._stored: dict[tuple[str, bytes | None], bytes] = {}
+        """The digests of the latest files, by sender and transfer id."""
 
     async def take(
         self, stream: TransferStream, progress: OnProgress, on_failure: Callable[[FailedTransfer], None]
     ) -> FileTransfer | None:
-        """Receive one file. An error goes to ``on_failure``, ends only this transfer, and makes the result None."""
+        """Receive one file. An error goes to ``on_failure``, ends only this transfer, and makes the result None.
+
+        The result is also None if the transfer goes on over another stream, or has ended on an earlier one.
+        """
         peer = str(stream.peer)
         core = FileReceiver()
 
         def report(reason: str, detail: str) -> None:
             on_failure(FailedTransfer(peer, None if core.offer is None else core.offer.name, reason, detail))
 
-        self._running[peer] += 1
         try:
             try:
-                # Both checks come before the slot: a refused peer must not keep slots from others.
                 if self._only is not None and peer != self._only:
                     raise Declined(FileVerdictCode.REFUSED, "files from this peer are not accepted here")
-                if self._running[peer] > TRANSFERS_PER_PEER_MAX:
-                    raise Declined(
-                        FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are already running"
-                    )
-                async with self._slots:
-                    return await self._receive(stream, core, progress)
+                return await self._serve(stream, core, progress)
             except Declined as reason:
                 asks_again = (
                     reason.code is FileVerdictCode.EXISTS and core.offer is not None and core.offer.sha256 is None
@@ -170,19 +190,69 @@ class FileInbox:
             interrupted = isinstance(error, StreamClosedError)
             report("interrupted" if interrupted else "failed", str(error))
         finally:
-            self._running[peer] -= 1
-            if not self._running[peer]:
-                del self._running[peer]
             with suppress(Dep2pError):
                 await stream.aclose()
         return None
 
-    async def _receive(self, stream: TransferStream, core: FileReceiver, progress: OnProgress) -> FileTransfer:
-        offer = core.on_item(await _next(stream, _OFFER_S))
-        assert isinstance(offer, FileOffer)  # the core accepts only an offer first
+    async def _serve(self, stream: TransferStream, core: FileReceiver, progress: OnProgress) -> FileTransfer | None:
+        peer = str(stream.peer)
+        first = core.on_item(await _next(stream, _OFFER_S))
+        assert isinstance(first, FileOffer | FileMove)  # the core accepts nothing else first
+        if first.transfer_id is not None:
+            await self._end_attempt(peer, first.transfer_id)
+        if isinstance(first, FileMove):
+            with suppress(Dep2pError):
+                await _end_stream(stream)
+            return None
+        if (digest := self._stored.get((peer, first.transfer_id))) is not None:
+            with suppress(Dep2pError):  # the file has arrived, even if its sender again does not learn that
+                await _confirm_present(stream, core, first, digest)
+            return None
+        # This comes before the slot: a refused peer must not keep slots from others.
+        if self._running[peer] >= TRANSFERS_PER_PEER_MAX:
+            raise Declined(FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are already running")
+        with self._registered(peer, first.transfer_id) as attempt, attempt.scope:
+            async with self._slots:
+                return await self._receive(stream, core, first, attempt, progress)
+        return None
+
+    async def _end_attempt(self, peer: str, transfer_id: bytes) -> None:
+        """End a transfer's earlier stream, which its sender has left. After an outage this side may not know yet."""
+        while (attempt := self._attempts.get((peer, transfer_id))) is not None:
+            if not attempt.is_storing:
+                attempt.scope.cancel()
+            await attempt.ended.wait()
+
+    @contextmanager
+    def _registered(self, peer: str, transfer_id: bytes | None) -> Generator[_Attempt, None, None]:
+        attempt = _Attempt()
+        self._running[peer] += 1
+        if transfer_id is not None:
+            self._attempts[peer, transfer_id] = attempt
+        try:
+            yield attempt
+        finally:
+            if transfer_id is not None:
+                del self._attempts[peer, transfer_id]
+            self._running[peer] -= 1
+            if not self._running[peer]:
+                del self._running[peer]
+            attempt.ended.set()
+
+    def _remember(self, peer: str, offer: FileOffer, digest: bytes) -> None:
+        if offer.transfer_id is not None:
+            self._stored[peer, offer.transfer_id] = digest
+            if len(self._stored) > _STORED_MAX:
+                del self._stored[next(iter(self._stored))]
+
+    async def _receive(
+        self, stream: TransferStream, core: FileReceiver, offer: FileOffer, attempt: _Attempt, progress: OnProgress
+    ) -> FileTransfer:
         if not self._force and await run_sync(already_there, self._directory, offer):
-            await self._confirm_present(stream, core, offer)
-            return self._result(stream, offer, offer.size, 0.0, offer.sha256 or b"")
+            assert offer.sha256 is not None
+            await _confirm_present(stream, core, offer, offer.sha256)
+            self._remember(stream.peer, offer, offer.sha256)
+            return self._result(stream, offer, offer.size, 0.0, offer.sha256)
         if offer.size > self._bounds.file_bytes_max:
             raise Declined(
                 FileVerdictCode.REFUSED,
@@ -192,9 +262,13 @@ class FileInbox:
         partial = await run_sync(_open, self._directory, stream.peer, offer, self._force, self._bounds.free_bytes_min)
         try:
             started_at = await self._fill(stream, core, offer, partial, progress)
-            await _finish(stream, core, partial, force=self._force)
+            attempt.is_storing = True
+            await run_sync(lambda: partial.finish(force=self._force))
         finally:
             partial.close()
+        self._remember(stream.peer, offer, partial.digest())
+        with suppress(Dep2pError):  # the file has arrived, even if its sender does not learn that
+            await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "", partial.digest()))
         return self._result(stream, offer, started_at, time.monotonic() - started_s, partial.digest())
 
     def _result(
@@ -218,13 +292,19 @@ class FileInbox:
             except Dep2pError:
                 await run_sync(partial.write, batch)  # keep the bytes that came before the interruption
                 raise
+            except anyio.get_cancelled_exc_class():
+                with anyio.CancelScope(shield=True), suppress(Declined, OSError):
+                    await run_sync(partial.write, batch)
+                raise
             if isinstance(event, FileData):
                 batch.append(event.data)
-            if batch and (len(batch) >= BATCH_ITEMS or isinstance(event, FileEnd)):
+            if batch and (len(batch) >= BATCH_ITEMS or core.owes_ready or isinstance(event, FileEnd)):
                 await run_sync(partial.write, batch)
                 progress(FileTransfer(partial.target, stream.peer, offer.size, partial.received, started_at))
                 batch = []
-            if isinstance(event, FileStart):
+            if core.owes_ready:
+                await stream.send(core.ready_item())
+            elif isinstance(event, FileStart):
                 idle_s = _IDLE_S
                 started_at = event.offset
                 if started_at != partial.received:
@@ -237,32 +317,30 @@ class FileInbox:
                     )
                 return started_at
 
-    async def _confirm_present(self, stream: TransferStream, core: FileReceiver, offer: FileOffer) -> None:
-        """Report that the file is there, with the digest that the sender named, without any data."""
-        assert offer.sha256 is not None
-        await stream.send(core.answer_item(offer.size, offer.sha256))
-        start = core.on_item(await _next(stream))
-        if not isinstance(start, FileStart) or start.offset != offer.size:
-            raise Declined(FileVerdictCode.EXISTS, f"{offer.name} exists already")
-        end = core.on_item(await _next(stream))
-        if not isinstance(end, FileEnd) or end.sha256 != offer.sha256:
-            raise Declined(FileVerdictCode.CHECKSUM, "the file changed while it was being sent")
-        await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "the file is already present", offer.sha256))
+
+async def _confirm_present(stream: TransferStream, core: FileReceiver, offer: FileOffer, digest: bytes) -> None:
+    """Report without any data that the file is there. The sender has named ``digest``, now or in an earlier END."""
+    await stream.send(core.answer_item(offer.size, digest))
+    start = core.on_item(await _next(stream, _IDLE_S + offer.size / HASH_BYTES_PER_S_MIN))
+    if not isinstance(start, FileStart) or start.offset != offer.size:
+        raise Declined(FileVerdictCode.EXISTS, f"{offer.name} exists already")
+    end = core.on_item(await _next(stream))
+    if not isinstance(end, FileEnd) or end.sha256 != digest:
+        raise Declined(FileVerdictCode.CHECKSUM, "the file changed while it was being sent")
+    await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "the file is already present", digest))
 
 
 def _open(directory: Path, peer: str, offer: FileOffer, force: bool, free_bytes_min: int) -> PartialFile:
     return PartialFile.open(directory, peer, offer, force=force, free_bytes_min=free_bytes_min)
 
 
-async def _finish(stream: TransferStream, core: FileReceiver, partial: PartialFile, *, force: bool) -> None:
-    await run_sync(lambda: partial.finish(force=force))
-    with suppress(Dep2pError):  # the file has arrived, even if its sender does not learn that
-        await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "", partial.digest()))
-
-
 async def _conclude(stream: TransferStream, core: FileReceiver, verdict: FileVerdict) -> None:
-    """Send the verdict and read to the sender's end: closing earlier would abort the stream and could lose it."""
     await stream.send(core.verdict_item(verdict))
+    await _end_stream(stream)
+
+
+async def _end_stream(stream: TransferStream) -> None:
+    """End this side, and read to the sender's end: closing earlier would abort the stream, and could lose a verdict."""
     await stream.send_eof()
     with anyio.move_on_after(END_S), suppress(Dep2pError):
         async for _ in stream:

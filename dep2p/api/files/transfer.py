@@ -7,9 +7,12 @@ from os.path import expanduser
 from pathlib import Path
 from typing import Final, Protocol
 
+from dep2p.api.control.replies import StreamFlow
 from dep2p.base.arguments import WrongTypeError
 from dep2p.types import PeerId
 
+TRANSFERS_PER_PEER_MAX: Final = 4
+"""The files of one member that a receiver takes at a time."""
 END_S: Final = 5.0
 """How long each side waits for the other's end of the stream after the verdict."""
 HASH_BYTES_PER_S_MIN: Final = 20_000_000
@@ -29,9 +32,10 @@ class FileTransfer:
     done_bytes: int
     """The bytes sent or received so far, including those of earlier attempts."""
     started_at_bytes: int
-    """The offset at which this attempt resumed. It equals ``size_bytes`` if the receiver already had the file."""
+    """The offset at which this call, or the receiver's last stream, began.
+    It equals ``size_bytes`` if the receiver already had the file."""
     seconds: float = 0.0
-    """In a result: how long this attempt took."""
+    """In a result: how long this call, or the receiver's last stream, took."""
     sha256: str = ""
     """In a result: the verified checksum, in hex."""
 
@@ -60,6 +64,8 @@ class TransferStream(Protocol):
     def sent_bytes(self) -> int:
         """A count that rises while sent data flows."""
         ...
+
+    async def flow(self) -> StreamFlow: ...
 
     def __aiter__(self) -> AsyncIterator[bytes]: ...
 

@@ -9,20 +9,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dep2p.errors import LocalProtocolError, ProtocolError
+from dep2p.protocols.messaging.file_names import check_file_name
 from dep2p.protocols.messaging.file_transfer import (
     CONTROL_ITEM_BYTES_MAX,
     DATA_ITEM_BYTES_MAX,
     FILE_BYTES_MAX,
     FileData,
     FileEnd,
+    FileMove,
     FileOffer,
     FileOfferAnswer,
+    FileReady,
     FileReceiver,
     FileSender,
     FileStart,
     FileVerdict,
     FileVerdictCode,
-    check_file_name,
+    move_item,
 )
 
 EMPTY = hashlib.sha256().digest()
@@ -96,7 +99,8 @@ def test_data_items_keep_to_their_bounds(size: int) -> None:
 @pytest.mark.parametrize(
     "name",
     ["", ".", "..", "../x", "a/b", "a\\b", "/etc/passwd", ".bashrc", "a\0b", "a\nb", "a\x1b[2J", "x" * 256, " a", "a ",
-     "é" * 128, "a\u202egnp.exe", "\ud800"],
+     "é" * 128, "a\u202egnp.exe", "\ud800", "a\u200fb", "a\u061cb", "a\u2066b", "a\x85b", "a\u2028b", "a\ufeffb",
+     "\u200d.bashrc", "\u200b", "a\u00a0", "a\U000e0068\U000e0069\U000e007f"],
 )  # fmt: skip
 def test_a_name_that_could_leave_the_directory_or_deceive_is_refused(name: str) -> None:
     with pytest.raises(ValueError, match="file name"):
@@ -108,6 +112,61 @@ def test_a_name_that_could_leave_the_directory_or_deceive_is_refused(name: str) 
 @pytest.mark.parametrize("name", ["a", "report 2026 (final).pdf", "数据.csv", "x" * 255, "a..b", "-rf"])
 def test_plain_names_pass(name: str) -> None:
     assert check_file_name(name) == name
+
+
+@pytest.mark.parametrize(
+    ("name", "simplified"),
+    [
+        ("9.41.07\u202fAM.png", "9.41.07 AM.png"),
+        ("n°\u00a012.pdf", "n° 12.pdf"),
+        ("会議\u3000資料.xlsx", "会議 資料.xlsx"),
+        ("نامه\u200cها.txt", "نامهها.txt"),
+        ("ภาษา\u200bไทย.txt", "ภาษาไทย.txt"),
+        ("Steuer\u00aderklärung.pdf", "Steuererklärung.pdf"),
+        ("👩\u200d💻.md", "👩💻.md"),
+        ("🏴\U000e0067\U000e0062\U000e0073\U000e0063\U000e0074\U000e007f.jpg", "🏴.jpg"),
+        ("\uf8ff Music.txt", "U+F8FF Music.txt"),
+        ("new \U0001fafe.txt", "new U+1FAFE.txt"),
+    ],
+)
+def test_names_as_systems_write_them_pass_and_older_receivers_get_a_simpler_one(name: str, simplified: str) -> None:
+    item = FileSender(FileOffer(name, 1)).first_item()
+    assert FileReceiver().on_item(item) == FileOffer(name, 1)
+    assert cbor2.loads(item)["name"] == simplified and simplified.isprintable()
+
+
+def test_the_exact_name_is_checked_too() -> None:
+    with pytest.raises(ProtocolError, match="separator"):
+        FileReceiver().on_item(cbor2.dumps({"v": 1, "kind": "offer", "name": "a", "exact_name": "../a", "size": 1}))
+
+
+def test_with_an_id_the_end_waits_for_ready() -> None:
+    sender, receiver = FileSender(FileOffer("a", 1, transfer_id=bytes(16))), FileReceiver()
+    assert receiver.on_item(sender.first_item()) == sender.offer
+    assert sender.on_item(receiver.answer_item(0, EMPTY)) == FileOfferAnswer(0, EMPTY, knows_id=True)
+    receiver.on_item(sender.start_item(0))
+    with pytest.raises(ProtocolError, match="got 'ready'"):
+        sender.on_item(cbor2.dumps({"kind": "ready"}))
+    receiver.on_item(sender.data_item(b"x"))
+    with pytest.raises(LocalProtocolError):
+        sender.end_item(EMPTY)
+    assert sender.on_item(receiver.ready_item()) == FileReady()
+    assert receiver.on_item(sender.end_item(EMPTY)) == FileEnd(EMPTY)
+
+
+def test_a_receiver_that_ignores_the_id_gets_the_end_at_once() -> None:
+    sender = FileSender(FileOffer("a", 1, transfer_id=bytes(16)))
+    sender.first_item()
+    assert sender.on_item(cbor2.dumps({"kind": "answer", "offset": 0, "sha256": EMPTY})) == FileOfferAnswer(0, EMPTY)
+    sender.start_item(0)
+    sender.data_item(b"x")
+    assert cbor2.loads(sender.end_item(EMPTY))["kind"] == "end"
+
+
+def test_a_move_names_its_transfer() -> None:
+    assert FileReceiver().on_item(move_item(bytes(16))) == FileMove(bytes(16))
+    with pytest.raises(ProtocolError, match="16 bytes"):
+        FileReceiver().on_item(move_item(bytes(17)))
 
 
 def offer_with(**fields: Any) -> bytes:

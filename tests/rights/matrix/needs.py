@@ -85,6 +85,7 @@ ROUTES = {
     "GET /v1/streams": "serve",
     "POST /v1/streams/{id}/items": "stream?|serve?",
     "GET /v1/streams/{id}/items": "stream?|serve?",
+    "GET /v1/streams/{id}": "stream?|serve?",
     "DELETE /v1/streams/{id}": "stream?|serve?",
     "POST /v1/topics/{topic}/messages": "publish",
     "GET /v1/topics/{topic}/messages": "subscribe",

@@ -12,6 +12,7 @@ from dep2p.api.control.encoding import ITEM_ABORT, LENGTH_BYTES, ItemSplitter, I
 from dep2p.api.control.replies import (
     CancelledLine,
     StreamClosed,
+    StreamFlow,
     StreamItems,
     StreamLine,
     StreamOpenedReply,
@@ -210,6 +211,13 @@ async def receive_items(control: Control, request: HttpRequest) -> ASGIApp:
     return _ItemsResponse(control, entry)
 
 
+async def flow(control: Control, request: HttpRequest) -> ASGIApp:
+    """Report whether a stream moves, and whether a new one would take a better path."""
+    entry = control.streams.get(path_text(request, "id"))
+    query_fields(request).finish()
+    return json_response(await entry.stream.flow())
+
+
 async def close(control: Control, request: HttpRequest) -> ASGIApp:
     """Close a stream now. A complete upload still arrives; a partial one is reset. With ``error``, the member that
     opened the stream gets that text as a handler's error."""
@@ -259,5 +267,6 @@ ROUTES: list[ApiRoute] = [
         RouteTypes((StreamItems,), query={"eof": Flag}, uploads=(ITEMS,)),
     ),
     ApiRoute("GET", "/v1/streams/{id}/items", receive_items, _STREAM_END, RouteTypes(media_type=ITEMS)),
+    ApiRoute("GET", "/v1/streams/{id}", flow, _STREAM_END, returns(StreamFlow)),
     ApiRoute("DELETE", "/v1/streams/{id}", close, _STREAM_END, returns(StreamClosed, {"error": str})),
 ]

@@ -1,0 +1,94 @@
+"""Files pass between the commands of this tree and those of the previous release."""
+
+import json
+import os
+import subprocess
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from bench.upgrade.releases import THIS_TREE, daemon_command, plain_environment, python_of
+from tests.compatibility.conftest import COMMITS
+
+pytestmark = pytest.mark.real
+
+DIES_AT_3_MB = """
+import resource, runpy, signal
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+resource.setrlimit(resource.RLIMIT_FSIZE, (3_000_000, 3_000_000))
+runpy.run_module("dep2p", run_name="__main__")
+"""
+
+
+class Commands:
+    """The file protocol is all in the commands, so one daemon serves both sides."""
+
+    def __init__(self, stack):
+        self._stack = stack
+        self._data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-"))
+
+    def start(self, *words):
+        process = subprocess.Popen(
+            words, env=plain_environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def dep2p(self, tree, *words, program=("-m", "dep2p")):
+        return self.start(*python_of(tree), *program, "--data-dir", self._data_dir, *words)
+
+    def start_daemon(self, tree):
+        assert self.dep2p(tree, "realm", "new", "team").wait() == 0
+        self.start(*daemon_command(tree, Path(self._data_dir)), "--set=node.port_mapping=off")
+        assert self.dep2p(tree, "status", "--wait", "60").wait() == 0
+
+    def receive(self, tree, inbox, **options):
+        process = self.dep2p(tree, "stream", "receive", inbox, "--keep-free", "0", **options)
+        assert any("waiting for files" in line for line in process.stderr)
+        return process
+
+
+@pytest.fixture
+def old(tree_of):
+    return tree_of(list(COMMITS)[-1])
+
+
+@pytest.fixture
+def commands(old):
+    with ExitStack() as stack:
+        made = Commands(stack)
+        made.start_daemon(old)
+        yield made
+
+
+def test_the_previous_release_sends_to_this_one(commands, old, tmp_path):
+    (path := tmp_path / "video.mkv").write_bytes(os.urandom(3_000_000))
+    commands.receive(THIS_TREE, tmp_path / "inbox")
+    assert commands.dep2p(old, "stream", "send", "self", path).wait() == 0
+    assert (tmp_path / "inbox/video.mkv").read_bytes() == path.read_bytes()
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_a_transfer_outlasts_the_restart_of_an_older_receiver(commands, old, tmp_path, is_upgraded):
+    inbox, path = tmp_path / "inbox", tmp_path / "video.mkv"
+    path.write_bytes(os.urandom(20_000_000))
+    receiver = commands.receive(old, inbox, program=("-c", DIES_AT_3_MB))
+    sender = commands.dep2p(THIS_TREE, "stream", "send", "self", path, "--json")
+    receiver.wait()
+    receiver = commands.receive(THIS_TREE if is_upgraded else old, inbox)
+    assert sender.wait() == 0, sender.stderr.read()
+    received = receiver.stdout.readline()
+    assert json.loads(sender.stdout.read())["sha256"] in received and "resumed at" in received
+    assert [each.name for each in inbox.iterdir()] == ["video.mkv"]
+
+
+def test_a_receiver_of_release_0_8_gets_a_name_that_it_accepts(commands, tree_of, tmp_path):
+    (path := tmp_path / "9.41\u202fAM.png").write_bytes(b"picture")
+    commands.receive(tree_of("0.8.0"), tmp_path / "inbox")
+    sender = commands.dep2p(THIS_TREE, "stream", "send", "self", path)
+    assert sender.wait() == 0 and "was stored as 9.41 AM.png" in sender.stderr.read()
+    assert (tmp_path / "inbox/9.41 AM.png").read_bytes() == b"picture"
