@@ -210,6 +210,10 @@ async def test_sessions_push_resume_and_answer(ann, bob):
     async with bob.sessions.open(server, "quotes") as session:
         assert await session.request(b"subscribe") == b"ok"
 
+    await run("sessions", "def render", client=ann)
+    async with running("sessions", "scene 1", client=bob, server=server) as printed:
+        assert [await printed.receive() for _ in range(3)] == [(b"frame %d of scene 1" % each,) for each in range(3)]
+
 
 @pytest.mark.real
 def test_a_member_is_invited_and_removed():
