@@ -49,7 +49,8 @@ class CopyPurpose(IntEnum):
     NO_CAPTURES = 3
     """For all readers except captures, which get a separate copy.
 
-    It is used for a message that overtakes earlier messages, or that is inherited from a replaced member.
+    It is used for a message that overtakes earlier messages, or that is inherited from a replaced member. While earlier
+    messages wait for the successor of a deleted capture, a new message may have no separate copy.
     """
     ONLY_SEATS = 4
     """A node's copy for itself of an MQTT client's message that arrived while no program subscribed to its topic.

@@ -111,7 +111,7 @@ def _step_without_program(message: MessageFacts, topic: TopicFacts) -> ReceiverS
         return ReceiverStep.RELEASE
     if message.is_from_client:  # it is only for readers that have not left
         return ReceiverStep.RELEASE_AS_LOST if topic.is_overdue else ReceiverStep.RELEASE
-    if topic.is_captured:
+    if topic.is_captured and message.purpose is not CopyPurpose.NO_CAPTURES:
         return ReceiverStep.ASK_AGAIN
     if message.has_reader_departed and not topic.was_read:
         return ReceiverStep.REJECT_FOR_DEPARTURE

@@ -183,6 +183,8 @@ class AudienceFinder:
 
     def _with_vacancies(self, audience: Audience, topic: str, replaced: list[PeerId]) -> Audience:
         """Add the departed members whose readers have no successor yet, so that the message is kept for one."""
+        if self._capture_replacement.awaits_capture(topic):
+            audience = structs.replace(audience, awaits_capture=True)
         captures = self._capture_replacement.vacancies(topic)
         vacant = [peer for peer in dict.fromkeys([*captures, *replaced]) if peer not in audience.readers]
         if not vacant:

@@ -176,9 +176,10 @@ class TopicEntry(LogEntry):
         return copies
 
     def _copy_for_reader(self, lane: PeerSender) -> _Copy:
-        if lane.lane in PASSING_LANES:
+        audience = self.audience
+        if lane.lane in PASSING_LANES or (audience.awaits_capture and lane.peer not in audience.capturing):
             return _Copy(lane.peer, _NO_CAPTURES)
-        return _Copy(lane.peer, _ONLY_CAPTURES if lane.peer in self.audience.inheriting else {})
+        return _Copy(lane.peer, _ONLY_CAPTURES if lane.peer in audience.inheriting else {})
 
     def _is_plain_run(self) -> bool:
         """Whether this is a batch for one captured pattern, whose messages need only a seqno and chained headers."""

@@ -45,6 +45,9 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     inheriting: Sequence[PeerId] = ()
     """Successors of replaced members that get a copy only for their captures. Their programs will inherit the old
     member's copy."""
+    awaits_capture: bool = False
+    """Whether earlier messages wait for the successor of a capture. A subscriber's member may be creating that just
+    now, and must not store its copy ahead of them."""
     lapsed: Sequence[PeerId] = ()
     """The subscribers that have been offline for too long, and get a gap instead of the message."""
     seemingly_lapsed: Sequence[PeerId] = ()

@@ -161,6 +161,13 @@ class CaptureReplacement:
         ]
         return any(rows_of_topic(rows, topic) for rows in (*absent, *(each.rows for each in self._ended.values())))
 
+    def awaits_capture(self, topic: str) -> bool:
+        """Whether a capture of the topic has ended, and messages for it may wait until another is created."""
+        return any(
+            rows_of_topic(ended.rows, topic) and not self._has_other_capture(member, topic)
+            for member, ended in self._ended.items()
+        )
+
     def vacancies(self, topic: str) -> dict[PeerId, list[ReaderRow]]:
         """Return, by departed member, the captures of a topic that no other has replaced yet.
 

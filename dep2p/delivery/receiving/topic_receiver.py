@@ -37,6 +37,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.gossipsub.absent_subscribers import RETURN_S
+from dep2p.gossipsub.headers import OwnHeader
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
 from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, GapSubject
 from dep2p.protocols.delivery.settlement import MessageFacts, ReceiverStep, TopicFacts, next_step
@@ -372,7 +373,8 @@ class TopicReceiver:
                 if any(matches(one.pattern, each.message.topic) for one in self._captures.own_captures()):
                     return False  # its queue is there, and has yet to start
                 each.refusal = NOT_CAPTURED
-        signed = await self._proved([each for each in arrivals if each.message.topic in captured])
+        wanted = [each for each in arrivals if each.message.topic in captured and not self._precedes_backfill(each)]
+        signed = await self._proved(wanted)
         if not signed:
             return True
         errors = await self._captures.store([each.message for each in signed])
@@ -388,6 +390,16 @@ class TopicReceiver:
 
     def _is_due_at_capture(self, arrival: Arrival) -> bool:
         return arrival.purpose is not CopyPurpose.READERS or is_brought_to(arrival.message.headers, self._mark)
+
+    def _precedes_backfill(self, arrival: Arrival) -> bool:
+        """Whether a message for this node's programs was addressed only to captures that have ended since.
+
+        Its author will bring it again for the capture here, behind the earlier messages that waited for those.
+        """
+        if self._is_due_at_capture(arrival) or OwnHeader.CAPTURED_BY not in arrival.message.headers.own_keys:
+            return False
+        headers, (capturing, _patterns) = arrival.message.headers, self._captures.of_topic(arrival.message.topic)
+        return not any(is_brought_to(headers, mark_of(each)) for each in capturing)
 
     async def _proved(self, arrivals: list[Arrival]) -> list[Arrival]:
         """Verify the authors' signatures, which a capture stores, and return the signed messages.
