@@ -46,7 +46,9 @@ def cell_text(row: "MonitorRow", column: "MonitorColumn") -> str:
         return _UNKNOWN
     if column.kind == "peer":
         return one_line(f"{getattr(row, f'{column.field}_name', '')[:24]} …{value[-6:]}".lstrip())
-    return NUMBER_KINDS[column.kind](value) if column.kind in NUMBER_KINDS else one_line(str(value))
+    if column.kind in NUMBER_KINDS:
+        return NUMBER_KINDS[column.kind](value) + ("+" if getattr(row, f"{column.field}_is_partial", False) else "")
+    return one_line(str(value))
 
 
 def rates_line(figures: "NodeFigures") -> str:

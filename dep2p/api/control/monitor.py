@@ -219,6 +219,8 @@ class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
     readers: Annotated[int, _column("Readers", "count")]
     lag: Annotated[int | None, _column("Largest lag", "count")]
     copies: Annotated[str, _column("Other copies")]
+    lag_is_partial: bool = False
+    """Whether the lag of some reader may be higher: see `NamedReaderRow`."""
 
 
 class NamedReaderRow(MonitorRow, frozen=True, kw_only=True, tag="reader"):
@@ -234,6 +236,8 @@ class NamedReaderRow(MonitorRow, frozen=True, kw_only=True, tag="reader"):
     peer: Annotated[str, _column("Member", "peer")] = ""
     peer_name: str = ""
     saved_s: Annotated[float | None, _column("Saved", "time")] = None
+    lag_is_partial: bool = False
+    """Whether ``lag`` counts only among the queue's latest messages. A table shows it with a plus sign."""
 
 
 class ChannelBacklogRow(MonitorRow, frozen=True, kw_only=True, tag="channel"):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from dep2p.base.topic_patterns import matcher
 from dep2p.errors import StoreError
@@ -82,10 +83,21 @@ class DurableLags:
 
     async def _count(self) -> None:
         began_us = self._wall_us()
-        self._counted = [(each, await self._oldest(each)) for each in await self._names.backlogs()]
+        self._counted = [await self._searched(each) for each in await self._names.backlogs()]
         self._counted_us = began_us
 
-    async def _oldest(self, backlog: NameBacklog) -> _Unread | None:
+    async def _searched(self, backlog: NameBacklog) -> tuple[NameBacklog, _Unread | None]:
+        """Find a name's oldest unread message. That may lie before the part of the log in which its lag was counted."""
+        info = backlog.info
+        oldest, has_searched_all = await self._oldest(backlog)
+        if oldest is not None:
+            info = replace(info, lag=max(info.lag, 1))
+        elif has_searched_all and not info.lag:
+            info = replace(info, is_lag_partial=False)
+        return backlog._replace(info=info), oldest
+
+    async def _oldest(self, backlog: NameBacklog) -> tuple[_Unread | None, bool]:
+        """Return the first unread message, and whether the search has reached the end of the log without one."""
         topic = backlog.info.topic or self._queue.options.capture
         is_wanted = matcher(topic)
         for start in backlog.search_after:
@@ -95,10 +107,10 @@ class DurableLags:
                 for message in messages:
                     envelope = captured_envelope(message)
                     if envelope and is_wanted(describe(envelope)[0]):
-                        return _Unread(message.seq, message.published_us, self._log.visible)
+                        return _Unread(message.seq, message.published_us, self._log.visible), False
                 if after >= self._log.visible:
-                    return None
-        return None
+                    return None, True
+        return None, False
 
     def latest(self) -> list[DurableLag]:
         """Return the lags as of the last count."""

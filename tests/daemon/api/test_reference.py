@@ -44,7 +44,7 @@ def _with_lagging_readers():
     control.node.realms.return_value = [SimpleNamespace(name="team", realm_id="team")]
     control.node.delivery().oldest.return_value = [SimpleNamespace(peer=ANN, backlog=2)] * 2
     control.node.services().captures.durable_lags.return_value = [
-        DurableLag("events", SimpleNamespace(name="audit", id="1", lag=3), 1.0, False)
+        DurableLag("events", SimpleNamespace(name="audit", id="1", lag=3, is_lag_partial=False), 1.0, False)
     ]
     control.mqtt.clients.return_value = [SimpleNamespace(client_id="lock", persistent=True, backlog=5)]
     return control

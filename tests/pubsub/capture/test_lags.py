@@ -5,6 +5,8 @@ import re
 import pytest
 import trio
 
+from dep2p.api.control.monitor import MonitorQuery
+from dep2p.cli.commands.top.text import cell_text
 from dep2p.pubsub.capture import durable_names
 from tests.pubsub.capture.test_clients import two_clients
 
@@ -45,3 +47,43 @@ async def test_it_is_in_the_metrics_and_a_finding_only_near_a_bound(autojump_clo
         await hub.queues.of("team").delete_durable("events", "placed")
         await trio.sleep(15)
         assert not await findings()
+
+
+async def test_a_partial_count_is_marked_and_never_looks_up_to_date(autojump_clock, monkeypatch):
+    monkeypatch.setattr(durable_names, "_COUNTED_MAX", 2)
+    async with two_clients() as (hub, other):
+        await hub.queues.of("team").create("events", {"capture": "shop.>"})
+        for name in ("placed", "closed"):
+            async with other.subscribe(f"shop.{name}", durable=name):
+                await trio.sleep(1)
+        for topic in ["shop.placed"] * 3 + ["shop.paid"] * 3:
+            await hub.publish_reliably(topic, b"")
+        await trio.sleep(45)
+        metrics = re.findall(r'^dep2p_durable_(lag\w*){.*reader="(\w+)".* (.+)$', await hub.admin.metrics(), re.M)
+        assert {(name, reader): float(value) for name, reader, value in metrics} == {
+            ("lag", "placed"): 1,
+            ("lag_partial", "placed"): 1,
+            ("lag", "closed"): 0,  # the search for its oldest message has found none
+            ("lag_partial", "closed"): 0,
+        }
+        for name, wanted in [
+            ("readers", {"placed": ["behind", "1+"], "closed": ["up to date", "0"]}),
+            ("captures", {"events": ["1+"]}),
+        ]:
+            table = (await hub.admin.monitor(MonitorQuery(table=name))).table
+            columns = [each for each in table.columns if each.field in ("state", "lag")]
+            assert {row.name: [cell_text(row, each) for each in columns] for row in table.rows} == wanted
+
+
+async def test_a_partial_count_of_zero_without_a_search_may_be_behind(autojump_clock, monkeypatch):
+    monkeypatch.setattr(durable_names, "_COUNTED_MAX", 2)
+    monkeypatch.setattr("dep2p.pubsub.capture.durable_lags._SEARCH_PAGES", 0)
+    async with two_clients() as (hub, other):
+        await hub.queues.of("team").create("events", {"capture": "shop.>"})
+        async with other.subscribe("shop.placed", durable="placed"):
+            await trio.sleep(1)
+        for topic in ["shop.placed"] + ["shop.paid"] * 3:
+            await hub.publish_reliably(topic, b"")
+        await trio.sleep(45)
+        (row,) = (await hub.admin.monitor(MonitorQuery(table="readers"))).table.rows
+        assert (row.state, row.lag, row.lag_is_partial) == ("may be behind", 0, True)

@@ -82,9 +82,12 @@ CATALOG: Final = {
     ),
     "dep2p_queue_schedule_late_seconds": MetricInfo("How long a run has been overdue.", _QUEUE),
     "dep2p_durable_lag": MetricInfo(
-        "Captured messages that a durable name has not handled, as in `dep2p queue durable ls`.", (*_JOB, "id")
+        "Captured messages that a durable name has not handled; at least 1 if any is known.", (*_JOB, "id")
     ),
     "dep2p_durable_oldest_seconds": MetricInfo("The age of the oldest of them; 0 without any.", (*_JOB, "id")),
+    "dep2p_durable_lag_partial": MetricInfo(
+        "1 if the lag may be higher, because it counts only among the queue's latest 20,000 messages.", (*_JOB, "id")
+    ),
     "dep2p_queue_job_lag": MetricInfo("Stored messages that a named Spark job has not read.", _JOB),
     "dep2p_queue_job_stalled_seconds": MetricInfo("How long a job that is behind has made no progress.", _JOB),
     "dep2p_queue_job_overtaken": MetricInfo("1 if messages were removed before the job read them.", _JOB),

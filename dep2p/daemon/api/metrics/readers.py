@@ -25,6 +25,7 @@ def reader_metrics(control: Control) -> Iterator[Metric]:
 
 def _durable_names(control: Control) -> Iterator[Metric]:
     lag, oldest = gauge("dep2p_durable_lag"), gauge("dep2p_durable_oldest_seconds")
+    partial = gauge("dep2p_durable_lag_partial")
     for realm in control.node.realms():
         with suppress(NotInRealmError):  # one realm's error must not fail the scrape
             lags = control.node.services(realm.realm_id).captures.durable_lags()
@@ -32,7 +33,8 @@ def _durable_names(control: Control) -> Iterator[Metric]:
                 labels = [realm.name, each.queue, each.info.name, each.info.id]
                 lag.add_metric(labels, each.info.lag)
                 oldest.add_metric(labels, each.oldest_s)
-    yield from (lag, oldest)
+                partial.add_metric(labels, each.info.is_lag_partial)
+    yield from (lag, oldest, partial)
 
 
 def _members(control: Control) -> Metric:

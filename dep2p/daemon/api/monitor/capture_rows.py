@@ -25,6 +25,7 @@ def capture_row(control: Control, realm: str, queue: "Queue", names: Mapping[str
         copies=", ".join(f"{names.get(each.node, '')} …{each.node[-6:]}".lstrip() for each in copies),
         readers=len(readers),
         lag=max((each.lag for each in readers), default=None),
+        lag_is_partial=any(each.lag_is_partial for each in readers),
     )
 
 
@@ -42,8 +43,9 @@ def reader_rows(control: Control, realm: str, queue: "Queue", names: Mapping[str
             queue=queue.name,
             realm=realm,
             kind="durable name",
-            state=_state(each.lag, is_overtaken=each.is_overtaken),
+            state=_state(each.lag, is_overtaken=each.is_overtaken, is_partial=each.is_lag_partial),
             lag=each.lag,
+            lag_is_partial=each.is_lag_partial,
             topic=each.topic,
             peer=each.member,
             peer_name=names.get(each.member, ""),
@@ -66,5 +68,9 @@ def reader_rows(control: Control, realm: str, queue: "Queue", names: Mapping[str
     return durables + jobs
 
 
-def _state(lag: int, *, is_overtaken: bool) -> str:
-    return "missed messages" if is_overtaken else "behind" if lag else "up to date"
+def _state(lag: int, *, is_overtaken: bool, is_partial: bool = False) -> str:
+    if is_overtaken:
+        return "missed messages"
+    if lag:
+        return "behind"
+    return "may be behind" if is_partial else "up to date"

@@ -21,7 +21,7 @@ export const column = (field, title, kind = "text") => ({ field, title, kind });
 
 function cell(row, { field, kind }) {
   const value = row[field];
-  if (kind in NUMBERS) return NUMBERS[kind](value);
+  if (kind in NUMBERS) return row[`${field}_is_partial`] ? `${NUMBERS[kind](value)}+` : NUMBERS[kind](value);
   if (field === "error" && value) return html`<bdi title=${format.plain(value)}>${format.brief(value)}</bdi>`;
   if (kind === "time") return format.time(value);
   if (kind === "state") return html`<${State} word=${row[`${field}_label`] || value} />`;
