@@ -171,6 +171,13 @@ def previous_seqnos(headers: MessageHeaders, pattern: str) -> tuple[int, int]:
     return (numbers[0], by_pattern.get(zlib.crc32(pattern.encode()), 0)) if numbers else (0, 0)
 
 
+def previous_in_pattern(headers: MessageHeaders, pattern: str) -> int:
+    """Return the author's previous seqno under a captured pattern, without building `own`; 0: not known."""
+    if type(headers) is ChainedHeaders and headers.pattern_checksum == zlib.crc32(pattern.encode()):
+        return int.from_bytes(headers.chain[2])
+    return previous_seqnos(headers, pattern)[1]
+
+
 def follows_other_chain(headers: MessageHeaders) -> bool:
     """Whether a message of a program names one of an MQTT client as its predecessor, or the reverse."""
     indexes = headers.own.get(_INDEXES)

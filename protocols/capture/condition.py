@@ -21,9 +21,14 @@ class ChannelTrouble(NamedTuple):
     For example, the channel's copy is offline, or no other copy could continue the channel if that copy were lost.
     """
 
-    kind: Literal["down", "undecided", "twin", "incomplete", "removed", "untrusted", "too many"]
+    kind: Literal[
+        "down", "undecided", "twin", "incomplete", "removed", "dead letters", "untrusted", "too many", "disordered",
+        "unchecked",
+    ]  # fmt: skip
     channel: str
     host: str
     """The member with the other copy."""
     stale_host: str = ""
     """If two copies have the same channel by mistake (``twin``): the member whose channel should be deleted."""
+    items: int = 0
+    """For ``disordered``: how many messages have come late."""

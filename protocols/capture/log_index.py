@@ -21,6 +21,7 @@ from dep2p.protocols.capture.wire import KEY_BYTES, Place
 
 _PREFIX_BYTES: Final = KEY_BYTES - 8
 _SEQ_BYTES: Final = 5
+_SEQNO_MAX: Final = 2**64 - 1
 _PLACE_BYTES: Final = _SEQ_BYTES + 16 + 8
 _TOPICS_MAX: Final = (1 << 15) - 1
 _LATE: Final = 1 << 15
@@ -39,6 +40,11 @@ _PRUNED_KEYS: Final = 256
 def key_of(stream: bytes, seqno: int) -> bytes:
     """Return the key under which copies compare a message."""
     return stream[-_PREFIX_BYTES:] + seqno.to_bytes(8)
+
+
+def is_reliable(key: bytes) -> bool:
+    """Return whether a key is that of a reliable message."""
+    return key[:_PREFIX_BYTES].endswith(b"r")
 
 
 class Floors(Struct, array_like=True):
@@ -117,6 +123,11 @@ class IndexTables(Struct):
     """The offset of the last message of each topic, by the topic's number."""
 
 
+def _is_in_runs(runs: list[tuple[int, int]], seqno: int) -> bool:
+    at = bisect_right(runs, seqno, key=itemgetter(0))
+    return at > 0 and seqno <= runs[at - 1][1]
+
+
 def _extend_runs(runs: list[tuple[int, int]], seqnos: Iterable[int]) -> None:
     for seqno in seqnos:
         at = bisect_right(runs, seqno, key=itemgetter(0))
@@ -149,6 +160,8 @@ class LogIndex:
         self.removals = removals
         self.tables: IndexTables = tables or IndexTables()
         self._has_blocks = has_blocks
+        self._removed_streams = {stream[-_PREFIX_BYTES:]: stream for stream in removals.runs}
+        """The streams in `Removals.runs`, by the part of their names that a key has."""
         self._highest = self.tables.highest
         self._topics = self.tables.topics
         self._topic_numbers = {topic: number for number, topic in enumerate(self._topics) if topic}
@@ -172,10 +185,29 @@ class LogIndex:
 
     def has_had(self, stream: bytes, seqno: int) -> bool:
         """Return whether a message is in the index, or is known to have been stored here and removed since."""
-        runs = self.removals.runs.get(stream)
-        if runs and (at := bisect_right(runs, seqno, key=itemgetter(0))) and seqno <= runs[at - 1][1]:
+        return _is_in_runs(self.removals.runs.get(stream, []), seqno) or self.has(stream, seqno)
+
+    def has_had_key(self, key: bytes) -> bool:
+        """Do `has_had` for the key of a message."""
+        return key in self.keys or _is_in_runs(self._removed_runs(key), int.from_bytes(key[_PREFIX_BYTES:]))
+
+    def has_never_had(self, key: bytes) -> bool:
+        """Return whether a reliable message has certainly never been stored here, even if later ones were removed."""
+        if self.has_had_key(key):
+            return False
+        if not self.removals.floors.covers(key, key):
             return True
-        return self.has(stream, seqno)
+        if not (runs := self._removed_runs(key)):
+            return False
+        has_all_runs = len(runs) < self._runs_max() and len(self.removals.runs) < _FLOORS_MAX
+        return has_all_runs or int.from_bytes(key[_PREFIX_BYTES:]) > runs[0][0]
+
+    def _removed_runs(self, key: bytes) -> list[tuple[int, int]]:
+        return self.removals.runs.get(self._removed_streams.get(key[:_PREFIX_BYTES], b""), [])
+
+    def _runs_max(self) -> int:
+        """Return how many ranges of removed seqnos are kept of each stream."""
+        return max(1, _REMOVED_RUNS_MAX // (len(self.removals.runs) + 8))
 
     def has_earlier(self, stream: bytes, seqno: int) -> bool:
         """Return whether an earlier message of a stream is indexed."""
@@ -277,6 +309,26 @@ class LogIndex:
         for key, value in takewhile(lambda item: item[0].startswith(prefix), self.keys.items(key_of(stream, seqno))):
             yield int.from_bytes(key[_PREFIX_BYTES:]), value
 
+    def places_in(self, stream: bytes, seqno: int, seqs: range) -> Iterator[tuple[int, int]]:
+        """Yield the offset and seqno of a stream's messages in a range of offsets, from ``seqno`` upwards."""
+        prefix, values = stream[-_PREFIX_BYTES:], range(seqs.start << _SEQ_SHIFT, seqs.stop << _SEQ_SHIFT)
+        for key, value in self.keys.with_values(values, key_of(stream, min(seqno, _SEQNO_MAX))):
+            if not key.startswith(prefix) or seqno > _SEQNO_MAX:
+                return
+            yield value >> _SEQ_SHIFT, int.from_bytes(key[_PREFIX_BYTES:])
+
+    def has_earlier_from(self, stream: bytes, seqno: int, start: int) -> bool:
+        """Return whether a message that its author published before ``seqno`` lies at the offset ``start`` or later."""
+        later = range(start, 1 << 8 * _SEQ_BYTES)
+        if not self.overtaking or (lowest := next(self.places_in(stream, 0, later), None)) is None:
+            return False
+        if lowest[1] >= seqno:
+            return False
+        if next(self.places_in(stream, max(0, seqno - RUN_SEQNOS), later), (0, seqno))[1] < seqno:
+            return True
+        # It is of another run. That may be a later one with a wrong clock, which has overtaken nothing.
+        return any(its == stream and lowest[1] < each <= seqno for _, its, each in self._overtakers(0, lowest[0]))
+
     def overtakers(self, after: int, end: int) -> list[Place]:
         """Return the messages in a range of offsets that were stored before an earlier message of their own stream."""
         return list(self._overtakers(after, end)) if self.overtaking and after < end else []
@@ -369,9 +421,11 @@ class LogIndex:
             if not topic or len(removals.topics) > _REMOVED_TOPICS_MAX:
                 forgotten = removals.topics.pop(topic and next(iter(removals.topics)))
                 removals.unknown_until = max(removals.unknown_until, forgotten[0])
-        if self._has_blocks and stream.endswith(b"r"):
-            runs = removals.runs.pop(stream, [])
+        if stream.endswith(b"r"):
+            runs = removals.runs[stream] = removals.runs.pop(stream, [])
+            self._removed_streams[stream[-_PREFIX_BYTES:]] = stream
             _extend_runs(runs, gone)
-            removals.runs[stream] = runs[-max(1, _REMOVED_RUNS_MAX // (len(removals.runs) + 8)) :]
+            del runs[: -self._runs_max()]
             if len(removals.runs) > _FLOORS_MAX:
-                del removals.runs[next(iter(removals.runs))]
+                del removals.runs[oldest := next(iter(removals.runs))]
+                self._removed_streams.pop(oldest[-_PREFIX_BYTES:], None)

@@ -46,6 +46,7 @@ class StoredShadow(Struct):
     is_dismissed: bool = False
     lacks_oldest: bool = False
     has_removed: bool = False
+    lacks_dead_letters: bool = False
 
 
 class Shadow:
@@ -66,6 +67,8 @@ class Shadow:
         """Whether this log lacked the channel's oldest unfinished message at the last report."""
         self.has_removed: bool = stored.has_removed
         """Whether a pending message has been removed from this log since the channel's last report."""
+        self.lacks_dead_letters: bool = stored.lacks_dead_letters
+        """Whether this log lacked the channel's oldest dead letter at the last report."""
         self._seen_until = stored.seen_until
         self._translated = {log: Ranges(spans) for log, spans in stored.translated.items()}
 
@@ -77,7 +80,7 @@ class Shadow:
     @property
     def may_lack_messages(self) -> bool:
         """Whether the channel may miss unfinished messages if it continues here."""
-        return self.lacks_oldest or self.has_removed
+        return self.lacks_oldest or self.has_removed or self.lacks_dead_letters
 
     def observe(self, log: ShadowedLog) -> None:
         """Add the log's new offsets to `pending` and drop the removed offsets. Set `has_removed` if any was pending."""
@@ -123,6 +126,7 @@ class Shadow:
             self.is_dismissed,
             self.lacks_oldest,
             self.has_removed,
+            self.lacks_dead_letters,
         )
 
 

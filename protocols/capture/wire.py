@@ -262,6 +262,9 @@ class ChannelReport(Struct, frozen=True, omit_defaults=True):
     is_orphan: bool = False
     may_lack_messages: bool = False
     """Both are from a `Shadow`."""
+    dead_key: Annotated[bytes, Meta(max_length=KEY_BYTES)] | None = None
+    """From its own copy, if it has dead letters: the key of the oldest. It is empty if that has left the log, and its
+    key is not known. dep2p 0.8 omits it."""
 
 
 class ChannelReports(Struct, frozen=True):

@@ -126,6 +126,9 @@ class ChannelInfo(Struct, frozen=True, kw_only=True):
     timed_out: Whole
     counts: dict[str, Whole]
     limits: ChannelLimits = NO_CHANNEL_LIMITS
+    held_back: Whole = 0
+    """Those of the ``ready`` messages that an exclusive channel of a capture keeps from its consumers, until an earlier
+    message of their publisher has come from another copy."""
 
 
 class ShardInfo(Struct, frozen=True, kw_only=True):

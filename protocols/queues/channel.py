@@ -95,6 +95,8 @@ class Channel:
 
     is_exclusive = False
     """Whether each partition has one consumer at a time, and each key an order."""
+    has_author_order = False
+    """Whether it may pass over messages of a capture, to deliver them in their authors' order."""
 
     def __init__(
         self, queue: ChannelQueue, channel_id: int, name: str, filter_: Filter | None, *, is_paused: bool
@@ -345,8 +347,12 @@ class Channel:
                 if wants is not None:
                     self._want(position, seq, wants)
                 break
-            if self.is_exclusive and self._is_blocked(position, message):
-                break
+            if self.is_exclusive:
+                if self._is_blocked(position, message):
+                    break
+                if self.has_author_order and self._passes_over(message):
+                    position.read += 1
+                    break
             position.read += 1
             ready += self._look_at(position, message, now, wall_us)
         return ready > 0, position.read > start
@@ -406,6 +412,10 @@ class Channel:
 
     def _is_blocked(self, position: PartitionCursor, message: QueuedMessage) -> bool:
         """Whether an exclusive channel must not read a partition further for now."""
+        return False
+
+    def _passes_over(self, message: QueuedMessage) -> bool:
+        """Whether a channel of a capture holds back the message at its cursor."""
         return False
 
     def _takes_turn(self, position: PartitionCursor, message: QueuedMessage, state: StateRow | None) -> bool:
@@ -662,7 +672,7 @@ class Channel:
         seq = message.seq
         state = position.states.get(seq)
         undelivered = position.undelivered
-        is_next = next(iter(undelivered), None) == seq and not position.withheld.seqs.items
+        is_next = next(iter(undelivered), None) == seq and not (position.withheld.seqs.items or position.is_holding)
         if state is None and not message.due_us and is_next:
             # In order: the cursor alone says that it was delivered.
             del undelivered[seq]
@@ -900,6 +910,11 @@ class Channel:
     def deferred(self) -> int:
         """Messages that wait for their time, as far as they were looked at."""
         return len(self._deferred.due)
+
+    @property
+    def held_back(self) -> tuple[int, int]:
+        """The number and the bytes of the messages that wait for an earlier one of their author."""
+        return 0, 0
 
     @property
     def depth(self) -> int:

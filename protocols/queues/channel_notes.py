@@ -56,6 +56,18 @@ class ChannelRecord(Struct, frozen=True, omit_defaults=True):
         return replace(self, sought_us=max(now_us, self.sought_us + 1))
 
 
+class OrderRecord(Struct, omit_defaults=True):
+    """What an exclusive channel stores about the disturbances of its authors' order. It stays with its copy."""
+
+    gaps: dict[bytes, tuple[int, int]] = {}
+    """By sender: the seqno of the last message that was taken without its predecessor, and the log's end then."""
+    unchecked_until: int = 0
+    """The offset of the last such message for which some copy could not be asked."""
+    late_items: int = 0
+    late_us: int = 0
+    """The Unix time at which the last of ``late_items`` came after a later message of its sender."""
+
+
 def log_id(queue: NotedQueue) -> int:
     """Return the random id of a capture's log; 0 before the capture's first start."""
     return int.from_bytes(queue.notes.get(LOG_NOTE, b""))
@@ -95,9 +107,27 @@ def store_record(queue: NotedQueue, channel_id: int, record: ChannelRecord) -> N
         queue.set_note(record_note(channel_id), raw)
 
 
+def _order_note(channel_id: int) -> str:
+    return f"order-{channel_id}"
+
+
+def order_record_of(queue: NotedQueue, channel_id: int) -> OrderRecord:
+    """Return what a channel has stored about its order."""
+    with suppress(KeyError, msgspec.DecodeError):
+        return msgspec.msgpack.decode(queue.notes[_order_note(channel_id)], type=OrderRecord)
+    return OrderRecord()
+
+
+def store_order_record(queue: NotedQueue, channel_id: int, record: OrderRecord) -> None:
+    """Store that with the next commit. An empty record takes no note."""
+    raw = None if record == OrderRecord() else msgspec.msgpack.encode(record)
+    if raw != queue.notes.get(_order_note(channel_id)):
+        queue.set_note(_order_note(channel_id), raw)
+
+
 def forget_channel_notes(queue: NotedQueue, channel_id: int) -> None:
     """Remove the notes of a deleted channel."""
-    for name in [record_note(channel_id), *_replay_notes(queue, channel_id)]:
+    for name in [record_note(channel_id), _order_note(channel_id), *_replay_notes(queue, channel_id)]:
         if name in queue.notes:
             queue.set_note(name, None)
 

@@ -16,6 +16,7 @@ class PartitionCursor:
         "change",
         "cursor",
         "done",
+        "is_holding",
         "log",
         "read",
         "restored",
@@ -38,6 +39,8 @@ class PartitionCursor:
         """Messages from `read` on that a consumer has kept through a restart. The reading passes over them."""
         self.withheld: WithheldMessages = WithheldMessages()
         """While there are any, `note_delivered` would count them as delivered, so each delivery gets a state."""
+        self.is_holding: bool = False
+        """Whether the reading has passed over messages of a capture. Each delivery then gets a state too."""
         self.change: CursorChange | None = None
         self._reported = cursor.ack_floor
         """The ack floor at the last `take_finished`."""
@@ -130,6 +133,7 @@ class PartitionCursor:
         self.states.clear()
         self.undelivered.clear()
         self.restored.clear()
+        self.is_holding = False
         self.withheld = WithheldMessages()
         self.cursor.ack_floor = self.cursor.delivered_up_to = ack_floor
         self._reported = min(self._reported, ack_floor)

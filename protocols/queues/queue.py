@@ -19,6 +19,7 @@ from dep2p.errors import (
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow
 from dep2p.protocols.queues.aging.expiry import Expiry
 from dep2p.protocols.queues.aging.retention import LogRange, Retention, retains
+from dep2p.protocols.queues.capture_channel import CaptureChannel, CapturedLogs
 from dep2p.protocols.queues.capturing import NODE_BOUNDS_NOTE, unfinished_bounds
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.channel_notes import forget_channel_notes, note_replay
@@ -42,6 +43,9 @@ _SWEEP_ITEMS: Final = 1_024
 _GAP_ITEMS: Final = 4_000
 _GAP_RANGES: Final = 64
 """Messages, and ranges of them, that one batch removes from the middle of a queue's logs, so that no commit stalls."""
+_HELD_ITEMS_MAX: Final = 1_000_000
+_HELD_BYTES_MAX: Final = 1 << 30
+"""So much that a capture's channels hold back for their authors' order does not count against its bounds."""
 
 
 def _begin_note(channel: Channel | None) -> str:
@@ -162,6 +166,8 @@ class Queue:
         self.unknown_fields: UnknownFields | None = None
         self.on_shown: Callable[[int], None] | None = None
         """Called with the last number before newly committed messages, while they are still in memory."""
+        self.captured_logs: CapturedLogs | None = None
+        """Set by a capture once it runs, or has failed to start."""
 
     @property
     def has_blocks(self) -> bool:
@@ -319,6 +325,11 @@ class Queue:
         if options.capture:
             from_node = self.notes.get(NODE_BOUNDS_NOTE, b"")
             items_max, bytes_max = unfinished_bounds(options, from_node, has_blocks=self.has_blocks)
+            if there + items > items_max or there_bytes + size > bytes_max:
+                # Held messages must leave room for the repair that they wait for, and must not fail receipts.
+                held = [each.held_back for each in self.channels.values()]
+                there -= min(_HELD_ITEMS_MAX, there, sum([count for count, _ in held]))
+                there_bytes -= min(_HELD_BYTES_MAX, there_bytes, sum([size_bytes for _, size_bytes in held]))
         return there + items > items_max or (there > 0 and there_bytes + size > bytes_max)
 
     @property
@@ -589,8 +600,14 @@ class Queue:
         filter_ = Filter(filter_text) if filter_text else None
         if exclusive and (self.is_ephemeral or is_ephemeral(name)):
             raise ValueError("an exclusive channel must be durable: neither it nor its queue may be ephemeral")
-        kind = ExclusiveChannel if exclusive else Channel
+        kind = self.channel_class(is_exclusive=exclusive)
         return kind(self, self.registry.new_channel_id(), name, filter_, is_paused=False)
+
+    def channel_class(self, *, is_exclusive: bool) -> type[Channel]:
+        """Return the class of a new or stored channel. A queue of last values has no history to put in order."""
+        if is_exclusive and self.options.capture and not self.options.capture_last:
+            return CaptureChannel
+        return ExclusiveChannel if is_exclusive else Channel
 
     def add_channel(self, channel: Channel, ack_floors: Mapping[int, int]) -> Channel:
         """Add a new channel, which begins behind a number in each partition."""

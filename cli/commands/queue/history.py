@@ -44,6 +44,11 @@ def history_lines(history: QueueHistory) -> list[str]:
     if info.unindexed:
         lines.append(f"index       being built; {info.unindexed:,} messages left")
     lines += [f"other copy  {name_or_id(copy.node)}: {_copy_state(copy)}" for copy in info.copies]
+    lines += [
+        f"order       {each.name}: {each.held_back:,} messages wait for earlier ones that another copy may have"
+        for each in info.channels
+        if each.held_back
+    ]
     for durable in history.durables:
         state = f"{durable.lag:,}{'+' if durable.is_lag_partial else ''} messages behind"
         if durable.topic not in ("", info.options.capture):  # a name has one position for each of its filters

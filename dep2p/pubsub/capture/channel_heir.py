@@ -100,6 +100,8 @@ class ChannelHeir:
             cause = (
                 f"retention removed them here, and the channel {channel} may not have finished them at its lost copy"
             )
+            if not (shadow.lacks_oldest or shadow.has_removed):
+                cause = f"they were dead letters of the channel {channel}, which only its lost copy still had"
             loss = DataLoss(place="captured history", what=ACCEPTED_MESSAGES, cause=cause, count=None)
             await threads.run_sync(self._on_loss, loss)
 

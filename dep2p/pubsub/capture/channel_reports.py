@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec.structs import asdict, replace
 
+from dep2p.protocols.capture.log_index import key_of
 from dep2p.protocols.capture.shadows import Shadow, reported_part
 from dep2p.protocols.capture.wire import LISTED_MAX, ChannelReport, ChannelReports, ChannelTerms, encode
 from dep2p.protocols.queues.channel import Channel
@@ -13,6 +14,7 @@ from dep2p.protocols.queues.channel_notes import log_id, record_of
 from dep2p.protocols.queues.flow.limits import NO_CHANNEL_LIMITS
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.range_set import Ranges, as_ranges
+from dep2p.pubsub.capture.envelope import captured_envelope, identify
 from dep2p.pubsub.capture.log_copy import LogCopy
 from dep2p.queues.broker.engine import QueueEngine
 
@@ -35,6 +37,8 @@ class ChannelReporter:
         self._own = own
         self._reply_bytes = reply_bytes
         self._stated: WeakKeyDictionary[Channel, ChannelTerms] = WeakKeyDictionary()
+        self._dead_keys: WeakKeyDictionary[Channel, tuple[int, bytes]] = WeakKeyDictionary()
+        """The offset and key of each channel's oldest dead letter, once that has left the log."""
 
     def terms_of(self, channel: Channel) -> ChannelTerms:
         """Return all that another copy needs to create a channel again."""
@@ -87,9 +91,29 @@ class ChannelReporter:
         terms, begin_us = self._dated_terms(channel), self._queue.begin_us(channel)
         done = Ranges(channel.position(self._log.id).done_in(1, end) if end else ())
         waiting = done.outside(1, end)
-        for low, high in as_ranges(sorted(await self._engine.dead_letters.unfinished(self._queue, channel, done))):
+        dead = sorted(await self._engine.dead_letters.unfinished(self._queue, channel, done))
+        for low, high in as_ranges(dead):
             done.remove_range(low, high)
-        return ChannelReport(terms, list(done), begin_us, await self._first_key(*waiting[0]) if waiting else b"")
+        oldest_key = await self._first_key(*waiting[0]) if waiting else b""
+        dead_key = await self._dead_key(channel, [seq for seq in dead if seq <= end])
+        return ChannelReport(terms, list(done), begin_us, oldest_key, dead_key=dead_key)
+
+    async def _dead_key(self, channel: Channel, dead: list[int]) -> bytes | None:
+        """Return `ChannelReport.dead_key`. A dead letter outlasts the retention, so the index may have forgotten it."""
+        if not dead:
+            return None
+        if not self._log.is_gone(oldest := dead[0]):
+            for seq in dead[:_OLDEST_SEQS]:
+                if key := await self._first_key(seq, seq):
+                    return key
+            return None
+        known_seq, key = self._dead_keys.get(channel, (0, b""))
+        if known_seq != oldest:
+            message = await self._engine.dead_letters.among_oldest(self._queue, channel, oldest)
+            envelope = b"" if message is None else captured_envelope(message)
+            key = key_of(*identify(envelope)[:2]) if envelope else b""
+            self._dead_keys[channel] = oldest, key
+        return key
 
     async def _first_key(self, low: int, high: int) -> bytes:
         keys = await self._copy.keys_at(range(low, min(high + 1, low + _OLDEST_SEQS)))

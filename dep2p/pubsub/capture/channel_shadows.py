@@ -171,6 +171,10 @@ class ChannelShadows:
             if report.terms.log == state.log:
                 shadow.observe(self._log)
                 shadow.lacks_oldest = bool(report.oldest_key) and not await self._own_seqs({report.oldest_key: 0})
+                dead_key = report.dead_key
+                shadow.lacks_dead_letters = dead_key is not None and not (
+                    dead_key and await self._own_seqs({dead_key: 0})
+                )
                 shadow.has_removed = False
         self.save()
 
@@ -204,6 +208,9 @@ class ChannelShadows:
                 yield ChannelTrouble("incomplete", name, host)
             elif not is_gone and not is_up and shadow.pending:
                 yield ChannelTrouble("down", name, host)
-            is_lacking = shadow.lacks_oldest if is_up and not is_gone else shadow.may_lack_messages
-            if is_lacking and not self._queue.options.capture_last:
+            if self._queue.options.capture_last:
+                continue
+            if shadow.lacks_oldest or (shadow.has_removed and (is_gone or not is_up)):
                 yield ChannelTrouble("removed", name, host)
+            if shadow.lacks_dead_letters:
+                yield ChannelTrouble("dead letters", name, host)

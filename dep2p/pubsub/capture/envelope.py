@@ -164,6 +164,16 @@ def identify(envelope: bytes) -> tuple[bytes, int, str]:
     return _stream(author, _CAPTURED_BY in headers_in(envelope).own_keys), seqno, topic
 
 
+def reliable_origin(envelope: bytes) -> tuple[bytes, int, MessageHeaders] | None:
+    """Return the stream, seqno and headers of an envelope from `envelope_in`; None for a plain message."""
+    author, seqno, _signature, proof_size, topic_size = ENVELOPE_FRONT.unpack_from(envelope)
+    try:
+        headers = decoded_chained_headers(envelope[ENVELOPE_FRONT.size + proof_size + topic_size :])
+    except ProtocolError:
+        return None
+    return (_stream(author, True), int.from_bytes(seqno), headers) if _CAPTURED_BY in headers.own_keys else None
+
+
 def headers_in(envelope: bytes) -> MessageHeaders:
     """Return the headers of an envelope from `envelope_in`; none if they are malformed."""
     try:

@@ -37,6 +37,7 @@ _ALIGNED_NOTE: Final = "aligned"
 _ALIGNED_END_NOTE: Final = "aligned-end"
 _COPIED_NOTE: Final = "copied-"
 _LEFT_OUT_NOTE: Final = "left-out-"
+_REVIEWED_NOTE: Final = "reviewed-"
 _RUNS_MAX: Final = 256
 _PRUNED_KEYS_PER_S: Final = 20_000
 _NOTE_BYTES_PER_S: Final = 16_384
@@ -187,6 +188,22 @@ class LogCopy:
         """Store with the next commit that repair has copied the ``log`` of ``peer`` up to the offset ``until``."""
         if not self._queue.is_deleted:
             self._queue.set_note(_COPIED_NOTE + peer, encode(_Copied(log, until)))
+
+    def reviewed_until(self, peer: str, log: int) -> int | None:
+        """Return the offset that `note_reviewed` has stored for the ``log`` of ``peer``; None if there is none."""
+        reviewed = self._note(_REVIEWED_NOTE + peer, _Copied(0, 0))
+        return reviewed.until if reviewed.log == log else None
+
+    def note_reviewed(self, peer: str, log: int, until: int) -> None:
+        """Store that nothing in the ``log`` of ``peer`` up to the offset ``until`` has been missed unnoticed."""
+        if until != self.reviewed_until(peer, log) and not self._queue.is_deleted:
+            self._queue.set_note(_REVIEWED_NOTE + peer, encode(_Copied(log, until)))
+            self._engine.changed()
+
+    @property
+    def ttl_s(self) -> float:
+        """The age at which a message expires even if a channel has not finished it; 0: never."""
+        return self._queue.options.ttl_s
 
     def may_have_removed(self, message: RpcMessage, stored_us: int) -> bool:
         """Return whether this copy may once have had a message and removed it, although it has no record of that."""
@@ -354,16 +371,21 @@ class LogCopy:
 
     async def note_repair(self) -> None:
         """Store the flag that repair adds messages to this log, before it first does. `update_if_repaired` reads it."""
-        if _REPAIRED_NOTE not in self._queue.notes:
+        if not self.was_repaired:
             self._queue.set_note(_REPAIRED_NOTE, b"\x01")
             await self._engine.flush()
+
+    @property
+    def was_repaired(self) -> bool:
+        """Whether repair has ever added messages to this log."""
+        return _REPAIRED_NOTE in self._queue.notes
 
     async def update_if_repaired(self) -> None:
         """Index the log up to its end, but only if repair has ever added messages to it.
 
         The authors and readers of any other log need not wait for its index after a start.
         """
-        if _REPAIRED_NOTE in self._queue.notes:
+        if self.was_repaired:
             await self.update()
 
     async def _add(self, messages: Sequence[QueuedMessage]) -> None:

@@ -63,7 +63,7 @@ from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS, LiveFirst
 from dep2p.pubsub.capture.read_ahead import ReadAhead
 from dep2p.pubsub.capture.runs import CheckedRows, RunFilter, messages_of, take_run, without_own_headers
 from dep2p.pubsub.capture.skipped_ranges import fetch_skipped
-from dep2p.pubsub.capture.sources import CaptureSource, CopyClock, Sources, ask_all, read_page
+from dep2p.pubsub.capture.sources import PATIENCE_S, CaptureSource, CopyClock, Sources, ask_all, read_page
 from dep2p.pubsub.capture.subscription import HistorySubscription
 from dep2p.pubsub.capture.verified import VerifiedMessages
 from dep2p.pubsub.logged import mark_of
@@ -75,8 +75,6 @@ from dep2p.types import PeerId
 
 _logger = logging.getLogger("dep2p.pubsub")
 
-PATIENCE_S: Final = 60.0
-"""How long a reader waits for an unreachable member that may have a missing message."""
 _ANNOUNCEMENT_WAIT_S: Final = 2.0
 """How long a new subscription waits for the announcement of a queue that was made a moment ago."""
 _RETRY_S: Final = 0.25

@@ -110,6 +110,8 @@ class Recorder:
         self._pace = CommitPace()
         self._is_closed = False
         self._upkeep = history.upkeep
+        self.repaired_items: int = 0
+        """How many messages of other copies it has stored."""
         if NODE_BOUNDS_NOTE not in queue.notes and (from_node := bounds_from_node(queue.options, engine.defaults)):
             queue.set_note(NODE_BOUNDS_NOTE, from_node)
 
@@ -277,6 +279,7 @@ class Recorder:
             await self._copy.update()
             written = await self._write(entries[at : at + most])
             self._counts["messages_repaired"] += len(written)
+            self.repaired_items += len(written)
             for each in written if self._pubsub.router_trace.log is not None else ():
                 self._trace_repair(each.message, each.stored_us)
         await self._copy.update()

@@ -12,7 +12,8 @@ import logging
 import math
 from array import array
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -37,6 +38,7 @@ from dep2p.protocols.capture.wire import (
     Locate,
     Open,
     Opened,
+    Page,
     PositionNotes,
     ReadLog,
     Row,
@@ -49,8 +51,17 @@ from dep2p.pubsub.capture.damage import Replacement
 from dep2p.pubsub.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.pubsub.capture.history import History
 from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS
+from dep2p.pubsub.capture.missed_by_retention import FinishedRound, MissedByRetention
 from dep2p.pubsub.capture.recorder import Recorder
-from dep2p.pubsub.capture.sources import SAME_CLOCK_US, CaptureSource, CopyClock, Sources, read_listed, read_page
+from dep2p.pubsub.capture.sources import (
+    PATIENCE_S,
+    SAME_CLOCK_US,
+    CaptureSource,
+    CopyClock,
+    Sources,
+    read_listed,
+    read_page,
+)
 from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId
 
@@ -60,6 +71,8 @@ INTERVAL_S: Final = 5.0
 _URGENT_INTERVAL_S: Final = 0.05
 _CATCHING_UP_S: Final = 60.0
 """How often messages are compared with a copy that is itself still fetching a long backlog."""
+_BREAK_S: Final = 15.0
+"""A longer time between two complete rounds means that the copies were apart."""
 _BEFORE_STORE_S: Final = 2.0
 _COMPARE_NOW_S: Final = 10.0
 _REFUSED_AGAIN_S: Final = 600.0
@@ -87,6 +100,11 @@ class _Other:
     behind: int = 0
     problem: str = ""
     known_s: float = field(default_factory=trio.current_time)
+    awaited_since_s: float = math.inf
+    """Since when a channel has waited for the other copy in vain. It starts over whenever that is reachable with no
+    failing repair, or a failing repair has stored some messages."""
+    latest: tuple[Compared, CopyClock] | None = None
+    """Its answer at the start of the last round."""
     aligned_s: float | None = None
     trying_since_s: float = math.inf
     is_busy: bool = False
@@ -106,8 +124,15 @@ class _Other:
     passed: Ranges = field(default_factory=Ranges)
     """The other copy's offsets that were already read, so that refused messages are not fetched in each round."""
     expired: Floors = field(default_factory=Floors)
+    wanted_since_us: int | None = None
+    """Set while messages are fetched for a channel, which wants those from this Unix time on at any age."""
     findings: int = 0
     """The value of `LogDamage.findings` when the other copy was last asked for damaged messages."""
+
+    @property
+    def is_apart(self) -> bool:
+        """Whether no round has been completed lately."""
+        return self.aligned_s is None or trio.current_time() > self.aligned_s + _BREAK_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,14 +144,23 @@ class RepairContext:
     counts: Counter[str]
     others: Callable[[Capture], list[PeerId]]
     wall_us: Callable[[], int]
+    knows_members: Callable[[], bool]
+    """False for a moment after the node's start, when ``others`` may be incomplete."""
 
 
 class Repair:
     """Periodically compares one capturing queue with each of its other copies, and fetches what is missing."""
 
     def __init__(
-        self, context: RepairContext, capture: Capture, history: History, recorder: Recorder, shadows: ChannelShadows
+        self,
+        context: RepairContext,
+        capture: Capture,
+        history: History,
+        recorder: Recorder,
+        shadows: ChannelShadows,
+        missed: MissedByRetention,
     ) -> None:
+        self._missed = missed
         self._shadows = shadows
         self._context = context
         self._sources = context.sources
@@ -177,6 +211,8 @@ class Repair:
                 self._wanted = trio.Event()
                 self._round += 1
                 for source, other in self._reachable():
+                    if not other.problem:
+                        other.awaited_since_s = math.inf
                     if not other.is_busy:
                         other.is_busy = True
                         nursery.start_soon(self._try, source, other, self._round)
@@ -192,6 +228,52 @@ class Repair:
             while any(each.finished <= began for _, each in self._reachable()):
                 self._wanted.set()
                 await self._ended.park()
+
+    # For channels that wait for a missing message
+
+    def unfetched(self, seq: int) -> list[PeerId]:
+        """Return the other copies that have not been fetched completely since the offset ``seq`` was stored here."""
+        self._reachable()
+        return [peer for peer, other in self._others.items() if other.own_end < seq]
+
+    def may_bring_before(self, seq: int) -> bool:
+        """Return whether one of the `unfetched` copies is still worth waiting for.
+
+        The time counts from the first call, and not from the loss of that copy: this one may have been the one that was
+        cut off, and meets the others a moment after their authors.
+        """
+        now_s, others = trio.current_time(), [self._others[peer] for peer in self.unfetched(seq)]
+        for other in others:
+            other.awaited_since_s = min(other.awaited_since_s, now_s)
+        return any(now_s < each.awaited_since_s + PATIENCE_S for each in others) or not self._context.knows_members()
+
+    def hurry(self, seq: int) -> None:
+        """Start the next round at once, if an `unfetched` copy could take part."""
+        if any(each.own_end < seq and not (each.is_busy or each.problem) for _, each in self._reachable()):
+            self._wanted.set()
+
+    async def first_stored_us(self, keys: list[bytes]) -> dict[bytes, int]:
+        """Ask the other copies when they stored messages, without storing those here. The time is 0 for a message that
+        none of them has. If none answers, the result is empty."""
+        found: dict[bytes, int] = {}
+        for source, other in self._reachable() if keys else ():
+            if other.latest is None:
+                continue
+            state, clock = other.latest
+            with suppress(Dep2pError):  # its next round shows the problem
+                wanted = dict(zip(await self._locate(source, keys), keys, strict=False))
+                found = dict.fromkeys(keys, 0) | found
+                seqs = sorted(filter(None, wanted))
+                while seqs:
+                    page, count = await read_listed(self._sources, source, self._read_request(state), seqs)
+                    found |= {wanted[row[0]]: clock.kept_us(row[1]) for row in page.rows if row[0] in wanted}
+                    del seqs[:count]
+        return found
+
+    # Rounds
+
+    def _read_request(self, state: Compared) -> ReadLog:
+        return ReadLog(capture=self._capture, topic=self._capture.pattern, log=state.log, run=state.run, after=0)
 
     async def before_storing(self, message: RpcMessage) -> None:
         """If the author's previous message is missing here, wait briefly for repair to fetch it before ``message``.
@@ -215,6 +297,12 @@ class Repair:
                 await self._ended.park()
         if waiting.cancelled_caught:
             self._impatient_until_s = trio.current_time() + 2 * INTERVAL_S
+
+    async def note_gaps(self, messages: Sequence[RpcMessage]) -> None:
+        """Remember the missing predecessors of new messages, while a copy that may have them is away."""
+        # Just after a start, the other copies may not be known yet.
+        if not self._others or any(each.is_apart or each.problem for each in self._others.values()):
+            await self._missed.note_gaps(messages)
 
     async def _try(self, source: CaptureSource, other: _Other, number: int) -> None:
         other.trying_since_s = min(other.trying_since_s, trio.current_time())
@@ -264,6 +352,7 @@ class Repair:
         other.turns += 1
         reports = self._shadows.take(source.peer, state)
         clock = CopyClock.read(asked_us, state.now_us, self._context.wall_us())
+        other.latest = state, clock
         if state.run != other.run:
             other.run, other.retry_s, other.expired = state.run, 0.0, Floors()
         if trio.current_time() >= other.retry_s:
@@ -296,6 +385,7 @@ class Repair:
                     await self._fetch(source, other, state, seqs, clock)
             if not is_all:
                 return False
+        await self._review_missed(source, other, state, clock)
         await self._history.merge_jobs(state.jobs)
         other.taken[False], other.aligned_s = state.messages, trio.current_time()
         other.covered, other.covered_us = (state.run, state.end), asked_us
@@ -308,6 +398,34 @@ class Repair:
         if reports:
             await self._shadows.translate(reports, state, clock, partial(self._list_keys, source, state))
         return True
+
+    async def _review_missed(self, source: CaptureSource, other: _Other, state: Compared, clock: CopyClock) -> None:
+        async def read_after(after: int) -> Page:
+            return await self._sources.ask(source, replace(self._read_request(state), after=after), Page)
+
+        async def fetch(seqs: list[int], wanted_since_us: int | None) -> None:
+            other.behind += len(seqs)
+            other.wanted_since_us = wanted_since_us
+            try:
+                async with self._filling:
+                    await self._fetch(source, other, state, seqs, clock)
+            finally:
+                other.wanted_since_us = None
+
+        finished = FinishedRound(
+            peer=source.peer,
+            state=state,
+            follows_break=other.is_apart,
+            has_removed_since=self._copy.index.removals.highest > other.own_end,
+            has_refused_expired=bool(other.expired.seqnos),
+            has_third_copy=len(self._others) > 1,
+            is_any_apart=any(each.is_apart for each in self._others.values() if each is not other),
+            list_keys=partial(self._list_keys, source, state),
+            read_after=read_after,
+            fetch=fetch,
+        )
+        left_out = await self._missed.review(finished)
+        other.left_out = max(other.left_out, left_out)
 
     def _note_coverage(self, peer: PeerId, other: _Other, state: Compared, own_end: int) -> None:
         """Record which part of the other copy's log this one contains, so that readers who switch copies can skip
@@ -343,7 +461,7 @@ class Repair:
         wanted = Open(capture=capture, topic=capture.pattern, age_s=min(copy.age_max_s, 1e11) or None)
         start = (await self._sources.ask(source, wanted, Opened)).start
         after = max(start, copy.copied_until(source.peer, state.log))
-        request = ReadLog(capture=capture, topic=capture.pattern, log=state.log, run=state.run, after=0)
+        request = self._read_request(state)
         for _ in range(_PAGES_PER_ROUND):
             page = await read_page(self._sources, source, replace(request, after=after))
             if page.after <= after < state.end:
@@ -437,7 +555,7 @@ class Repair:
         capture, is_captured = self._capture, matcher(self._capture.pattern)
         places = await self._copy.keys_at(part)
         seqs = sorted(filter(None, await self._locate(source, list(places))))
-        request = ReadLog(capture=capture, topic=capture.pattern, log=state.log, run=state.run, after=0)
+        request = self._read_request(state)
         found: dict[int, Replacement] = {}
         while seqs:
             page, count = await read_listed(self._sources, source, request, seqs)
@@ -456,8 +574,7 @@ class Repair:
     async def _fetch(
         self, source: CaptureSource, other: _Other, state: Compared, seqs: list[int], clock: CopyClock
     ) -> None:
-        capture = self._capture
-        request = ReadLog(capture=capture, topic=capture.pattern, log=state.log, run=state.run, after=0)
+        request = self._read_request(state)
         while seqs:
             page, count = await read_listed(self._sources, source, request, seqs)
             await self._store(other, page.rows, clock)
@@ -473,9 +590,13 @@ class Repair:
             step, began_s = rows[at : at + _ROWS_PER_STEP], trio.current_time()
             accepted += await self._accepted(other, step, clock)
             await self._give_way(other, began_s, len(step))
-        began_s = trio.current_time()
-        if await self._recorder.store_repaired(accepted) < len(rows):
-            other.left_out = max(other.left_out, rows[-1][0])
+        began_s, stored_before = trio.current_time(), self._recorder.repaired_items
+        try:
+            if await self._recorder.store_repaired(accepted) < len(rows):
+                other.left_out = max(other.left_out, rows[-1][0])
+        finally:  # a small queue takes only a part in each round
+            if self._recorder.repaired_items > stored_before:
+                other.awaited_since_s = math.inf
         await self._give_way(other, began_s, len(rows))
 
     async def _give_way(self, other: _Other, began_s: float, items: int) -> None:
@@ -499,8 +620,13 @@ class Repair:
         context.counts["repairs_refused"] += len(rows) - len(signed)
         for message, theirs_us in signed:
             stored_us = min(clock.kept_us(theirs_us), latest_us)
-            is_expired = 0 < age_max_us < now_us - stored_us
-            if is_expired or (has_removed and await self._copy.paged(self._copy.may_have_removed, message, stored_us)):
+            if other.wanted_since_us is not None and stored_us >= other.wanted_since_us:
+                is_unwanted = 0 < self._copy.ttl_s * 1e6 < now_us - stored_us
+            else:
+                is_unwanted = 0 < age_max_us < now_us - stored_us or (
+                    has_removed and await self._copy.paged(self._copy.may_have_removed, message, stored_us)
+                )
+            if is_unwanted:
                 other.expired.raise_to(key_of(stream_of(message), int.from_bytes(message.seqno)))
             elif self._sources.may_have_published(message, stored_us / 1e6):
                 accepted.append((message, stored_us))

@@ -80,6 +80,7 @@ if TYPE_CHECKING:
     from dep2p.protocols.queues.aging.retention import ShortHistory
     from dep2p.protocols.queues.queue import Queue
     from dep2p.pubsub.capture.channel_heir import ChannelHeir
+    from dep2p.pubsub.capture.channel_order import ChannelOrders
     from dep2p.pubsub.capture.channel_shadows import ChannelShadows
     from dep2p.pubsub.capture.durable_lags import DurableLag
     from dep2p.pubsub.capture.history import History
@@ -133,6 +134,7 @@ class _Running:
     repair: "Repair"
     shadows: "ChannelShadows"
     heir: "ChannelHeir"
+    orders: "ChannelOrders"
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
@@ -255,7 +257,11 @@ class Captures:
 
     def channel_troubles(self) -> list[tuple[str, ChannelTrouble]]:
         """Return the problems with captures' channels that an operator should see, each with its local queue's name."""
-        return [(queue.name, trouble) for queue, each in self._running.items() for trouble in each.shadows.troubles()]
+        return [
+            (queue.name, trouble)
+            for queue, each in self._running.items()
+            for trouble in (*each.shadows.troubles(), *each.orders.troubles(self._own))
+        ]
 
     def durable_lags(self) -> "list[DurableLag]":
         """Return the lag of each durable name in this node's queues."""
@@ -347,6 +353,7 @@ class Captures:
                         if not self._counts["starts_failed"] % 100:
                             _logger.error("the queue %r cannot capture its topics: %s", queue.name, error)
                         self._counts["starts_failed"] += 1
+                        self._let_workers_drain(queue)
             captures = sorted(set(map(_capture_of, queues)))
             for kind in CAPTURE_KINDS.values():
                 if self._membership.announce(kind, [each.pattern for each in captures if each.kind == kind]):
@@ -358,11 +365,20 @@ class Captures:
                 _READS_KIND, read if len("".join(read)) + 24 * len(read) <= _READS_BYTES else [">"]
             )
 
+    def _let_workers_drain(self, queue: "Queue") -> None:
+        """Let the exclusive channels of a capture that cannot start deliver in the order of its log."""
+        if queue.captured_logs is None and (engine := self._store.engine) is not None:
+            queue.captured_logs = lambda _channel: None
+            queue.wake()
+            engine.changed()
+
     async def _start(self, queue: "Queue") -> None:
         from dep2p.pubsub.capture.channel_heir import ChannelHeir
+        from dep2p.pubsub.capture.channel_order import ChannelOrders
         from dep2p.pubsub.capture.channel_shadows import ChannelShadows, CopyMembers
         from dep2p.pubsub.capture.history import History
         from dep2p.pubsub.capture.index_file import IndexFile
+        from dep2p.pubsub.capture.missed_by_retention import MissedByRetention
         from dep2p.pubsub.capture.recorder import Recorder
         from dep2p.pubsub.capture.repair import Repair, RepairContext
 
@@ -375,7 +391,9 @@ class Captures:
             return
         history = History(engine, queue, self._counts, self._limits.message_bytes_max, file, self._pace)
         recorder = Recorder(engine, queue, self._pubsub, self._own, self._counts, history)
-        context = RepairContext(self, self._pubsub, self._counts, self._other_copies, engine.wall_us)
+        context = RepairContext(
+            self, self._pubsub, self._counts, self._other_copies, engine.wall_us, lambda: self._membership.is_loaded
+        )
         members = CopyMembers(
             own=self._own,
             has_copy=partial(self._has_copy, _capture_of(queue)),
@@ -383,10 +401,12 @@ class Captures:
             is_administrator=lambda peer: self._owner(peer, queue).is_administrator,
         )
         shadows = ChannelShadows(engine, queue, history, members)
-        repair = Repair(context, _capture_of(queue), history, recorder, shadows)
+        missed = MissedByRetention(queue, history, self._on_loss)
+        repair = Repair(context, _capture_of(queue), history, recorder, shadows, missed)
         heir = ChannelHeir(engine, queue, shadows, repair.compare_now, self._on_loss)
         history.copy.on_direct = partial(self._count_stranded, heir)
-        running = _Running(recorder, history, repair, shadows, heir)
+        orders = ChannelOrders(engine, queue, history.copy, repair, self._on_loss)
+        running = _Running(recorder, history, repair, shadows, heir, orders)
         tapping = ExitStack()
         tapping.enter_context(self._pubsub.joined.recording(queue.options.capture, running.recorder))
         if queue.has_blocks:
@@ -402,6 +422,7 @@ class Captures:
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(history.run)
                         nursery.start_soon(running.repair.run)
+                        nursery.start_soon(running.orders.run)
                         await running.recorder.run()
             finally:
                 history.drain()
@@ -528,6 +549,7 @@ class Captures:
                 try:
                     for first in {message.author: message for message in reversed(its)}.values():
                         await each.repair.before_storing(first)
+                    await each.repair.note_gaps(its)
                     errors = await each.recorder.store(its) | errors
                 except Dep2pError as error:
                     errors = {message.id: error for message in its} | errors

@@ -13,6 +13,8 @@ from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, Pa
 from dep2p.types import PeerId
 
 _OTHERS_WAIT_S: Final = 2.0
+PATIENCE_S: Final = 60.0
+"""How long a reader or an exclusive channel waits for an unreachable member that may have a missing message."""
 SAME_CLOCK_US: Final = 2_000_000
 _MESSAGE_BYTES_MAX: Final = 64 << 20
 

@@ -13,6 +13,7 @@ from dep2p.errors import Dep2pError, QueueMessageNotFoundError, StoreError
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.channel_notes import with_open_replays
 from dep2p.protocols.queues.failure_history import failures_of
+from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.names import is_ephemeral
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.range_set import Ranges
@@ -91,6 +92,11 @@ class DeadLetters:
                     break
                 seqs.update({row.id: row.seq for row in rows})
             return with_open_replays(queue, channel.id, set(seqs.values()), done.__contains__)
+
+    async def among_oldest(self, queue: Queue, channel: Channel, seq: int) -> QueuedMessage | None:
+        """Return the message with this number, if it is in the first page of dead letters. Raises StoreError."""
+        row = next((each for each in await self._dead_page(queue, channel, 0, PAGE_ITEMS) if each.seq == seq), None)
+        return None if row is None else readable(MessageRow(row.partition, row.seq, row.meta, row.body))
 
     async def page(
         self, namespace: str, name: str, channel: str, *, after_id: int = 0, items_max: int = 100

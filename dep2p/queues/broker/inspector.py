@@ -276,6 +276,7 @@ def _channel(channel: Channel) -> ChannelInfo:
         timed_out=counts["timed_out"],
         counts=dict(counts),
         limits=channel.pace.limits,
+        held_back=channel.held_back[0],
     )
 
 

@@ -220,7 +220,7 @@ class QueueRegistry:
         queue.serves = known.serves
         queue.unknown_fields = known.unknown_fields
         for each in known.channels:
-            kind = ExclusiveChannel if each.is_exclusive else Channel
+            kind = queue.channel_class(is_exclusive=each.is_exclusive)
             channel = queue.channels[each.name] = kind(queue, each.id, each.name, each.filter, is_paused=each.is_paused)
             if isinstance(channel, ExclusiveChannel):
                 exclusive[each.id] = channel

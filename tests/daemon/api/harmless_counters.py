@@ -116,6 +116,8 @@ HARMLESS = (
     # The finding `failed` shows these, on the sender, once a message has expired.
     "delivery_messages_expired delivery_messages_failed delivery_messages_left_no_handler",
     "delivery_messages_left_no_subscription",
+    # A finding about its channel shows it, also after a restart.
+    "queue_out_of_order",
     # The finding `dead_letters` shows these.
     "queue_dead queues_messages_undeliverable",
     # The finding `store` shows these while the store fails.

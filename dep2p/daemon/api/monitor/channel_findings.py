@@ -30,6 +30,21 @@ def channel_finding(queue: str, trouble: ChannelTrouble) -> Attention:
                 "They are lost with that copy. Start the workers, or keep messages longer with `dep2p queue retain`. "
                 f"If the channel has ended for good, run `dep2p queue rm-channel {arguments}`."
             )
+        case "dead letters":
+            text = f"The {channel} on {host} has dead letters that this copy does not have, or no longer has"
+            todo = (
+                "They end with that copy. Before you replace it, replay or delete them: "
+                f"`dep2p queue dlq ls {arguments} --peer {trouble.host}` lists them."
+            )
+        case "disordered":
+            text = (
+                f"The FIFO {channel} got {trouble.items:,} messages out of order, after later ones of their publisher; "
+                "the last within the past hour"
+            )
+            todo = "Check what the workers did with them, or have them work in order again with `dep2p queue seek`."
+        case "unchecked":
+            text = f"The FIFO {channel} has gone on without earlier messages that the copy on {host} may have"
+            todo = f"They will come out of order. {forget}"
         case "untrusted":
             kind, text = "refusals", f"The {channel} on {host} would start over here if its copy were lost"
             todo = "Give that member the right queue-administer for the queue, and `administer` access to this copy."
