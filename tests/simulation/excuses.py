@@ -20,6 +20,7 @@ from tests.simulation.loss_reports import (
     Report,
     cause_in,
 )
+from tests.simulation.moving_channel import LATE_FINDING
 from tests.simulation.paths import HEALING_S, NEWS_S, Paths
 from tests.simulation.plan import (
     DAEMON_STEPS,
@@ -438,14 +439,30 @@ class Excuses:
     def may_reach_new_copy_late(self, message, reader):
         """Whether the message is older than a replacement copy whose first minute another fault has disturbed.
 
+        This excuses only the order of its stored log. Durable names and FIFO workers must restore their authors' order.
         A new copy cannot tell whether the other is cut off or dead, so it stores new messages without waiting for it.
         The same holds for a forgotten copy that returns, since the authors have left its messages to the other copies.
         """
-        if reader.kind != "capture" or len(self._captures(reader)) < 2:
+        if not self._may_come_from_other_copy(message, reader):
             return False
         replaced = self._during(self._tried[message].at_s, kinds=["replace", "forget"])
         own = [each for each in replaced if each.step.machine == reader.machine]
         return any(other is not each for each in own for other in self._during(each.began_s, each.ended_s + 60))
+
+    def may_be_stored_late(self, message, reader):
+        """Whether the author may have left the message to another copy, because a fault kept it from this one.
+
+        This too excuses only the order of the stored log: a store that waited for repair would fail receipts.
+        """
+        sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
+        if sender.wait_for == "all" or not self._may_come_from_other_copy(message, reader):
+            return False
+        return self.paths.is_broken({sender.machine, reader.machine}, tried_s, accepted_s + NEWS_S)
+
+    def _may_come_from_other_copy(self, message, reader):
+        """Whether the reader is the stored log of a capture, and another copy has had the message."""
+        others = (each for each in self._plan.readers if each.kind == reader.kind == "capture" and each != reader)
+        return any(got.message == message for each in others for got in self._events[each.name, "got"])
 
     def may_be_repaired(self, message, group):
         """Whether one copy may have lost the message, and fetched it from another later."""
@@ -793,6 +810,8 @@ class Excuses:
         if "deleted to make room" in text:  # `check` still shows a message that has expired after healing
             deadline_s = self._events["operator", "deadline"][0].at_s
             return any(each.detail[1] == "expired" and each.at_s > deadline_s for each in self._events["receipt"])
+        if LATE_FINDING in text:  # it stays for an hour, and the rule for FIFO workers judges the disorder itself
+            return any(each.is_fifo for each in self._plan.readers)
         if "cannot read its history" in text:
             durables = (each for each in self._plan.lasting_readers if each.kind == "durable")
             return any(set(self._captures(each)) <= set(self.removed) for each in durables)

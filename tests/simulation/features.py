@@ -71,6 +71,7 @@ FEATURES = {
     "mesh": Feature(workloads.mesh, ("crowd",)),
     "bridge": Feature(workloads.bridge),
     "moving-channel": Feature(moving_channel.add_to, ("equals", "leaves", "nat")),
+    "fifo-worker": Feature(moving_channel.add_fifo_worker, share=0.12),
     # These two change what the others have added.
     "many-topics": Feature(workloads.many_topics),
     "mqtt3": Feature(workloads.mqtt3),

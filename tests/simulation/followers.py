@@ -13,6 +13,7 @@ class FollowingWorker(User):
 
         async with self._new_process() as client:
             queues = await client.queues.find(self.actor.channel, channel=CHANNEL)
-            async with queues.consumer(self.actor.channel, CHANNEL, handle, from_start=True):
+            options = {"mode": "fifo", "concurrency": 4} if self.actor.is_fifo else {}
+            async with queues.consumer(self.actor.channel, CHANNEL, handle, from_start=True, **options):
                 self._subscribed()
                 await trio.sleep_forever()

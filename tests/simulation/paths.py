@@ -35,6 +35,21 @@ class Paths:
     def is_broken(self, places, from_s, until_s):
         return any(began_s <= until_s and from_s <= end_s for began_s, end_s in self._outages(frozenset(places), False))
 
+    def longest_disturbance_s(self, machines, from_s, until_s):
+        """Return the longest time in a period for which new faults have kept some of these machines from each other.
+
+        Members need some time to meet again after a fault, which grows with its length up to `HEALING_S`.
+        """
+        between, longest_s, start_s, end_s = self._between(machines), 0.0, -math.inf, -math.inf
+        for fault in sorted(self.during(from_s - HEALING_S, until_s), key=lambda each: each.began_s):
+            hit = self._hit(fault.step)
+            is_new = fault.began_s >= from_s or fault.step.kind in ("one-way", "thin-link", "full-disk")
+            if hit & between or (hit & machines and is_new) or fault.step.kind == "absence":
+                start_s = start_s if fault.began_s <= end_s else max(from_s, fault.began_s)
+                end_s = max(end_s, fault.ended_s + min(HEALING_S, (fault.ended_s - fault.began_s) / 2))
+                longest_s = max(longest_s, min(end_s, until_s) - start_s)
+        return longest_s
+
     def _outages(self, places, have_met):
         machines = {each for each in places if isinstance(each, int)}
         between, found = self._between(machines), []

@@ -75,6 +75,8 @@ class Actor(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True)
     retention_s: float | None = None
     moves_to: int | None = None
     """The machine to which the operator moves a capture."""
+    is_fifo: bool = False
+    """Whether the worker of a capture's channel takes the messages of each topic in order."""
     script: str = ""
     """The actor whose script this program runs too, so that their node cannot tell them apart."""
 
@@ -203,7 +205,9 @@ class Plan(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     def features(self):
         """Its topology and options, and the kinds of its actors and steps."""
         kinds = [each.kind for each in (*self.senders, *self.readers, *self.steps)]
-        return {self.topology, *self.options, *kinds, *("roaming" for each in self.actors.values() if each.is_roaming)}
+        traits = ["roaming" for each in self.actors.values() if each.is_roaming]
+        traits += ["fifo" for each in self.readers if each.is_fifo]
+        return {self.topology, *self.options, *kinds, *traits}
 
     def is_leaf(self, machine):
         if self.topology == "leaves" or "only-leaves" in self.options:

@@ -176,3 +176,21 @@ def test_a_new_or_returning_copy_keeps_the_order_unless_another_fault_disturbs_i
 def test_a_draining_handler_is_owed_what_was_accepted_before_it_unsubscribed(drains_from_s, is_owed):
     events = [(drains_from_s, "r", "unsubscribed"), FIRST, (4, "r", "interrupted"), (9, "r", "subscribed")]
     assert bool(rules_broken(events, [])) == is_owed
+
+
+@pytest.mark.parametrize("change", ["replace", "forget"])
+def test_a_new_or_returning_copy_excuses_no_disorder_of_a_fifo_worker(change):
+    copies = Actor("c", "capture", 1, "topic0"), Actor("d", "capture", 2, "topic0")
+    faults = [Fault(Step(0, change, 1), 0, 3), Fault(Step(3, "partition", 2), 3, 9)]
+    events = [(0, 1, "destroyed"), (0, "c", "subscribed"), (0, "d", "subscribed"), SECOND, (10, "r", "got", ONE)]
+    events += [(2, "d", "got", ONE), (2, "d", "got", TWO), (4, "c", "got", TWO), (10, "c", "got", ONE)]
+    readers = *copies, Actor("r", "follower", 0, "topic0", is_fifo=True)
+    assert rules_broken(events, faults, readers=readers) == ["disorder"]
+
+
+@pytest.mark.parametrize(("wait_for", "is_false"), [("any", False), ("all", True), (2, True)])
+def test_the_receipt_of_one_copy_may_fail_once_enough_others_have_succeeded(wait_for, is_false):
+    events = [(1, "s", "receipts", ONE, [1, 2]), (2, "s", "receipt", ONE, (1, "acknowledged", "")), FIRST, SECOND]
+    events.append((5, "s", "receipt", ONE, (2, "failed", "")))
+    senders = (Actor("s", "publish", 0, "topic0", wait_for=wait_for),)
+    assert ("false failure" in rules_broken(events, [], senders=senders)) == is_false
