@@ -296,7 +296,7 @@ def test_an_interrupted_file_goes_on_where_it_stopped(people: tuple[Person, Pers
     digest = big_file(source, 192)
     receiving = bob.background("stream", "receive", str(inbox), "--count", "1", "--json")
     sending = subprocess.Popen(
-        [*DEP2P, "stream", "send", bob.peer_id, str(source)],
+        [*DEP2P, "stream", "send", bob.peer_id, str(source), *([] if who == "sender" else ["--timeout", "5"])],
         env=ann.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     ann.children.append(sending)
@@ -324,6 +324,34 @@ def test_an_interrupted_file_goes_on_where_it_stopped(people: tuple[Person, Pers
     assert sent["sha256"] == digest and 8_000_000 < sent["started_at_bytes"] <= max(held, part_bytes(inbox), 1) + 2**23
     (last,) = [line for line in map(json.loads, finish(receiving)[0].splitlines()) if line["ok"]]
     assert last["sha256"] == digest and (inbox / "video.mkv").stat().st_size == source.stat().st_size
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("whose", ["sender", "receiver"])
+def test_a_file_outlasts_the_receiver_s_daemon_and_not_its_own(
+    people: tuple[Person, Person], tmp_path: Path, whose: str
+) -> None:
+    ann, bob = people
+    source, inbox = tmp_path / "video.mkv", tmp_path / "inbox"
+    digest = big_file(source, 192)
+    receiving = bob.background("stream", "receive", str(inbox), "--once")
+    sending = subprocess.Popen(
+        [*DEP2P, "stream", "send", bob.peer_id, str(source)],
+        env=ann.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+    )  # fmt: skip
+    ann.children.append(sending)
+    wait_for("the first megabytes", lambda: part_bytes(inbox) > 8_000_000)
+    if whose == "sender":
+        ann.kill(signal.SIGKILL)
+        assert "when the daemon stopped" in finish(sending, 5)[1]
+        receiving.send_signal(signal.SIGINT)
+        finish(receiving, 130)
+        ann.start()
+        see_each_other(ann, bob)
+    else:
+        bob.kill(signal.SIGKILL)
+        bob.start()
+        assert digest in finish(sending)[0] and "resumed at" in finish(receiving)[0]
 
 
 def test_nothing_is_overwritten_and_no_one_waiting_is_reported(people: tuple[Person, Person], tmp_path: Path) -> None:

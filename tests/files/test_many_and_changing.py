@@ -95,3 +95,12 @@ async def test_a_file_keeps_the_name_that_its_system_wrote(opened, autojump_cloc
         path = world.file(10, "Screenshot at 9.41.07\u202fAM.png")
         await world.send_during(trio.lowlevel.checkpoint, path)
         world.assert_arrived_once(path)
+
+
+async def test_a_name_that_the_receiver_s_locale_cannot_write_is_refused(opened, autojump_clock, monkeypatch):
+    async with opened() as world:
+        path = world.file(10, "会議.txt")
+        monkeypatch.setattr(os, "fsencode", lambda name: os.fspath(name).encode("ascii"))
+        error = await world.send(path)
+        monkeypatch.undo()
+        assert error.reason == "bad_name" and "PYTHONUTF8=1" in str(error)

@@ -248,6 +248,11 @@ class FileInbox:
     async def _receive(
         self, stream: TransferStream, core: FileReceiver, offer: FileOffer, attempt: _Attempt, progress: OnProgress
     ) -> FileTransfer:
+        try:
+            os.fsencode(offer.name)
+        except UnicodeEncodeError as error:
+            text = f"the receiver's locale ({error.encoding}) cannot write this name: run it with PYTHONUTF8=1"
+            raise Declined(FileVerdictCode.BAD_NAME, text) from None
         if not self._force and await run_sync(already_there, self._directory, offer):
             assert offer.sha256 is not None
             await _confirm_present(stream, core, offer, offer.sha256)
