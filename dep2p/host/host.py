@@ -583,7 +583,9 @@ class LibP2PHost:
         """
         if self._has_proxy:
             return []  # peers see the proxy's address
-        hosts = [("ip6" if ":" in host else "ip4", host) for host in self._observations.hosts("tcp")]
+        # A node whose lossy path to its relay has moved to QUIC may have no TCP connection left at all.
+        seen = self._observations.hosts("tcp") or self._observations.hosts("quic")
+        hosts = [("ip6" if ":" in host else "ip4", host) for host in seen]
         return [f"/{family}/{host}/tcp/{port}" for family, host in hosts for port in self._transports.tcp_ports(family)]
 
     def nat_kind(self, transport: ObservedTransport) -> NatKind:

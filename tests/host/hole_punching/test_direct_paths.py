@@ -226,27 +226,27 @@ async def test_a_connection_from_a_spare_port_is_punched_and_shows_no_listening_
             nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("proxy", "seen_over"), [(False, "tcp"), (True, "tcp"), (False, "ws")])
+@pytest.mark.parametrize(("proxy", "seen_over"), [(False, "tcp"), (True, "tcp"), (False, "ws"), (False, "quic")])
 async def test_a_host_that_has_dialed_from_another_port_guesses_its_address(
     open_host: Any, proxy: bool, seen_over: str
 ) -> None:
     async with open_host(relay="client", listen=[TCP]) as host:
         host._has_proxy = proxy
         host._observations._observed.is_member = lambda _peer: True
-        suffix = "/ws" if seen_over == "ws" else ""
+        place = {"tcp": "tcp/{}", "ws": "tcp/{}/ws", "quic": "udp/{}/quic-v1"}[seen_over].format
         seen = Observation(
             connection=1,
             observer=PEER,
-            observer_addr=f"/ip4/203.0.113.1/tcp/4001{suffix}",
+            observer_addr=f"/ip4/203.0.113.1/{place(4001)}",
             block="203.0.113.0/24",
             transport=seen_over,
             port_use="other",
             listening_port=None,
-            addr=f"/ip4/203.0.113.11/tcp/50000{suffix}",
+            addr=f"/ip4/203.0.113.11/{place(50000)}",
         )
         assert host._observations._observed.note(seen) is None
         guessed = [f"/ip4/203.0.113.11/tcp/{parse_address(host.listen_addrs()[0]).port}"]
-        assert host._hole_punching._own_addrs() == ([] if proxy or suffix else guessed)
+        assert host._hole_punching._own_addrs() == ([] if proxy or seen_over == "ws" else guessed)
 
 
 async def test_addresses_of_this_machine_are_not_dialed(open_host: Any, eventually: Any) -> None:
