@@ -164,7 +164,9 @@ class _Stub:
             if isinstance(_definition(place), ast.ClassDef):
                 self.name_of(place, is_base=True)
         bases = ", ".join(self.type_text(module, each) for each in node.bases if ast.unparse(each) != "ABC")
-        hidden = {*LEFT_OUT, *PARTS.get(node.name, "").split()}
+        # The protocol must not ask for what the stub hides of the class that follows it.
+        parts_of = "ClientStream" if node.name == "TransferStream" else node.name
+        hidden = {*LEFT_OUT, *PARTS.get(parts_of, "").split()}
         members = [f"{field}: {self.type_text(module, kind)}" for field, kind in _fields(node) if field not in hidden]
         functions = [each for each in node.body if isinstance(each, Function) and each.name not in hidden]
         overloaded = {each.name for each in functions if "overload" in _decorators(each)}
