@@ -58,7 +58,6 @@ def test_no_thread_is_left():
 UNFINISHED = """
 import asyncio
 
-@pytest.mark.asyncio
 async def test_work_may_be_left_unfinished(dep2p_client):
     began, me = asyncio.Event(), await dep2p_client.peer_id()
 
@@ -86,6 +85,7 @@ def test_the_fixtures_serve_asyncio_and_blocking_tests(tmp_path):
 def test_the_page_tests_an_unchanged_application_that_may_leave_work_unfinished(tmp_path):
     example = re.search(r"## An unchanged application.*?```python\n(.*?)```", HOW_TO.read_text(), re.DOTALL)[1]
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["dep2p.testing.fixtures"]')
+    (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
     (tmp_path / "test_app.py").write_text(example + UNFINISHED)
     check_passes(tmp_path, 2)
 
