@@ -33,3 +33,14 @@ def test_waiting_bodies_are_bounded_and_a_shared_one_counts_once():
     assert len(table) == 4
     with pytest.raises(DeliveryUnknownError):
         table.find("ann:0")
+
+
+def test_the_error_for_a_forgotten_receipt_names_a_setting_that_keeps_it():
+    receipts = [receipt(number, b"") for number in range(20_000)]
+    usual, raised = ReceiptTable(Limits()), ReceiptTable(Limits(delivery_queue_items_max=len(receipts)))
+    for each in receipts:
+        usual.add(each)
+        raised.add(each)
+    with pytest.raises(DeliveryUnknownError, match=r"16,384 pending receipts.*limits\.delivery_queue_items_max"):
+        usual.find(receipts[0].id)
+    assert raised.find(receipts[0].id) is receipts[0]

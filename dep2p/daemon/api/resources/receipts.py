@@ -78,6 +78,7 @@ class ReceiptTable:
         if receipt is None:
             raise DeliveryUnknownError(
                 f"this daemon does not know how the message {message_id[:120]!r} ended: it has not accepted it since "
-                "it started, or has forgotten it"
+                f"it started, or has forgotten it. It remembers {self._items_max:,} pending receipts; to wait for "
+                "more at once, set limits.delivery_queue_items_max to their number"
             )
         return receipt
