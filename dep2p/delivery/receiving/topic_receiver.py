@@ -203,6 +203,8 @@ class TopicReceiver:
         """Whether the messages have a capture here, and no other reader. The broker has then skipped them."""
         if not (self._captures.captures_all(topics) and self._programs.ignores(arrivals, topics)):
             return False
+        if self._precedes_backfill(arrivals[0]):
+            return False
         if any([self._outcome_of(each) is not None for each in arrivals if each.place is not None]):
             return False
         if self.broker is None:
@@ -373,8 +375,10 @@ class TopicReceiver:
                 if any(matches(one.pattern, each.message.topic) for one in self._captures.own_captures()):
                     return False  # its queue is there, and has yet to start
                 each.refusal = NOT_CAPTURED
-        wanted = [each for each in arrivals if each.message.topic in captured and not self._precedes_backfill(each)]
-        signed = await self._proved(wanted)
+            elif each.message.topic in captured and each.record is not None and self._precedes_backfill(each):
+                each.record = structs.replace(each.record, purpose=CopyPurpose.NO_CAPTURES)
+        wanted = [each for each in arrivals if each.purpose is not CopyPurpose.NO_CAPTURES]
+        signed = await self._proved([each for each in wanted if each.message.topic in captured])
         if not signed:
             return True
         errors = await self._captures.store([each.message for each in signed])
