@@ -176,7 +176,7 @@ class ChannelOrders:
             record = order_record_of(self._queue, channel.id)
             if record.late_items and abs(self._engine.wall_us() - record.late_us) < _SHOWN_US:
                 yield ChannelTrouble("disordered", channel.name, own, items=record.late_items)
-            for peer in self._repair.unfetched(record.unchecked_until):
+            for peer in self._repair.unfetched(record.unchecked_until) if record.unchecked_until else ():
                 yield ChannelTrouble("unchecked", channel.name, peer)
 
 
