@@ -111,3 +111,18 @@ async def test_more_files_than_the_receiver_takes_at_once_wait_for_their_turn(pr
         for path in paths:
             nursery.start_soon(send, path)
     assert len(list((folder / "album").iterdir())) == len(paths)
+
+
+@covers(MessageStream="flow")
+async def test_a_stream_tells_a_transfer_that_it_moves(program, peer):
+    @peer.on_stream("moving")
+    async def mirror(stream):
+        async for item in stream:
+            await stream.send(item)
+
+    async with program.stream(peer.peer_id, "moving") as stream:
+        before = await stream.flow()
+        await stream.send(CONTENT[:1_000])
+        await stream.receive()
+        after = await stream.flow()
+    assert after.progress >= before.progress + 2_000 and not after.has_better_path
