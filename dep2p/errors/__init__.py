@@ -244,20 +244,6 @@ def as_stream_error(error: _ErrorT) -> _ErrorT | HandlerError:
     return _StreamHandlerError(*error.args) if type(error) is HandlerError else error
 
 
-class _ConnectionLostError(NotMemberError, StreamClosedError):
-    """The connection to a member was closed. Programs catch it under either name."""
-
-
-def connection_lost(text: str) -> NotMemberError:
-    """Return the error of a call whose connection one of the two members has closed."""
-    return _ConnectionLostError(text)
-
-
-def is_connection_lost(error: BaseException) -> bool:
-    """Whether an error is a `NotMemberError` only for the programs that expect one: the peer is still a member."""
-    return isinstance(error, _ConnectionLostError)
-
-
 class ProtocolNotSupportedError(Dep2pError):
     """The peer does not speak the protocol that was asked for."""
 

@@ -70,10 +70,9 @@ from dep2p.errors import (
     TopicNotFoundError,
     TraceError,
     TraceRunningError,
-    connection_lost,
     handler_error,
-    is_connection_lost,
 )
+from dep2p.errors.closed_connection import connection_lost, is_connection_lost
 from dep2p.errors.codes import ERRORS, find
 
 

@@ -1,6 +1,7 @@
 """Tells the end of a connection from the end of a membership."""
 
-from dep2p.errors import Dep2pError, NotMemberError, connection_lost
+from dep2p.errors import Dep2pError, NotMemberError
+from dep2p.errors.closed_connection import connection_lost
 from dep2p.host.interface import Connection
 from dep2p.realm.interface import RealmGate
 
