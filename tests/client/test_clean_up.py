@@ -2,11 +2,12 @@
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import anyio
 import pytest
 
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, HandlerError
 from dep2p.testing import MemoryRealm
 
 
@@ -130,3 +131,48 @@ def test_a_clean_up_that_never_ends_does_not_keep_the_client_open(kind, monkeypa
 
     cancel(kind, hang)
     assert cancelled
+
+
+async def await_a_cancelled_task():
+    task = asyncio.create_task(asyncio.Event().wait())
+    task.cancel()
+    await task
+
+
+def serve_sessions(story, handler, on_request=None):
+    async def main():
+        async with asyncio.timeout(60), MemoryRealm().client(drain_timeout_s=0) as client:
+            client.sessions.serve("job", handler, on_request=on_request)
+            await client.handlers_ready()
+            await story(partial(client.sessions.open, await client.peer_id(), "job"))
+
+    asyncio.run(main())
+
+
+def test_a_session_handler_that_awaits_a_cancelled_task_fails_only_its_own_session(caplog):
+    async def handler(served):
+        async for each in served:
+            if each.body == b"stray":
+                await await_a_cancelled_task()
+            await each.respond(b"fine")
+
+    async def story(open_session):
+        async with open_session() as bystander:
+            with pytest.raises(Dep2pError, match="the handler failed"):
+                async with open_session() as failing:
+                    with suppress(Dep2pError):
+                        await failing.request(b"stray")
+                    await failing.receive()
+            assert await bystander.request(b"") == b"fine"
+
+    serve_sessions(story, handler)
+    assert "the session handler 'job' failed" in caplog.text
+
+
+def test_a_request_in_a_session_fails_at_once_if_its_handler_awaits_a_cancelled_task():
+    async def story(open_session):
+        async with open_session() as opened:
+            with pytest.raises(HandlerError, match="the handler failed"):
+                await opened.request(b"", timeout_s=600)
+
+    serve_sessions(story, lambda served: served.wait_closed(), lambda _request: await_a_cancelled_task())

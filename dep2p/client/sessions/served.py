@@ -12,6 +12,7 @@ from dep2p.api.control.calls import EndSession, PushToSession, RespondInSession,
 from dep2p.api.control.replies import PushReply, ResponseReply, SessionEnded, SessionLine, SessionList
 from dep2p.api.sessions import BaseSessionRequest, Place
 from dep2p.base.arguments import checks_arguments
+from dep2p.base.handler_path import handler_failures
 from dep2p.client.handler_tasks import handler_tasks, run_with_clean_up
 from dep2p.client.models import FeedInterrupted, FeedLines, FeedResumed, line_or_lag
 from dep2p.client.transport import NO_TIMEOUT_S, Transport
@@ -165,7 +166,7 @@ class ClientServedSession:
             await self._answer_by(request.respond(data))
         except HandlerError as error:
             await self._answer_by(request.fail(str(error)))
-        except Exception as error:
+        except handler_failures() as error:
             if not (isinstance(error, SessionClosedError) and self._over.is_set()):
                 logger.exception("the request handler of the session %r failed", self.name)
                 await self._answer_by(request.fail("the handler failed"))
@@ -296,7 +297,7 @@ async def run_handler(session: ClientServedSession, handler: ClientSessionHandle
             await handler(session)
         except HandlerError as error:
             reason = str(error) or "the handler failed"
-        except Exception as error:
+        except handler_failures() as error:
             if session.close_reason is None or not isinstance(error, SessionClosedError):
                 logger.exception("the session handler %r failed", session.name)
                 reason = "the handler failed"
