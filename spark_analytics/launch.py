@@ -209,10 +209,10 @@ def _in_words(error: BaseException, request: AnalysisRequest) -> JobError | None
         return JobError(str(error), "D1001")
     if cause := unshared_cause(error):
         option, place = ("--silver", request.silver) if request.silver else ("--out", request.out)
-        advice = [f"put {option} on a file system that all machines mount at that path, or leave out --master"]
-        advice += [] if request.follow else ["or keep the table in an object store: --silver s3a://BUCKET/PREFIX"]
+        ways = [f"put {option} on a file system that all machines mount at that path, or leave out --master"]
+        ways += [] if request.follow else ["or keep the table in an object store: --silver s3a://BUCKET/PREFIX"]
         text = f"Spark's workers and this machine do not share {place}"
-        return JobError(text, "D7011" if isinstance(error, OSError) else "D7004", *advice, cause=cause)
+        return JobError(text, "D7011" if isinstance(error, OSError) else "D7004", *ways, cause=cause)
     if isinstance(error, OSError) and "AWS Error" in str(error) and "Delta table" not in str(error):
         return JobError(f"cannot read {', '.join(request.places)}", "D7001", _STORE_ADVICE, cause=str(error))
     full = [text for text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)) if text in str(error)]

@@ -114,6 +114,6 @@ class PublisherFaults:
             due, others = int(self._due[row.Index]), None if pd.isna(row.others) else float(row.others)
             text = f"{row.share:.1%} of the {due:,} deliveries from {self._found.label(row.Index)} {what}"
             text += "" if others is None else f" (from other publishers to its readers: {others:.1%})"
-            evidence = {"share": float(row.share), "expected": due, "others": others}
+            evidence: dict[str, object] = {"share": float(row.share), "expected": due, "others": others}
             result.append(Finding("look", kind, f"{text}: check its uplink", str(row.Index), evidence=evidence))
         return capped(result, "publishers")
