@@ -80,6 +80,8 @@ class FileOfferAnswer:
     sha256: bytes
     knows_id: bool = False
     """Whether the receiver has read the offer's id. It then sends READY, and understands MOVE."""
+    is_resumed: bool = False
+    """Whether it holds a part or the file from an earlier stream. For an empty file, the offset cannot tell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +143,7 @@ def move_item(transfer_id: bytes) -> bytes:
 class FileSender:
     """The sending side of one transfer."""
 
-    __slots__ = ("_is_id_known", "_left", "_step", "offer")
+    __slots__ = ("_after_no_data", "_is_id_known", "_left", "_step", "offer")
 
     def __init__(self, offer: FileOffer) -> None:
         """Raises ``ValueError`` when the offer breaks a bound."""
@@ -152,6 +154,7 @@ class FileSender:
         self._step = _Step.OFFER
         self._left = 0
         self._is_id_known = False
+        self._after_no_data = _Step.END
 
     @property
     def awaits_ready(self) -> bool:
@@ -180,7 +183,7 @@ class FileSender:
         if not 0 <= offset <= self.offer.size:
             raise LocalProtocolError(f"cannot start at offset {offset}: the file has {self.offer.size} bytes")
         self._left = self.offer.size - offset
-        self._step = _Step.DATA if self._left else _Step.END
+        self._step = _Step.DATA if self._left else self._after_no_data
         return encode_headers({}, {"kind": "start", "offset": offset})
 
     def data_item(self, data: bytes) -> bytes:
@@ -216,7 +219,10 @@ class FileSender:
         if kind != "answer" or self._step is not _Step.ANSWER:
             raise ProtocolError(f"file transfer: got {kind!r} where {self._step.value} was expected")
         self._is_id_known = self.offer.transfer_id is not None and fields.get("id") == self.offer.transfer_id
-        answer = FileOfferAnswer(_uint(fields, "offset", self.offer.size), _digest(fields), self._is_id_known)
+        offset, is_resumed = _uint(fields, "offset", self.offer.size), fields.get("resumed") is True
+        answer = FileOfferAnswer(offset, _digest(fields), self._is_id_known, is_resumed)
+        if self._is_id_known and not (self.offer.size or is_resumed):
+            self._after_no_data = _Step.READY
         self._step = _Step.START
         return answer
 
@@ -228,11 +234,12 @@ class FileSender:
 class FileReceiver:
     """The receiving side of one transfer."""
 
-    __slots__ = ("_answered", "_left", "_step", "offer")
+    __slots__ = ("_after_no_data", "_answered", "_left", "_step", "offer")
 
     def __init__(self) -> None:
         self._step = _Step.OFFER
         self._answered = 0
+        self._after_no_data = _Step.END
         self._left = 0
         self.offer: FileOffer | None = None
 
@@ -273,14 +280,14 @@ class FileReceiver:
             if offset not in (0, self._answered):
                 raise ProtocolError(f"file transfer: start at {offset}, but expected 0 or {self._answered}")
             self._left = self.offer.size - offset
-            self._step = _Step.DATA if self._left else _Step.END
+            self._step = _Step.DATA if self._left else self._after_no_data
             return FileStart(offset)
         if kind == "end" and step is _Step.END:
             self._step = _Step.VERDICT
             return FileEnd(_digest(fields))
         raise ProtocolError(f"file transfer: got {kind!r} where {step.value} was expected")
 
-    def answer_item(self, offset: int, sha256: bytes) -> bytes:
+    def answer_item(self, offset: int, sha256: bytes, *, is_resumed: bool = False) -> bytes:
         """Return the ANSWER item: ``sha256`` is the digest of the ``offset`` bytes held already."""
         if self._step is not _Step.ANSWER or self.offer is None:
             raise LocalProtocolError(f"expected {self._step.value}, not the answer")
@@ -293,6 +300,10 @@ class FileReceiver:
         fields: dict[str, object] = {"kind": "answer", "offset": offset, "sha256": sha256}
         if self.offer.transfer_id is not None:
             fields["id"] = self.offer.transfer_id
+            if is_resumed:
+                fields["resumed"] = True
+            elif not self.offer.size:  # READY then says that its empty part is kept
+                self._after_no_data = _Step.READY
         return encode_headers({}, fields)
 
     def ready_item(self) -> bytes:

@@ -13,6 +13,7 @@ from dep2p import (
     StreamClosedError,
 )
 from dep2p.api.files.partial_file import PartialFile
+from dep2p.protocols.messaging.file_transfer import FileSender
 from tests.files.world import MIB, result
 
 
@@ -145,6 +146,42 @@ async def test_a_file_whose_verdict_is_lost_arrives_once(opened, autojump_clock,
         path = world.file(MIB)
         (outcome,) = await world.send_during(restart, path, after_s=0)
         assert isinstance(outcome, StreamClosedError if restarts else FileTransfer), outcome
+        world.assert_arrived_once(path)
+
+
+@pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.parametrize("lost", ["end", "verdict", "verdict and receiver"])
+async def test_an_empty_file_continues_and_arrives_once(opened, autojump_clock, monkeypatch, overwrite, lost):
+    """It has no bytes by which its sender could recognise an unfinished part."""
+    finish, end_item, was_cut = PartialFile.finish, FileSender.end_item, trio.Event()
+
+    def lose_end(self, sha256):
+        if not was_cut.is_set():
+            was_cut.set()
+            for connection in world.hosts["ann"].connections(world.ids["bob"]):
+                for end in (connection, connection.twin):
+                    end.end("connection reset")
+        return end_item(self, sha256)
+
+    def finish_unheard(self, *, force):
+        finish(self, force=force)
+        trio.from_thread.run(world.cut)
+        trio.from_thread.run_sync(was_cut.set)
+
+    async def restart():
+        await was_cut.wait()
+        await trio.sleep(0.1)
+        if lost == "verdict and receiver":
+            await world.stop("receiving")
+            await world.receive(overwrite=overwrite)
+
+    monkeypatch.setattr(
+        *((FileSender, "end_item", lose_end) if lost == "end" else (PartialFile, "finish", finish_unheard))
+    )
+    async with opened(overwrite=overwrite) as world:
+        path = world.file(0)
+        (outcome,) = await world.send_during(restart, path, after_s=0)
+        assert isinstance(outcome, StreamClosedError if lost == "verdict and receiver" else FileTransfer), outcome
         world.assert_arrived_once(path)
 
 

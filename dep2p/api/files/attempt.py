@@ -143,7 +143,8 @@ class SendAttempt:
         """Return the offset from which to send, and leave the source there."""
         mine = await run_sync(self._source.seek_hashed, answer.offset)
         start = answer.offset if mine == answer.sha256 else 0
-        if self._course.may_be_stored and not start:
+        is_continued = start > 0 if self._source.size else answer.is_resumed
+        if self._course.may_be_stored and not is_continued:
             raise MaybeStoredError
         if start < self._source.size:
             self._course.may_be_stored = False

@@ -124,6 +124,10 @@ class PartialFile:
         self._hash = hashlib.sha256()
         self._free_bytes_min = 0
         self.received: int = 0
+        self.is_resumed: bool = False
+        """Whether an earlier stream has left the part file."""
+        self.keeps_empty_part: bool = False
+        """For an empty file: its part tells a sender that returns that the file was not stored."""
 
     @classmethod
     def open(cls, directory: Path, peer: str, offer: FileOffer, *, force: bool, free_bytes_min: int = 0) -> Self:
@@ -137,10 +141,12 @@ class PartialFile:
             raise Declined(FileVerdictCode.EXISTS, f"{offer.name} already exists")
         part = part_path(directory, peer, offer.name, offer.size)
         with CLAIMING:
+            is_resumed = part.exists()
             clear_other_versions(directory, peer, offer.name, heir=part)
             descriptor = _claim(part, offer)
         partial = cls(directory, peer, offer, descriptor, part)
-        partial._free_bytes_min = free_bytes_min
+        partial._free_bytes_min, partial.is_resumed = free_bytes_min, is_resumed
+        partial.keeps_empty_part = is_resumed and not offer.size
         try:
             partial._resume()
         except BaseException:
@@ -234,7 +240,7 @@ class PartialFile:
         """Close the part file, and remove an empty one. Safe to call twice."""
         if self._descriptor < 0:
             return
-        if self.received == 0 and is_at(self._descriptor, self._part):
+        if self.received == 0 and not self.keeps_empty_part and is_at(self._descriptor, self._part):
             self._remove()
         os.close(self._descriptor)
         self._descriptor = -1

@@ -287,7 +287,7 @@ class FileInbox:
     ) -> int:
         """Receive everything from ANSWER to END; return the offset at which the data began. Raises Declined for a wrong
         checksum."""
-        await stream.send(core.answer_item(partial.received, partial.digest()))
+        await stream.send(core.answer_item(partial.received, partial.digest(), is_resumed=partial.is_resumed))
         started_at = 0
         idle_s = _IDLE_S + offer.size / HASH_BYTES_PER_S_MIN
         batch: list[bytes] = []
@@ -307,9 +307,7 @@ class FileInbox:
                 await run_sync(partial.write, batch)
                 progress(FileTransfer(partial.target, stream.peer, offer.size, partial.received, started_at))
                 batch = []
-            if core.owes_ready:
-                await stream.send(core.ready_item())
-            elif isinstance(event, FileStart):
+            if isinstance(event, FileStart):
                 idle_s = _IDLE_S
                 started_at = event.offset
                 if started_at != partial.received:
@@ -321,11 +319,14 @@ class FileInbox:
                         FileVerdictCode.CHECKSUM, "the checksum of the received data differs from the sender's"
                     )
                 return started_at
+            if core.owes_ready:
+                partial.keeps_empty_part = True
+                await stream.send(core.ready_item())
 
 
 async def _confirm_present(stream: TransferStream, core: FileReceiver, offer: FileOffer, digest: bytes) -> None:
     """Report without any data that the file is there. The sender has named ``digest``, now or in an earlier END."""
-    await stream.send(core.answer_item(offer.size, digest))
+    await stream.send(core.answer_item(offer.size, digest, is_resumed=True))
     start = core.on_item(await _next(stream, _IDLE_S + offer.size / HASH_BYTES_PER_S_MIN))
     if not isinstance(start, FileStart) or start.offset != offer.size:
         raise Declined(FileVerdictCode.EXISTS, f"{offer.name} exists already")
