@@ -82,10 +82,13 @@ class TracedQueues:
         log, queue = self._log, channel.queue
         msg = self._prefix + _ID.pack(partition, message.seq)
         if log.is_sampled(msg):
+            # A report expects the hand-outs of a key in the order of their positions. A FIFO channel of a capture
+            # leaves that order on purpose, to restore each author's.
+            key = None if channel.has_author_order and change.state == "handed_out" else _key(message)
             log.put(
                 schema.QueueEvent(
                     *(V, log.node, 0, log.t_us(), queue.namespace, queue.name, change.state, msg, channel.name),
-                    *(change.consumer, partition, message.seq, change.attempt, _key(message), None),
+                    *(change.consumer, partition, message.seq, change.attempt, key, None),
                     *(change.reason or None, change.duration_us),
                 )
             )

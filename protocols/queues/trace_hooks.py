@@ -30,6 +30,7 @@ class TracedChannel(Protocol):
     """A channel, as a trace reads it."""
 
     name: str
+    has_author_order: bool
 
     @property
     def queue(self) -> NamedQueue: ...

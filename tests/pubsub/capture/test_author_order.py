@@ -10,6 +10,7 @@ from dep2p.pubsub.capture.repair import Repair
 from dep2p.pubsub.capture.service import Captures
 from tests.pubsub.capture.hubs import billing, findings, hubs_and_app
 from tests.pubsub.capture.small_blocks import small_blocks
+from tests.tracing.test_tracing import BARE, events_in, of_kind
 
 
 async def publish(node, numbers, pause_s=0):
@@ -110,6 +111,21 @@ async def test_a_gap_holds_only_its_own_author_and_info_says_so(autojump_clock, 
         await trio.sleep(15)
         assert got == [0, 100, 101, *range(1, 15)]
         assert ((await channel_of(first)).held_back, findings(first)) == (0, "")
+
+
+async def test_a_trace_does_not_show_the_restored_order_as_a_violation(autojump_clock, tmp_path):
+    async with behind_a_gap(tmp_path) as (hubs, _app, first, second, got):
+        await first.tracer.start(tmp_path / "trace", BARE)
+        await hubs.start(second)
+        await trio.sleep(15)
+        await first.tracer.stop("enough")
+        assert got == list(range(15))
+    events = of_kind(events_in(tmp_path / "trace", first), "queue")
+    hand_outs = [each for each in events if each["state"] == "handed_out"]
+    positions = [each["position"] for each in hand_outs]
+    assert positions != sorted(positions)
+    assert not any(each.get("key") for each in hand_outs), "a report compares the positions of those with a key"
+    assert {bool(each.get("key")) for each in events if each["state"] == "finished"} == {True}
 
 
 async def test_holding_costs_no_attempt_through_a_restart(autojump_clock, tmp_path):
