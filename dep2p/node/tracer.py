@@ -151,11 +151,12 @@ class Tracer:
     def is_on(self) -> bool:
         return self.log.is_on
 
-    async def start(self, directory: Path, settings: TraceSettings) -> TraceStatus:
+    async def start(self, directory: Path | str, settings: TraceSettings) -> TraceStatus:
         """Start a trace run in a directory, creating it. Finalises this node's files that a killed run left there.
 
         Raises TraceRunningError, or TraceError when the directory cannot be written.
         """
+        directory = Path(directory)
         async with self._changing:
             if self._run is not None:
                 raise TraceRunningError(f"a trace is already running in {self._run.directory}: stop it first")

@@ -134,7 +134,7 @@ async def test_started_in_the_middle_it_begins_with_how_things_are(
         before = nodes[0].counters()["trace_events"]
         await nodes[0].publish("chat", b"unseen")
         await trio.sleep(1)  # the time of its start names a run
-        await tracer.start(tmp_path, BARE)
+        await tracer.start(str(tmp_path), BARE)  # text will do, as in a client
         await nodes[0].publish("chat", b"seen")
         await tracer.stop("enough")
         assert nodes[0].counters()["trace_events"] > before
