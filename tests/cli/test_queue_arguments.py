@@ -241,6 +241,15 @@ def test_the_list_of_durable_names_points_out_the_overtaken_ones(queues: Served,
     assert done.err == "retention has removed messages that 'old' had not handled; LAG leaves them out\n"
 
 
+def test_info_shows_a_strict_order(queues, cli):
+    def queue(*words):
+        return cli("--socket", str(queues.socket), "queue", *words).out
+
+    queue("create", "orders", "--order", "strict")
+    assert "order=strict" in queue("info", "orders")
+    assert "order=" not in queue("info", "jobs")
+
+
 @pytest.mark.parametrize(
     ("age_s", "shown"), [(None, "not caught up yet"), (2, "0 messages to fetch; caught up 2 s ago")]
 )

@@ -378,6 +378,8 @@ def _options(options: "QueueOptions") -> str:
     names = ("partitions", "max_attempts", "msg_timeout_s", "ttl_s", "items_max", "bytes_max", "dead_letters")
     when_set = ("retention_s", "retention_items", "retention_bytes", "dedup_window_s", "capture", "capture_last")
     shown = [*names, *(name for name in when_set if getattr(options, name))]
+    if options.order == "strict":
+        shown.append("order")
     return printable(", ".join(f"{name}={getattr(options, name)}" for name in shown))
 
 
