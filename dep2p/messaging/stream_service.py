@@ -218,7 +218,7 @@ class StreamService:
 
     def _refusal(self, stream: MessageStream) -> WireError | None:
         if self.is_draining:
-            return OverloadedError("this node is about to stop")
+            return OverloadedError("the receiving node is about to stop")
         if denial := self._gate.rights.denial(stream.peer, RightKind.STREAM, stream.name):
             return denial
         if stream.name not in self._registry.streams:

@@ -307,7 +307,7 @@ class SessionService:
         of_peer = sum(peer == link.peer for peer, _id in self._served)
         code = ErrorCode.OVERLOADED
         if self._is_draining:
-            refusal = OverloadedError("this node is about to stop")
+            refusal = OverloadedError("the receiving node is about to stop")
         elif entry is None:
             code, refusal = ErrorCode.NO_HANDLER, NoHandlerError(f"no sessions {resume.name[:200]!r} are served here")
         elif len(self._served) >= self._limits.sessions_max or of_peer >= self._limits.sessions_per_peer_max:

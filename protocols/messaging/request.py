@@ -295,7 +295,7 @@ class Responder:
 
     def _admit(self, head: _RequestHead, body_bytes: int, now: float) -> Refusal | None:
         if self.is_draining:
-            return Refusal(ErrorCode.OVERLOADED, "this node is about to stop")
+            return Refusal(ErrorCode.OVERLOADED, "the receiving node is about to stop")
         name = head.name
         denial = self._denial(name)  # first, so that a peer without the right does not learn which handlers exist
         if denial is not None:

@@ -571,7 +571,7 @@ async def test_drain_refuses_new_ones_and_waits_for_what_was_pushed(autojump_clo
             server.session.push_nowait(b"last words")
             with trio.fail_after(5):
                 await server.service.drain()
-            with pytest.raises(OverloadedError, match="about to stop"):
+            with pytest.raises(OverloadedError, match="the receiving node is about to stop"):
                 await client.service.start(server.peer, "x")
             assert await take(session, 1) == [b"last words"]
 

@@ -253,7 +253,9 @@ def test_each_refusal_has_its_code() -> None:
     frame = refusal_of(core.handle([request_frame(6)], 0.0))
     assert frame.payload[:4] == struct.pack(">I", ErrorCode.OVERLOADED)
     core.is_draining = True
-    assert refusal_of(core.handle([request_frame(7)], 0.0)).payload[:4] == struct.pack(">I", ErrorCode.OVERLOADED)
+    frame = refusal_of(core.handle([request_frame(7)], 0.0))
+    assert frame.payload[:4] == struct.pack(">I", ErrorCode.OVERLOADED)
+    assert b"the receiving node" in frame.payload, "the caller would take 'this node' for its own"
     assert core.refused == {"NO_HANDLER": 1, "TIMEOUT": 1, "OVERLOADED": 2}
 
 
