@@ -95,6 +95,8 @@ def _encodable(value: object) -> object:
         scalar = cast(Any, value)
         if (convert := _NUMPY_KINDS.get(scalar.dtype.kind)) is not None:
             return convert(scalar)
+    elif hasattr(type(value), "tolist"):  # an array or a tensor
+        raise TypeError(f"{type(value).__name__} has no JSON form; send its tolist()")
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 

@@ -185,6 +185,10 @@ def test_the_numbers_of_numpy_are_sent_and_its_other_values_are_refused():
     for each in numpy.timedelta64(1, "ns"), numpy.datetime64(1, "ns"), numpy.complex64(1), numpy.zeros(2):
         with pytest.raises(TypeError, match="has no JSON form"):
             encode_body([each])
+    with pytest.raises(TypeError, match=r"ndarray has no JSON form; send its tolist\(\)"):
+        encode_body({"pixels": numpy.zeros(2)})
+    with pytest.raises(TypeError, match=r"complex64 has no JSON form$"):
+        encode_body(numpy.complex64(1))
 
 
 async def test_a_number_of_numpy_can_be_a_whole_body_and_an_answer(autojump_clock):
