@@ -81,7 +81,7 @@ async def test_wrong_arguments_are_refused_before_any_transfer(program, me, fold
         await program.send_file(me, folder / "missing")
     with pytest.raises(FileTransferError, match="is a directory"):
         await program.send_file(me, folder)
-    with pytest.raises(ValueError, match="start with a dot"):
+    with pytest.raises(ValueError, match=r"'\.hidden'.*start with a dot; rename"):
         await program.send_file(me, written(folder, ".hidden", b""))
     with pytest.raises(ValueError, match="timeout_s"):
         await program.send_file(me, folder, timeout_s=0)

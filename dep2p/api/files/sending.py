@@ -71,7 +71,10 @@ _REMOVED: Final = "was removed from the realm"
 def check_source(path: Path) -> None:
     """Raise what `send_over` would raise for the file itself, so that the call does not wait for its turn first."""
     SourceFile(path).close()
-    check_file_name(path.name)
+    try:
+        check_file_name(path.name)
+    except ValueError as error:
+        raise ValueError(f"cannot send {path.name!r}: {error}; rename or copy the file first") from None
 
 
 async def send_over(
