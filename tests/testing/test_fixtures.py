@@ -82,12 +82,13 @@ def test_the_fixtures_serve_asyncio_and_blocking_tests(tmp_path):
     check_passes(tmp_path, 11)
 
 
-def test_the_page_tests_an_unchanged_application_that_may_leave_work_unfinished(tmp_path):
-    example = re.search(r"## An unchanged application.*?```python\n(.*?)```", HOW_TO.read_text(), re.DOTALL)[1]
+def test_the_page_tests_unchanged_applications_that_may_leave_work_unfinished(tmp_path):
+    section = HOW_TO.read_text().partition("\n## An unchanged application")[2].partition("\n## ")[0]
+    example = "".join(re.findall(r"```python\n(.*?)```", section, re.DOTALL))
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["dep2p.testing.fixtures"]')
     (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
     (tmp_path / "test_app.py").write_text(example + UNFINISHED)
-    check_passes(tmp_path, 2)
+    check_passes(tmp_path, 3)
 
 
 def check_passes(tmp_path, count):
