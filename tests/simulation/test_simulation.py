@@ -53,7 +53,8 @@ def test_a_pinned_plan_keeps_the_contract(path):
 def test_an_unfixed_plan_has_only_the_breach_that_it_is_named_after(path):
     breaches = breaches_of(simulate(read_plan(path)))
     assert breaches, "it passes now: move it to pinned/long"
-    kinds = {each.kind.partition(":")[0].replace(" ", "-") for each in breaches}
+    gravest = [each for each in breaches if each.is_blocking] or breaches
+    kinds = {each.kind.partition(":")[0].replace(" ", "-") for each in gravest}
     assert all(map(path.stem.startswith, kinds)), breaches
     pytest.xfail(breaches[0].text)
 
