@@ -172,7 +172,13 @@ class QueueChanges:
         for each in queue.channels.values():
             self._place(each, ends)
         self.batch.trims.update(ends)
-        return queue.empty
+
+        def apply_to_all() -> int:
+            for each in queue.channels.values():  # else repair would bring them older messages than those dropped
+                self._begin(each, "end")
+            return queue.empty()
+
+        return apply_to_all
 
     def seek(self, name: str, ack_floors: Mapping[int, int], start: str | float = "start") -> Callable[[], int]:
         """Move a channel; the step returns the messages that wait then. Raises ChannelNotFoundError, and

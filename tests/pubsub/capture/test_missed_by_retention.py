@@ -138,3 +138,21 @@ async def test_repair_goes_on_with_a_copy_that_cannot_list_its_keys(autojump_clo
             await publish(app, range(20), 0.2)
             await trio.sleep(3 * ROUND_S)
         assert [each.problem for each in (await first.queues.of().info("events")).copies] == [""]
+
+
+@pytest.mark.parametrize("style", ["push", "fifo"])
+@pytest.mark.parametrize("channel", [None, "billing"], ids=["the queue", "the channel"])
+async def test_workers_get_nothing_from_before_an_emptying(autojump_clock, tmp_path, channel, style):
+    async with hubs_and_app(tmp_path) as (hubs, app, first, second):
+        async with running(await billing(app), style):
+            await miss(hubs, app, first, range(1, 8))
+        await hubs.stop(second)
+        first = await hubs.start(first)
+        await publish(app, range(8, 12), 1)
+        queues = first.queues.of()
+        await (queues.empty("events", channel) if channel else queues.empty_all("events"))
+        async with running(queues, style) as got:
+            await hubs.start(second)
+            await trio.sleep(90)
+            await publish(app, [12], 5)
+        assert (got, causes(first), findings(first)) == ([12], "", "")
