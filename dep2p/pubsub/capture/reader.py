@@ -548,7 +548,7 @@ class Reader:
                 self._take(Step(log, OUT_OF_TURN, is_removed=True))
             if page.lacks_replaced and not self._is_caught_up:
                 self._gap(_REPLACED)
-            is_live = page.is_end and bool(page.rows)
+            is_live = page.is_end and bool(page.rows or wait_s)  # a copy that is stopping lets no request wait
             self._is_caught_up &= not page.is_end
             is_own_cursor = not source.capture.is_last_only
             is_complete, ahead = await self._deliver_and_fetch(source, opened, page, request)
