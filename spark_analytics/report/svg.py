@@ -264,7 +264,7 @@ def heat_map(
         if place % math.ceil(10 / step) == 0:
             frame += f'<text class="small" x="{left - 3}" y="{y + step / 2 + 3:.1f}" text-anchor="end">'
             frame += f"{escape(_margin_label(label))}</text>"
-    whole = HEIGHT + (_margin(columns) - 24 if columns else 0)
+    whole = HEIGHT + (_margin(columns) - 10 if columns else 0)
     frame += _column_labels(columns, left, width, _TOP + height)
     return _svg(image + frame + key + ends + _labels(x_label, y_label, whole), f"{y_label} by {x_label}", whole)
 
