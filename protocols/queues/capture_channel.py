@@ -30,7 +30,7 @@ class CaptureChannel(ExclusiveChannel):
     """Made by `Queue.channel_class`. A capture has one partition."""
 
     has_author_order = True
-    queue: CapturingQueue
+    queue: CapturingQueue  # pyright: ignore[reportIncompatibleVariableOverride]  # it is never reassigned
     order: AuthorOrder | None = None
     """Set when the channel first reads from a running capture."""
     _source: CapturedLogs | None = None

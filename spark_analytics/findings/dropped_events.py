@@ -17,11 +17,16 @@ _OF_ENDS: Final = ("killed", "restarted", "silent", "cut-off", "down", "stalled"
 _NAMED_MAX: Final = 3
 
 
-def doubtful_losses(found: Analysis) -> pd.Series:
+def _doubtful_losses(found: Analysis) -> pd.Series:
     """Return, for each node that lacks deliveries and has dropped events, how many of those may have arrived."""
     dropped = found.tables["lost_events"].groupby("node")["lost"].sum()
     counts = missing_by_node(found).reindex(dropped.index, fill_value=0).clip(upper=dropped)
     return counts[counts > 0].sort_values(ascending=False, kind="stable")
+
+
+def count_doubtful(found: Analysis) -> int:
+    """Return how many missing deliveries may have arrived in all."""
+    return int(_doubtful_losses(found).sum())
 
 
 def why_doubtful(found: Analysis, nodes: Collection[str]) -> str:
@@ -37,7 +42,7 @@ def why_doubtful(found: Analysis, nodes: Collection[str]) -> str:
 
 def with_dropped_events(found: Analysis, items: list[Finding]) -> list[Finding]:
     """Add to each finding of lost deliveries how many of them may have arrived, and why."""
-    doubtful = doubtful_losses(found)
+    doubtful = _doubtful_losses(found)
     if not len(doubtful):
         return items
     readers = readers_of_topics(found)

@@ -29,7 +29,7 @@ def of_row_bound(found: Analysis) -> list[Finding]:
             f"the tables {', '.join(tables)} are truncated at {rows:,} rows, so the figures and findings based on them "
             f"are incomplete: the trace is very large, or peers invent ids and topics. {_advice(found, days)}"
         )
-        evidence = {"tables": tables, "rows": rows, "warning": cut_warning(found), **fit}
+        evidence: dict[str, object] = {"tables": tables, "rows": rows, "warning": cut_warning(found), **fit}
         return [Finding("bad", TABLES_CUT, text, evidence=evidence)]
     if not (found.is_live and found.growth):
         return []

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from dep2p.spark_analytics.findings.dropped_events import doubtful_losses
+from dep2p.spark_analytics.findings.dropped_events import count_doubtful
 from dep2p.spark_analytics.findings.model import Finding, clock_time
 from dep2p.spark_analytics.findings.row_bound import cut_warning
 from dep2p.spark_analytics.metrics.analysis import Analysis
@@ -77,7 +77,7 @@ def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> s
         head = f"{warning}."
     elif reached < expected:
         head = f"{expected - reached:,} of {expected:,} deliveries are missing."
-        if doubtful := int(doubtful_losses(found).sum()):
+        if doubtful := count_doubtful(found):
             head += f" Up to {doubtful:,} of them may have arrived, since their nodes dropped trace events."
     elif expected:
         head = f"All {expected:,} deliveries that were due arrived."
