@@ -1,10 +1,12 @@
 """Readers change while a message waits in the log."""
 
+from unittest import TestCase
 from unittest.mock import patch
 
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.protocols.mqtt.reasons import ReasonCode
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 
@@ -95,3 +97,25 @@ async def test_a_program_that_waits_for_room_on_a_cut_off_leaf_has_no_reading_re
             assert len(nursery.child_tasks) == 1
             assert await client.publish("reading", b"21", qos=1) == 0
             nursery.cancel_scope.cancel()
+
+
+@in_a_fleet
+async def test_a_cut_off_leaf_refuses_at_its_bound_and_keeps_the_rest_for_unknown_readers(fleet):
+    async with (
+        fleet.running("device", is_leaf=True, delivery_queue_items_max=ROOM) as device,
+        Site(device).running() as site,
+    ):
+        client = await site.subscriber("commands")
+        await fleet.cut(device, fleet.hub)
+        reasons = []
+        with TestCase().assertLogs("dep2p") as logs:
+            for body in numbers(ROOM + 1):
+                await client.send(client.publish_packet("reading", body, 1))
+                _, acknowledgement = await client.read(4, wait_s=5)  # a new topic waits a moment for a hub
+                reasons.append(int.from_bytes(acknowledgement[2:3]))
+        assert reasons == [0] * ROOM + [ReasonCode.QUOTA_EXCEEDED]
+        assert f"{ROOM} messages wait for a hub to say who else subscribes" in "".join(logs.output)
+        async with fleet.hub.subscribe("reading") as late:
+            fleet.network.heal()
+            assert await read(late, 120) == numbers(ROOM)
+        assert await client.publish("reading", b"21", qos=1) == 0

@@ -360,8 +360,9 @@ class MessageLog:
 
     def _refusal(self, full: PeerSender) -> DeliveryQueueFullError:
         self._counts["messages_refused_queue_full"] += 1
+        awaited = "a hub to say who else subscribes" if full.lane == UNASKED_LANE else full.peer
         return DeliveryQueueFullError(
-            f"the outbox is full: {full.backlog} messages wait for {full.peer}. Wait for some to complete, or raise "
+            f"the outbox is full: {full.backlog} messages wait for {awaited}. Wait for some to complete, or raise "
             "delivery_queue_items_max, delivery_queue_bytes_max or delivery_disk_bytes_max in [limits]"
         )
 
