@@ -43,6 +43,7 @@ _RETURN_S = 60.0
 """It must subscribe again within this time of the node's return."""
 _ENDS = ("unsubscribed", "interrupted")
 _SUBSCRIBERS = ("program", "group")
+_RELIABLE_PUBLISHERS = ("publish", "mqtt1", "mqtt2", "mqtt-device", "mqtt-retain")
 
 
 def _ttl_s(sender):
@@ -306,10 +307,14 @@ class Excuses:
         return tuple(each for each in self._plan.readers if receiver in self.receivers((each,)))
 
     def _is_outbox_full(self, message, readers):
+        machine = self._actors[message[0]].machine
+        return self._exceeds_bound(message, self._backlog(readers, machine, *self._sent_s(message)))
+
+    def _exceeds_bound(self, message, waiting):
+        """Whether ``waiting`` messages, including this one, are too many for one reader."""
         sender, is_small = self._actors[message[0]], "small-limits" in self._plan.options
         if not is_small and _ttl_s(sender) > DEFAULT_TTL_S:
             return False
-        waiting = self._backlog(readers, sender.machine, *self._sent_s(message))
         return waiting > (SMALL_OUTBOX_ITEMS if is_small else _LIMITS.delivery_queue_items_max)
 
     def _are_sessions_full(self, message, machines):
@@ -328,11 +333,28 @@ class Excuses:
         return any(number == receiver and cause_in(*end) == OUTBOX_BOUND for number, *end in ends)
 
     def _is_cut_off_leaf_full(self, message, until_s):
-        """The same for all readers of a leaf that has no hub."""
+        """Whether the outbox is full for all readers of a leaf that has no hub, which are one reader."""
         plan, machine = self._plan, self._actors[message[0]].machine
-        is_leaf, tried_s = plan.is_leaf(machine), self._tried[message].at_s
-        is_cut_off = is_leaf and self.paths.is_broken(set(range(plan.hubs)), tried_s, until_s)
+        if not plan.is_leaf(machine):
+            return False
+        if self._exceeds_bound(message, self._count_spare_copies(message) + 1):
+            return True
+        is_cut_off = self.paths.is_broken(set(range(plan.hubs)), self._tried[message].at_s, until_s)
         return is_cut_off and self._is_outbox_full(message, tuple(plan.readers))
+
+    def _count_spare_copies(self, message):
+        """Return how many other messages its leaf has accepted since it lost all hubs, and still keeps.
+
+        They count even if their readers have them: the leaf cannot tell whether someone has subscribed elsewhere.
+        """
+        machine, tried_s = self._actors[message[0]].machine, self._tried[message].at_s
+        since_s = max(self.paths.broken_since_s({machine, hub}, tried_s) for hub in range(self._plan.hubs))
+        count = 0
+        for other, accepted_s in self._accepted.items():
+            sender = self._actors[other[0]]
+            if other != message and sender.machine == machine and sender.kind in _RELIABLE_PUBLISHERS:
+                count += since_s <= self._tried[other].at_s <= tried_s < accepted_s + _ttl_s(sender)
+        return count
 
     def _is_session_full(self, message, group):
         if not group[0].is_mqtt:

@@ -35,6 +35,14 @@ class Paths:
     def is_broken(self, places, from_s, until_s):
         return any(began_s <= until_s and from_s <= end_s for began_s, end_s in self._outages(frozenset(places), False))
 
+    def broken_since_s(self, places, at_s):
+        """Return since when faults have kept ``places`` apart at ``at_s``, or infinity if none does."""
+        since_s = math.inf
+        for began_s, end_s in reversed(self._outages(frozenset(places), False)):
+            if began_s <= min(since_s, at_s) <= end_s:
+                since_s = began_s
+        return since_s
+
     def longest_disturbance_s(self, machines, from_s, until_s):
         """Return the longest time in a period for which new faults have kept some of these machines from each other.
 

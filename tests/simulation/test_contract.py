@@ -7,7 +7,7 @@ from tests.simulation.contract import breaches_of
 from tests.simulation.features import RULES
 from tests.simulation.history import BY_OLD_PROCESS, Event, Fault, History
 from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, OVERFLOW, Report
-from tests.simulation.plan import Actor, Plan, Step
+from tests.simulation.plan import SMALL_OUTBOX_ITEMS, Actor, Plan, Step
 
 ONE, TWO = ("s", 1), ("s", 2)
 SENT = [(1, "s", "tried", ONE, 0), (1, "s", "accepted", ONE), (2, "s", "tried", TWO, 0), (2, "s", "accepted", TWO)]
@@ -38,9 +38,8 @@ def overflowed(count):
 
 def rules_broken(events, faults, **shape):
     senders, readers = (Actor("s", "publish", 0, "topic0"),), (Actor("r", "program", 1, "topic0"),)
-    history = History(
-        Plan(0, **{"machines": 3, "hubs": 3, "senders": senders, "readers": readers} | shape, options=tuple(RULES))
-    )
+    usual = {"machines": 3, "hubs": 3, "senders": senders, "readers": readers, "options": tuple(RULES)}
+    history = History(Plan(0, **usual | shape))
     set_up = (-2, "r", "subscribed"), (-1, "operator", "began")
     history.events, history.faults = [Event(*each) for each in (*set_up, *SENT, *events)], faults
     return [each.kind.partition(":")[0] for each in breaches_of(history)]
@@ -194,3 +193,24 @@ def test_the_receipt_of_one_copy_may_fail_once_enough_others_have_succeeded(wait
     events.append((5, "s", "receipt", ONE, (2, "failed", "")))
     senders = (Actor("s", "publish", 0, "topic0", wait_for=wait_for),)
     assert ("false failure" in rules_broken(events, [], senders=senders)) == is_false
+
+
+@pytest.mark.parametrize(
+    ("kept", "faults", "is_needless"),
+    [
+        (SMALL_OUTBOX_ITEMS, [Fault(Step(5, "kill", 0), 5, 400)], False),
+        (SMALL_OUTBOX_ITEMS, [Fault(Step(5, "partition", 1), 5, 400)], False),
+        (SMALL_OUTBOX_ITEMS - 1, [Fault(Step(5, "kill", 0), 5, 400)], True),
+        (SMALL_OUTBOX_ITEMS, [Fault(Step(5, "kill", 0), 5, 20), Fault(Step(150, "kill", 0), 150, 400)], True),
+        (SMALL_OUTBOX_ITEMS, [], True),
+    ],
+)
+def test_a_leaf_may_refuse_a_client_only_once_its_spare_copies_reach_the_bound(kept, faults, is_needless):
+    events = [FIRST, SECOND]
+    for number in range(3, 3 + kept):
+        message = "s", number
+        events += [(10, "s", "tried", message, 0), (10, "s", "accepted", message), (10, "r", "got", message)]
+    events += [(200, "s", "tried", ("s", 99), 0), (200, "s", "refused", ("s", 99), 0x97)]
+    senders, readers = (Actor("s", "mqtt1", 1, "topic0"),), (Actor("r", "mqtt1", 1, "topic0"),)
+    shape = {"topology": "leaves", "hubs": 1, "options": ("small-limits",), "senders": senders, "readers": readers}
+    assert ("needless refusal" in rules_broken(events, faults, **shape)) == is_needless

@@ -44,6 +44,7 @@ STATED = {
     "may_hold_up": ["Publishers wait only at a bound"],
     "_are_sessions_full": ["The MQTT sessions of a site count as one reader"],
     "_is_cut_off_leaf_full": ["so do all readers of a leaf that has no hub"],
+    "_count_spare_copies": ["What a node accepts while it is cut off also goes to the readers that it learns of"],
     "may_overtake": ["a retained value can come before older messages of its topic"],
     "may_have_missed": ["a plain publish and QoS 0 are best effort", "A call that fails may still reach some readers"],
     "may_change_route": ["A program can get them out of order while their route changes"],
