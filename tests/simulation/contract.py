@@ -271,8 +271,7 @@ class _Judge:
                     yield Breach(f"false loss: {sender.kind} to {there[0][0].kind}", text)
 
     def _false_failures(self):
-        """A careful publisher sends a message again if its receipt raises. With ``wait_for``, it does not raise for one
-        member once enough others have acknowledged."""
+        """A careful publisher sends a message again if its receipt raises."""
         excuses = self._excuses
         arrivals = {group: self._arrivals(group) for group in self.groups}
         rejected = {each.message for each in self._events["rejected"]}
@@ -286,7 +285,7 @@ class _Judge:
                 or event.detail[0] not in self._plan.members
             ):
                 continue
-            if sender.wait_for != "all" and self._has_enough_receipts(message, event.at_s):
+            if state == "failed" and excuses.may_be_left_to_other_copies(message, event.detail[0], event.at_s):
                 continue
             outages = excuses.paths.during(self._tried[message].at_s, event.at_s, DAEMON_STEPS)
             if state == "unknown" and any(
@@ -296,11 +295,6 @@ class _Judge:
             if all(message in arrivals[each] and not excuses.causes_of_loss(message, each) for each in groups):
                 if state == "unknown" or all(self._is_owed(message, each) for each in groups):
                     yield Breach(f"false failure: {sender.kind}", f"{event}, but all its readers have it", message)
-
-    def _has_enough_receipts(self, message, at_s):
-        wait_for = self._actors[message[0]].wait_for
-        times_s = [self._acknowledged.get((message, each), math.inf) for each in self._promised[message]]
-        return sum(each <= at_s for each in times_s) >= (1 if wait_for == "any" else wait_for)
 
     def _count_lacked(self, sender, group):
         arrivals, excuses = self._arrivals(group), self._excuses

@@ -50,6 +50,11 @@ def _ttl_s(sender):
     return _MQTT_TTL_S if sender.is_mqtt else sender.ttl_s or DEFAULT_TTL_S
 
 
+def _needed(sender):
+    """Return how many copies of a capture must confirm a publisher's message."""
+    return {"all": math.inf, "any": 1}.get(sender.wait_for, sender.wait_for)
+
+
 class Excuses:
     """A ``group`` is a tuple of the readers that compete for messages, and mostly has one."""
 
@@ -472,14 +477,37 @@ class Excuses:
         return any(other is not each for each in own for other in self._during(each.began_s, each.ended_s + 60))
 
     def may_be_stored_late(self, message, reader):
-        """Whether the author may have left the message to another copy, because a fault kept it from this one.
+        """Whether the author has given the message up for this copy, which therefore had to fetch it from another.
 
         This too excuses only the order of the stored log: a store that waited for repair would fail receipts.
         """
-        sender, (tried_s, accepted_s) = self._actors[message[0]], self._sent_s(message)
-        if sender.wait_for == "all" or not self._may_come_from_other_copy(message, reader):
+        if not self._may_come_from_other_copy(message, reader):
             return False
-        return self.paths.is_broken({sender.machine, reader.machine}, tried_s, accepted_s + NEWS_S)
+        receipt = self._receipts(message).get(reader.machine)
+        if receipt is None or receipt.detail[1] == "unknown":  # the publisher has not learnt how it ended
+            return self._may_give_up(message, reader.machine, self._sent_s(message)[1] + NEWS_S)
+        return receipt.detail[1] == "failed" and self._may_give_up(message, reader.machine, receipt.at_s)
+
+    def may_be_left_to_other_copies(self, message, machine, at_s):
+        """Whether the receipt of an absent copy may fail at ``at_s``, because other copies satisfy ``wait_for``."""
+        sender, receipts = self._actors[message[0]], self._receipts(message)
+        others = (receipts.get(each) for each in self._copies(sender) - {machine})
+        holders = [each for each in others if each is not None and each.detail[1] == "acknowledged"]
+        return self._may_give_up(message, machine, at_s) and len(holders) >= _needed(sender)
+
+    def _may_give_up(self, message, machine, until_s):
+        """Whether a fault has kept a copy from the author, whose publisher can do with the other copies."""
+        sender = self._actors[message[0]]
+        copies = self._copies(sender)
+        is_dispensable = machine in copies and len(copies) > _needed(sender)
+        return is_dispensable and self.paths.is_broken({sender.machine, machine}, self._tried[message].at_s, until_s)
+
+    def _copies(self, sender):
+        captures = (each for each in self._plan.readers if (each.kind, each.channel) == ("capture", sender.channel))
+        return {number for each in captures for number in each.machines}
+
+    def _receipts(self, message):
+        return {each.detail[0]: each for each in self._events[message[0], "receipt"] if each.message == message}
 
     def _may_come_from_other_copy(self, message, reader):
         """Whether the reader is the stored log of a capture, and another copy has had the message."""

@@ -187,12 +187,44 @@ def test_a_new_or_returning_copy_excuses_no_disorder_of_a_fifo_worker(change):
     assert rules_broken(events, faults, readers=readers) == ["disorder"]
 
 
-@pytest.mark.parametrize(("wait_for", "is_false"), [("any", False), ("all", True), (2, True)])
-def test_the_receipt_of_one_copy_may_fail_once_enough_others_have_succeeded(wait_for, is_false):
-    events = [(1, "s", "receipts", ONE, [1, 2]), (2, "s", "receipt", ONE, (1, "acknowledged", "")), FIRST, SECOND]
-    events.append((5, "s", "receipt", ONE, (2, "failed", "")))
+COPIES = Actor("c", "capture", 1, "topic0"), Actor("d", "capture", 2, "topic0")
+ABSENT_COPY = Fault(Step(0, "partition", 2), 0, 9)
+
+
+def rules_broken_by_late_copy(wait_for, faults, states, readers=COPIES):
+    """Machine 2 gets the first message after the second. ``states`` has the ends of the two receipts."""
+    events = [(-2, "c", "subscribed"), (-2, "d", "subscribed"), (1, "s", "receipts", ONE, [1, 2])]
+    events += [(2, "s", "receipt", ONE, (1, states[0], "")), (2, "c", "got", ONE), (2, "c", "got", TWO)]
+    events += [(5, "s", "receipt", ONE, (2, states[1], "")), (10, "d", "got", TWO), (11, "d", "got", ONE)]
     senders = (Actor("s", "publish", 0, "topic0", wait_for=wait_for),)
-    assert ("false failure" in rules_broken(events, [], senders=senders)) == is_false
+    return set(rules_broken(events, faults, senders=senders, readers=readers))
+
+
+def test_an_absent_copy_may_fail_and_store_late_once_another_satisfies_the_publisher():
+    assert rules_broken_by_late_copy("any", [ABSENT_COPY], ("acknowledged", "failed")) == set()
+
+
+@pytest.mark.parametrize(
+    ("wait_for", "faults", "readers"),
+    [
+        ("all", [ABSENT_COPY], COPIES),
+        (2, [ABSENT_COPY], COPIES),
+        ("any", [], COPIES),
+        ("any", [ABSENT_COPY], (COPIES[0], Actor("d", "program", 2, "topic0"))),
+    ],
+    ids=["all", "both", "present", "no copy"],
+)
+def test_no_other_reader_may_fail_or_get_a_message_late(wait_for, faults, readers):
+    broken = rules_broken_by_late_copy(wait_for, faults, ("acknowledged", "failed"), readers)
+    assert broken == {"false failure", "disorder"}
+
+
+def test_a_copy_that_has_confirmed_a_message_has_stored_it_in_order():
+    assert rules_broken_by_late_copy("any", [ABSENT_COPY], ("acknowledged", "acknowledged")) == {"disorder"}
+
+
+def test_the_receipts_of_all_copies_may_not_fail():
+    assert "false failure" in rules_broken_by_late_copy("any", [ABSENT_COPY], ("failed", "failed"))
 
 
 @pytest.mark.parametrize(
