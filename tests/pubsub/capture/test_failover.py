@@ -129,3 +129,23 @@ async def test_a_position_of_0_3_reports_skips_after_the_upgrade(autojump_clock,
             await first.queues.of().delete("readings")
             network.heal()
             assert gaps_marked(await all_of(messages, 50)) == ["gap"]
+
+
+@pytest.mark.parametrize("durable", [None, "x"])
+async def test_a_reader_does_not_spin_on_a_copy_that_is_stopping(autojump_clock, monkeypatch, durable):
+    read, asked_at_s = History.read, []
+
+    async def noting(history, request):
+        asked_at_s.append(trio.current_time())
+        assert len(asked_at_s) < 200, "the reader asks without a pause"
+        return await read(history, request)
+
+    async with fleet(1) as (keeper,), keeper.subscribe("sensors.>", since_s=60, durable=durable) as messages:
+        await trio.sleep(1)
+        with monkeypatch.context() as patched:
+            patched.setattr(History, "read", noting)
+            await keeper.services().captures.drain()
+            await trio.sleep(1)
+        assert 0 < len(asked_at_s) < 100
+        await keeper.publish("sensors.a", b"last")
+        assert await take(messages, 1) == [b"last"]
