@@ -1,12 +1,14 @@
 """A member that an admin invites with `--replace` gets what waited for the old one."""
 
+from contextlib import AsyncExitStack
+
 import pytest
 import trio
 
 from dep2p import InviteTerms, MemberTerms, Realm
 from dep2p.delivery.types import AWAITS_SUCCESSOR
 from dep2p.errors import NoPeersSubscribedError
-from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
 async def invite(fleet, machine, **terms):
@@ -100,3 +102,26 @@ def test_what_is_accepted_between_the_invite_and_the_successor_reaches_its_reade
             assert not site.delivery().outbox() + site.delivery().lost()
 
     in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_a_batch_for_a_member_without_programs_does_not_overtake_the_backfill_of_its_new_capture(fleet):
+    async with fleet.running("site") as site, fleet.running("new") as new:
+        async with fleet.running("old") as old:
+            await old.queues.of().create("history", {"capture": "a.>"})
+            await trio.sleep(5)
+        await site.publish_reliably("a.0", b"earlier", ttl_s=WEEK_S)
+        async with AsyncExitStack() as handles:
+            for number in range(3):
+                await handles.enter_async_context(await new.join(f"a.{number}"))
+            await trio.sleep(5)
+            fleet.network.partition(site.peer_id, new.peer_id)
+            fleet.network.partition(site.peer_id, fleet.hub.peer_id)
+            await publish_as_batch(site, numbers(6))
+            await fleet.hub.governance().remove(old.peer_id)
+            await new.queues.of().create("next", {"capture": "a.>"})
+            await trio.sleep(2)
+            fleet.network.heal()
+            await trio.sleep(60)
+        async with new.queues.of().export("next") as stored:
+            assert [each.body async for each in stored] == [b"earlier", *numbers(6)]
