@@ -273,7 +273,7 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
         return f"Topic({self.name!r}{'' if self.is_joined else ', left'})"
 
     async def __aenter__(self) -> Self:
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint_if_cancelled()  # it must not yield: see `Subscription.__aenter__`
         return self
 
     async def __aexit__(self, *_exc: object) -> None:

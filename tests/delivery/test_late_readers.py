@@ -6,6 +6,8 @@ from unittest.mock import patch
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.protocols.delivery.readers.rows import ReaderKind
 from dep2p.protocols.mqtt.reasons import ReasonCode
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
@@ -119,3 +121,16 @@ async def test_a_cut_off_leaf_refuses_at_its_bound_and_keeps_the_rest_for_unknow
             fleet.network.heal()
             assert await read(late, 120) == numbers(ROOM)
         assert await client.publish("reading", b"21", qos=1) == 0
+
+
+@in_a_fleet
+async def test_a_starting_worker_is_never_declared_as_a_reader_of_every_message(fleet):
+    """A cut-off author would backfill that reader with finished jobs, and report them as failed."""
+    with patch.object(KnownReaders, "declare", autospec=True, side_effect=KnownReaders.declare) as declare:
+        for number in range(20):  # the order of tasks varies
+            async with fleet.hub.subscribe(f"jobs.n{number}", group="workers"):
+                await trio.sleep(1)
+            await trio.sleep(1)
+    kinds = {row.kind for call in declare.call_args_list for row in call.args[1]}
+    assert ReaderKind.WORKER in kinds
+    assert ReaderKind.JOINED not in kinds
