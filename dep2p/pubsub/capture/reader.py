@@ -537,7 +537,7 @@ class Reader:
                 self._take(position.skipping_step(log, after, unread_after))
                 after, ahead = unread_after, None
             request = replace(first, after=after, last_until=last_until)
-            page = ahead or await self._poll(source, replace(request, wait_s=wait_s))
+            page = ahead or await read_page(self._context.sources, source, replace(request, wait_s=wait_s))
             self._failing_since.pop(source, None)
             if page.removed:
                 self._cut_cause = ReaderLoss.REMOVED
@@ -568,14 +568,6 @@ class Reader:
             if self._name and wait_s and page.is_end and not page.rows and self._prefer_other(source):
                 self._is_caught_up = source.capture.is_last_only
                 return
-
-    async def _poll(self, source: CaptureSource, request: ReadLog) -> Page:
-        """Read a page. A copy that is stopping lets no request wait, so this pauses after an early empty answer."""
-        next_poll_s = trio.current_time() + 1 / _LIVE_PAGES_PER_S
-        page = await read_page(self._context.sources, source, request)
-        if request.wait_s and page.is_end and not page.rows and trio.current_time() < next_poll_s:
-            await trio.sleep_until(next_poll_s)
-        return page
 
     def _report_caught_up(self, *, is_at_end: bool) -> None:
         """Tell the subscription once, if it has asked, that it has caught up with the history.
