@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dep2p.api.files.parts import unfinished
 from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -89,6 +88,8 @@ def receive(
 
 
 def _prepare(run: Invocation, directory: Path) -> None:
+    from dep2p.api.files.parts import unfinished
+
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
