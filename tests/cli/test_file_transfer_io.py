@@ -16,6 +16,7 @@ import pytest
 from dep2p import FileTransfer, PeerNotFoundError
 from dep2p.api.files import partial_file as partial
 from dep2p.api.files import receiving
+from dep2p.api.files.parts import unfinished
 from dep2p.cli.commands.stream import receive
 from dep2p.cli.commands.stream import send as transfer
 from dep2p.cli.framework.command import Invocation
@@ -149,7 +150,7 @@ def test_a_cut_off_transfer_goes_on_from_what_arrived(
     held = (items - 2) * DATA_ITEM_BYTES_MAX
     assert sum(part.stat().st_size for part in world.parts) == held and not world.target.exists()
     assert "interrupted" in capsys.readouterr().err
-    assert [entry[2] for entry in receive.unfinished(world.inbox)] == ([held] if held else [])
+    assert [entry[2] for entry in unfinished(world.inbox)] == ([held] if held else [])
     sent = go(world.transfer)
     assert (sent.started_at_bytes, sent.sha256) == (held, DIGEST)
     assert world.target.read_bytes() == CONTENT and len(list(world.inbox.iterdir())) == 1
