@@ -35,3 +35,20 @@ jobs:
           generate-run-shell: false
       # The date gives each night's sweep its own seeds.
       - run: make ${{ matrix.target }} SEED="$(date -u +%y%m%d)000" SEEDS=500
+
+  # The README's test command, without root, on the other versions of Python that it supports.
+  newcomer:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.12", "3.13"]
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: PYTHON=python make test

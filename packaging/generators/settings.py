@@ -1,6 +1,7 @@
 """docs/reference/config.md, made from the configuration's own documentation."""
 
 from collections.abc import Iterable, Iterator
+from inspect import cleandoc, getdoc
 
 from msgspec import NODEFAULT
 
@@ -43,7 +44,7 @@ is neither above nor here is ignored. `dep2p config variables` lists all.
 
 
 def _purpose(section: str) -> str:
-    text = section_docs()[section].partition("]: ")[2] or "the node's limits and timeouts."
+    text = cleandoc(section_docs()[section]).partition("]: ")[2] or "the node's limits and timeouts."
     return text[0].upper() + text[1:]
 
 
@@ -54,7 +55,7 @@ def _meaning(key: ConfigKey) -> str:
 def _tables(keys: Iterable[ConfigKey]) -> Iterator[str]:
     for key in keys:
         if key.table_class is not None:
-            yield f"\n### `[[{key.path}]]`\n\n{key.table_class.__doc__}\n\n| Key | Default | Meaning |\n|---|---|---|\n"
+            yield f"\n### `[[{key.path}]]`\n\n{getdoc(key.table_class)}\n\n| Key | Default | Meaning |\n|---|---|---|\n"
             inner = table_keys(key.path, key.table_class).values()
             for each in inner:
                 default = "required" if each.default is NODEFAULT else f"`{as_toml(each.default)}`"

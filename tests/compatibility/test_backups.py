@@ -1,7 +1,6 @@
 """Backups and lost keys of earlier releases."""
 
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -17,8 +16,8 @@ RELEASES = sorted((Path(__file__).parent / "releases").glob("*/data.tar.gz"))
 
 @pytest.mark.parametrize("archive", RELEASES, ids=lambda path: path.parent.name)
 def test_a_lost_key_is_noticed_in_the_directories_of_each_release(archive, tmp_path):
-    with tarfile.open(archive) as opened:
-        opened.extractall(tmp_path)
+    # From Python 3.12 on, tarfile warns without a filter, and Debian 12's has no filters.
+    subprocess.run(["tar", "-xzf", archive, "-C", tmp_path], check=True)
     keys = list(tmp_path.rglob("node.key"))
     assert keys
     for key in keys:

@@ -51,7 +51,9 @@ def instance_of(kind):
 
 def facts(error):
     values = {name: getattr(error, name, None) for name in dir(error) if not name.startswith("__")}
-    return type(error), str(error), error.__notes__, {k: repr(v) for k, v in values.items() if not callable(v)}
+    # A property such as psycopg's `diag` makes a new object each time, whose repr has its address.
+    shown = {k: re.sub(r" at 0x\w+>", ">", repr(v)) for k, v in values.items() if not callable(v)}
+    return type(error), str(error), error.__notes__, shown
 
 
 @pytest.mark.parametrize(("module", "name"), list(error_classes()))
