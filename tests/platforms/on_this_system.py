@@ -92,6 +92,14 @@ class Daemon:
             client.loop_stop()
 
 
+@pytest.fixture(autouse=True)
+def without_the_users_settings(monkeypatch):
+    """This file runs without conftest.py. DEP2P_SOCKET outranks DEP2P_DATA_DIR, and leads to the user's own node."""
+    for name in list(os.environ):
+        if name.startswith("DEP2P_") and not name.startswith("DEP2P_TEST_"):
+            monkeypatch.delenv(name)
+
+
 @pytest.fixture
 def top():
     with tempfile.TemporaryDirectory(prefix="zoë ", ignore_cleanup_errors=True) as name:
