@@ -1,5 +1,6 @@
 """The arithmetic of the benchmark contract."""
 
+import platform
 import resource
 import subprocess
 import sys
@@ -9,6 +10,8 @@ import pytest
 from bench.harness.environment import LoadMeter, describe
 from bench.harness.report import Report, Result, Sample
 from dep2p.protocols.timing.percentile import percentile
+
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="the load is read from /proc")
 
 
 def test_the_ratio_of_a_rate_is_ours_over_the_peers() -> None:
@@ -52,6 +55,12 @@ def test_the_environment_has_what_the_contract_asks_for() -> None:
     assert "libp2p" in environment["packages"]
 
 
+def test_the_processor_is_named_on_a_system_without_proc(tmp_path, monkeypatch):
+    monkeypatch.setattr("bench.harness.environment.Path", lambda name: tmp_path / name.lstrip("/"))
+    assert describe()["cpu"] in (platform.processor(), platform.machine())
+
+
+@on_linux
 def test_the_load_of_others_is_never_negative() -> None:
     load = LoadMeter()
     assert load.other_cores == 0.0
@@ -61,6 +70,7 @@ def test_the_load_of_others_is_never_negative() -> None:
     assert load.other_cores >= 0.0
 
 
+@on_linux
 def test_a_server_that_the_benchmark_starts_is_no_other_process(monkeypatch: pytest.MonkeyPatch) -> None:
     # The machine runs only the child. The tenth of a second allows for the rounding to clock ticks.
     ticks_s = iter([0.0, 0.1])
