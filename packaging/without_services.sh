@@ -24,6 +24,8 @@ disable_new_services() {
 before=$(enabling_links)
 has_own_policy=
 trap disable_new_services EXIT
+# With a trap, the shell waits for the command first, which may still enable services.
+trap 'exit 143' TERM
 # A server that its package starts would take the usual port of this machine.
 if [ ! -e "$policy" ]; then
     has_own_policy=yes

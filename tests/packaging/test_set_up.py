@@ -1,8 +1,11 @@
 """What the set-up of the tests installs, and what it leaves alone."""
 
+import fcntl
 import os
 import re
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import bootstrap
@@ -34,6 +37,16 @@ def test_an_installation_enables_no_service_and_leaves_the_old_ones(tmp_path, st
     assert left == ["K01new", "S01old", "masked.service", "old.service"]
 
 
+@pytest.mark.real
+def test_a_terminated_installation_cleans_up_after_its_command_has_ended(tmp_path):
+    for folder in ("etc/systemd/system/multi-user.target.wants", "etc/rc2.d", "usr/sbin"):
+        (tmp_path / folder).mkdir(parents=True)
+    command = [ROOT / "packaging/without_services.sh", "sh", "-c", f"kill $PPID; sleep 1; {PACKAGE_SCRIPT}", "0"]
+    done = subprocess.run(command, env=os.environ | {"DPKG_ROOT": str(tmp_path)}, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (143, "start refused: 101\n"), done.stderr
+    assert sorted(name for _, _, names in os.walk(tmp_path) for name in names) == ["K01new", "masked.service"]
+
+
 @pytest.fixture
 def steps(tmp_path, monkeypatch):
     """What a set-up would install on a machine that has Python with `venv`, and no compiler."""
@@ -44,9 +57,11 @@ def steps(tmp_path, monkeypatch):
             taken.extend(re.findall(r"(?m)^([\w.-]+)==", Path(words[-1]).read_text()))
 
     python = tmp_path / "python"
-    python.write_text("#!/bin/sh\n")
+    python.write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
     python.chmod(0o755)
     replaced = {"VENV": tmp_path, "STAMP": tmp_path / "stamp", "PYTHON": python, "pip_install": pip_install}
+    replaced |= {"run_pip": lambda *words: taken.extend(words)}
+    replaced |= {"NODE_LOCK": Path(shutil.copy(bootstrap.NODE_LOCK, tmp_path))}
     replaced |= {"works": lambda program, *_, **__: program != "gcc"}
     replaced |= {"install_system_packages": lambda names: taken.extend(names.split())}
     for name, value in replaced.items():
@@ -68,6 +83,41 @@ def test_the_compiled_package_is_added_to_an_existing_environment_once(steps):
     bootstrap.set_up(is_dev=True)
     bootstrap.add_compiled()
     assert not steps
+
+
+def test_spark_is_added_once_and_again_when_its_extra_changes(steps, tmp_path, monkeypatch):
+    def installed_for(requirement):
+        (tmp_path / "pyproject.toml").write_text(f"[project.optional-dependencies]\nspark = ['{requirement}']\n")
+        bootstrap.set_up(is_dev=False)
+        steps.clear()
+        bootstrap.add_spark()
+        return steps
+
+    monkeypatch.setattr(bootstrap, "ROOT", tmp_path)
+    assert "pyspark < 4" in installed_for("pyspark < 4")
+    assert not installed_for("pyspark < 4")
+    assert "pyspark >= 4" in installed_for("pyspark >= 4")
+
+
+def test_a_set_up_waits_for_another_and_does_not_repeat_its_work(steps, monkeypatch):
+    def finish_the_other(text):
+        assert "waiting for another set-up" in text
+        bootstrap.STAMP.write_text(bootstrap.fingerprint())
+        other.close()
+
+    monkeypatch.setattr(bootstrap, "say", finish_the_other)
+    with bootstrap.NODE_LOCK.open() as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        bootstrap.set_up(is_dev=False)
+        assert other.closed and not steps
+
+
+def test_replacing_the_environment_of_a_node_is_announced(steps, monkeypatch, capsys):
+    monkeypatch.setattr(bootstrap, "choose_python", lambda is_dev: "true")
+    bootstrap.set_up(is_dev=False)
+    assert "restart" not in capsys.readouterr().err
+    bootstrap.set_up(is_dev=True)
+    assert "restart" in capsys.readouterr().err
 
 
 def planned_by_make(target):
