@@ -11,7 +11,7 @@ cd "$work"
 
 # Runs the lines of the how-to that begin with $1, among the files of the release.
 as_documented() {
-    lines=$(grep "^$1" "$checkout/docs/howto/install.md")
+    lines=$(sed '/^## From the sources/q' "$checkout/docs/howto/install.md" | grep "^$1")
     (cd "$dist" && sh -ec "$lines" >/dev/null)
 }
 # Fails unless the command in the folder $1 serves the documents.
