@@ -28,8 +28,23 @@ class NotInstalledError(ModuleNotFoundError):
 
 
 def extra_advice(extra: str) -> str:
-    """Say how to install an extra. A package of this name on an index is unrelated, so pip must be given a path."""
-    return f"run pip install '.[{extra}]' in dep2p's sources, or see docs/howto/install.md"
+    """Say how to install the packages of an extra.
+
+    The command names them one by one. `dep2p[extra]` would fetch an unrelated package from an index, and `.[extra]`
+    needs the sources, and a compiler for a dependency of py-libp2p that the locked installation leaves out.
+    """
+    from importlib import metadata
+
+    try:
+        requirements = metadata.requires("dep2p") or []
+    except metadata.PackageNotFoundError:
+        requirements = []
+    marker = f'; extra == "{extra}"'
+    # Double quotes also work in the shells of Windows.
+    packages = [f'"{each.removesuffix(marker)}"' for each in requirements if each.endswith(marker)]
+    if not packages:
+        return f"install dep2p's extra {extra}, as docs/howto/install.md says"
+    return f"install dep2p's extra {extra} with pip install {' '.join(packages)}"
 
 
 def explained(error: ModuleNotFoundError) -> ModuleNotFoundError:
