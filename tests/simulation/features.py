@@ -12,7 +12,7 @@ from tests.simulation.scripts import scripts
 NOT_PASSED = {
     "short-memories": "a node repeats a message whose id it has forgotten",
 }
-"""`make test` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
+"""`make test-all` and `make simulate` leave these out. Delete a row when `--with NAME --seeds 50` passes."""
 
 RULES = {
     "exact-removal": "A removal excuses only the messages that were still on their way.",

@@ -8,7 +8,7 @@ import msgspec
 from tests.simulation.plan import Plan
 
 PINNED = Path(__file__).with_name("pinned")
-"""Plans that have shown a fault. `make test` runs each file, and `make test-long` those in long/."""
+"""Plans that have shown a fault. `make test-all` runs each file, and `make test-long` those in long/."""
 
 
 def read_plan(path):
