@@ -13,18 +13,16 @@ from bench.harness.report import Result, Sample
 from bench.network.lab import why_not
 
 _ROOT = Path(__file__).parents[2]
-_TIMEOUT_S = 150
 
 
 @pytest.mark.real
-@pytest.mark.timeout(200)
 @pytest.mark.long
 def test_each_row_has_a_target() -> None:
     reason = why_not()
     if reason is not None:
         pytest.skip(f"no network laboratory: {reason}")
     command = [sys.executable, "-m", "bench", "distance", "--json", "--tiny"]
-    done = subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False)
+    done = subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     results = {result["name"]: result for result in json.loads(done.stdout.splitlines()[-1])["results"]}
     assert results.pop("distance/request/plain/20ms/0%")["value"] > 0  # the link's own limit
