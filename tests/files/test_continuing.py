@@ -33,6 +33,19 @@ async def test_a_transfer_outlasts_an_outage(opened, autojump_clock, size_bytes,
     assert (world.arrived[0].started_at_bytes > 0) == (size_bytes > MIB)
 
 
+@pytest.mark.parametrize("timeout_s", [2, 8, 14])
+async def test_a_dial_that_hangs_since_the_outage_is_not_the_last_retry(opened, autojump_clock, timeout_s):
+    """A dial into a partition hangs for ten seconds, even if the partition ends meanwhile."""
+    async with opened() as world:
+        await world.stop("hub")
+        for name, other in (("ann", "bob"), ("bob", "ann")):
+            world.hosts[name].forget(world.ids[other])  # only the transfer dials
+        path = world.file(2 * MIB)
+        (sent,) = await world.send_during(lambda: world.outage(timeout_s - 0.1), path, timeout_s=timeout_s)
+        assert isinstance(sent, FileTransfer), sent
+        world.assert_arrived_once(path)
+
+
 async def test_each_outage_has_the_whole_timeout(opened, autojump_clock):
     async def three_outages():
         for _ in range(3):

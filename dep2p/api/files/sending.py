@@ -133,20 +133,26 @@ class _Sending:
         """Attempt again until the transfer has an outcome. Return None to give up."""
         course, window_s = self._course, min(self._timeout_s, _RETRY_S_MAX)
         failures, deadline_s = 0, anyio.current_time() + window_s
-        while (left_s := deadline_s - anyio.current_time()) > 0:
+        is_last = False
+        while not is_last:
             failures += 1
-            await anyio.sleep(min(left_s, _RETRY_BACKOFF.jittered(failures, entropy.rng())))
+            left_s = max(0.0, deadline_s - anyio.current_time())
+            pause_s = _RETRY_BACKOFF.jittered(failures, entropy.rng())
+            # The last attempt begins when the window is over. An earlier one that ends after that proves nothing,
+            # since a dial that began during an outage can hang beyond the outage's end.
+            is_last = left_s <= pause_s
+            await anyio.sleep(min(left_s, pause_s))
             await run_sync(self._source.check_unchanged)
             advances, course.accepted_at_s = course.advances, None
             try:
-                outcome = await self._attempt(deadline_s + min(window_s, _LAST_OPEN_S))
+                outcome = await self._attempt(deadline_s + min(window_s, _LAST_OPEN_S) if is_last else deadline_s)
             except (MaybeStoredError, DaemonUnreachableError):  # a call does not outlive its own daemon
                 return None
             except Dep2pError as error:
                 if not self._may_pass(error):
                     raise
                 if course.advances != advances:
-                    failures, deadline_s = 0, anyio.current_time() + window_s
+                    failures, deadline_s, is_last = 0, anyio.current_time() + window_s, False
                 elif course.accepted_at_s is not None:  # it was busy sending again what the last stream had lost
                     deadline_s += anyio.current_time() - course.accepted_at_s
                 continue
