@@ -116,7 +116,8 @@ async def test_an_idle_pair_does_not_hurry(autojump_clock):
         await greet(ann, bob)
         await trio.sleep(HOUR_S)
         assert paths(ann, bob) == ["relayed"]
-        rounds = bob.host.counters()["hole_punch_failed"] / 3
+        # The member that has accepted the circuit punches, and either may have dialed it.
+        rounds = sum(each.host.counters().get("hole_punch_failed", 0) for each in (ann, bob)) / 3
         assert 4 <= rounds <= 7  # at once, after 5, 30 and 300 s, and then after 5 to 10, 10 to 20, 20 to 40 minutes
 
 
