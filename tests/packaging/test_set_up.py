@@ -133,3 +133,9 @@ def test_the_readme_targets_install_only_what_they_need():
     assert "--dev" in short and "demo_spark.py" in demo and "--dev" not in demo
     for word in ("--compiled", "services.sh", "install.sh", "moto", "--output-sync"):
         assert word not in short + demo
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("target", ["simulate", "bench"])
+def test_a_target_that_imports_all_of_libp2p_outside_pytest_gets_the_compiled_package(target):
+    assert "--compiled" in planned_by_make(target)
