@@ -35,7 +35,7 @@ from dep2p.gossipsub.events import (
 from dep2p.gossipsub.gossip.gossip import Gossip
 from dep2p.gossipsub.gossip.idontwant import IDontWant
 from dep2p.gossipsub.hubs.distant import Distant
-from dep2p.gossipsub.hubs.meshes import BusyMeshes, spare_mesh_peers, unmeshed
+from dep2p.gossipsub.hubs.meshes import BusyMeshes, spare_mesh_peers, spare_peers_of_author, unmeshed
 from dep2p.gossipsub.hubs.reports import HubReports
 from dep2p.gossipsub.hubs.routing import further_targets, hubs_for
 from dep2p.gossipsub.inbound import Inbound
@@ -280,8 +280,7 @@ class Router:
         if sender is None:
             found = dict(self.publisher.all_targets(routes, now))
             # Hubs come on top of the mesh, whose members also get the message from each other.
-            meshed = [peer for peer, state in routes[0].mesh.items() if not state.is_hub] if len(routes) == 1 else []
-            for peer in meshed[core.params.d_lo :]:
+            for peer in spare_peers_of_author(core, routes):
                 if len(found) > core.params.d_hi:
                     found.pop(peer, None)
         else:

@@ -6,7 +6,7 @@ groups in the reports, and sends to a few members of each.
 """
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -120,6 +120,20 @@ def spare_mesh_peers(core: RouterState, routes: Iterable[TopicState]) -> list[Pe
             else:
                 needed.add(peer)
     return [peer for peer in spare if peer not in needed]
+
+
+def spare_peers_of_author(core: RouterState, routes: Sequence[TopicState]) -> list[PeerId]:
+    """Return the mesh members that an author may skip, because `d_lo` others feed each route that they subscribe to."""
+    spare = {
+        route.name: [peer for peer, state in route.mesh.items() if not state.is_hub][core.params.d_lo :]
+        for route in routes
+    }
+    return [
+        peer
+        for peers in spare.values()
+        for peer in peers
+        if all(peer in spare[route.name] for route in routes if peer in route.peers)
+    ]
 
 
 def _fed_by_others(core: RouterState, topic: TopicState) -> dict[PeerId, None]:

@@ -186,6 +186,31 @@ def test_a_hub_between_two_meshes_feeds_both_within_d_hi():
         assert peer in realm.routers[hub].next_hops("t", author, 0)
 
 
+def test_a_hub_stays_within_d_hi_beside_a_wildcard_reader():
+    realm = Routers(1)
+    (hub,), author, reader = realm.hubs, realm.add(*realm.hubs), realm.add(*realm.hubs)
+    realm.handle(hub, Join("t"))
+    add_mesh(realm, hub, PARAMS.d_hi)
+    realm.handle(reader, JoinMatching(">"))
+    hops = realm.routers[hub].next_hops("t", author, 0)
+    assert reader in hops and len(hops) == PARAMS.d_hi
+
+
+def test_an_author_stays_within_d_hi_beside_a_wildcard_reader():
+    realm = Routers(1)
+    (hub,), author, reader = realm.hubs, realm.add(*realm.hubs), realm.add(*realm.hubs)
+    realm.handle(author, Join("t"))
+    members = {realm.add(author) for _ in range(PARAMS.d_hi)}
+    for member in sorted(members):
+        realm.handle(member, Join("t"))
+    realm.handle(reader, JoinMatching(">"))
+    hops = realm.routers[author].next_hops("t", None, 0)
+    assert hub in hops and len(hops) == PARAMS.d_hi
+    (skipped,) = members - set(hops)
+    realm.handle(skipped, JoinMatching(">"))
+    assert skipped in realm.routers[author].next_hops("t", None, 0), "it may be the only way into the pattern's mesh"
+
+
 def test_a_leaf_with_ever_new_topics_leaves_bounded_state_and_none_when_it_is_gone():
     realm = Routers(1)
     (hub,), leaf = realm.hubs, realm.add(*realm.hubs, is_leaf=True)
