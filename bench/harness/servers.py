@@ -7,6 +7,7 @@ import itertools
 import os
 import re
 import secrets
+import shlex
 import shutil
 import signal
 import socket
@@ -44,6 +45,14 @@ def missing(what: str) -> NotInstalledError:
     return NotInstalledError(f"{what} is not installed here: run packaging/services.sh")
 
 
+def _environment(folder: Path) -> dict[str, str]:
+    """Keep a server's temporary files in its own folder.
+
+    When MariaDB starts, it deletes all temporary tables that it finds, including those of other running servers.
+    """
+    return {**os.environ, "TMPDIR": str(folder)}
+
+
 class Server:
     """A server that can be killed and started again on its port and data."""
 
@@ -64,7 +73,9 @@ class Server:
         """Start the server and wait until it takes connections: its port is open before, and refuses them."""
         with (self._folder / "log").open("ab") as log:
             before = log.tell()
-            self._process = subprocess.Popen(self._command, stdout=log, stderr=log, start_new_session=True)
+            self._process = subprocess.Popen(
+                self._command, stdout=log, stderr=log, start_new_session=True, env=_environment(self._folder)
+            )
         for _ in range(600):
             if _READY.search((self._folder / "log").read_bytes()[before:]):
                 return
@@ -103,7 +114,10 @@ def _initial_data(*command: str, owner: int) -> Path:
     folder = Path(tempfile.mkdtemp(prefix="dep2p-initial-data-", dir="/tmp"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     shutil.chown(folder, owner)
-    subprocess.run([*command[:-1], f"{command[-1]}{folder}/data"], check=True, capture_output=True, cwd=folder)
+    words = [*command[:-1], f"{command[-1]}{folder}/data"]
+    done = subprocess.run(words, check=False, capture_output=True, text=True, cwd=folder, env=_environment(folder))
+    if done.returncode:
+        raise RuntimeError(f"{shlex.join(words)} failed:\n{done.stdout}{done.stderr}")
     return folder / "data"
 
 
