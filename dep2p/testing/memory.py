@@ -8,7 +8,7 @@ import hashlib
 import heapq
 import itertools
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
@@ -531,6 +531,16 @@ class MemoryStream:
             self._connection.streams.pop(self, None)
 
 
+class _SharedDial:
+    """One attempt to reach a peer. As on a real host, all callers that want the peer meanwhile get its connection."""
+
+    def __init__(self, remote: "MemoryHost", answered_at_s: float) -> None:
+        self.remote = remote
+        self.answered_at_s = answered_at_s
+        self.waiting = 0
+        self.connection: MemoryConnection | None = None
+
+
 @has_old_names
 class MemoryHost:
     """Implements ``dep2p.host.interface.Host`` on a :class:`MemoryNetwork`."""
@@ -551,7 +561,9 @@ class MemoryHost:
         self._listener_ids = itertools.count()
         self._addrs: dict[PeerId, dict[str, None]] = {}
         self._targets: dict[PeerId, trio.CancelScope] = {}
-        self._dialing_count = 0
+        self._shared_dials: dict[PeerId, _SharedDial] = {}
+        self._dialing: Counter[PeerId] = Counter()
+        """How many callers wait for each peer, also behind a partition."""
         self._dial_failures: dict[PeerId, str] = {}
         self._named = NamedPeers(Limits().peers_known_max)
         self._blocked: set[PeerId] = set()
@@ -632,6 +644,8 @@ class MemoryHost:
         live = self.connections(peer)
         if live:
             return next((one for one in live if not one.is_superseded), live[-1])
+        if peer in self._shared_dials:
+            return await self._join(self._shared_dials[peer])
         remote = self.network.find(peer)
         known = [*addrs, *self._addrs.get(peer, {})]
         if not known:
@@ -639,9 +653,28 @@ class MemoryHost:
         if remote is None or remote.is_killed or remote.addr not in known:
             raise PeerNotFoundError(f"{peer} does not answer at {', '.join(known)}")
         if self.network.is_cut(self.peer_id, peer):
-            await self._dial_for(10.0 if timeout_s is None else timeout_s)
+            await self._dial_until(peer, trio.current_time() + (10.0 if timeout_s is None else timeout_s))
             raise PeerNotFoundError(f"{peer} does not answer at {', '.join(known)}: timed out")
-        await self._dial_for(2 * self.network.latency_s)
+        dial = self._shared_dials[peer] = _SharedDial(remote, trio.current_time() + 2 * self.network.latency_s)
+        return await self._join(dial)
+
+    async def _join(self, dial: _SharedDial) -> MemoryConnection:
+        """Wait for the answer. The first caller to wake connects, so the dial outlives a caller that is cancelled."""
+        peer = dial.remote.peer_id
+        dial.waiting += 1
+        try:
+            await self._dial_until(peer, dial.answered_at_s)
+        finally:
+            dial.waiting -= 1
+            is_over = not dial.waiting or trio.current_time() >= dial.answered_at_s
+            if is_over and self._shared_dials.get(peer) is dial:
+                del self._shared_dials[peer]
+        if dial.connection is None:
+            dial.connection = self._connect(dial.remote)
+        return dial.connection
+
+    def _connect(self, remote: "MemoryHost") -> MemoryConnection:
+        peer = remote.peer_id
         if remote.is_killed or self.is_killed:
             raise PeerNotFoundError(f"{peer} went away")
         if peer in self._blocked or self.peer_id in remote._blocked:
@@ -656,16 +689,18 @@ class MemoryHost:
         remote._admit(local.twin)
         return local
 
-    async def _dial_for(self, seconds: float) -> None:
-        self._dialing_count += 1
+    async def _dial_until(self, peer: PeerId, deadline_s: float) -> None:
+        self._dialing[peer] += 1
         try:
-            await trio.sleep(seconds)
+            await trio.sleep_until(deadline_s)
         finally:
-            self._dialing_count -= 1
+            self._dialing[peer] -= 1
+            if not self._dialing[peer]:
+                del self._dialing[peer]
 
     def dials_in_progress(self) -> list[bool]:
-        """Return False for each dial: here the first answer completes it."""
-        return [False] * self._dialing_count
+        """Return False for each peer that is being dialed: here the first answer completes a dial."""
+        return [False] * len(self._dialing)
 
     def take_successor(self, peer: PeerId) -> tuple[PeerId, str] | None:
         """Return the host whose `addr` has the same place as a known address of the peer."""

@@ -172,3 +172,40 @@ async def test_a_reader_of_any_size_gets_everything(autojump_clock: trio.testing
     with trio.fail_after(60):
         await ended.wait()
     assert bytes(received) == sent
+
+
+async def test_concurrent_dials_of_one_peer_share_one_connection(autojump_clock):
+    network = MemoryNetwork(latency_s=0.5)
+    a, b = network.host(), network.host()
+    dialed = []
+
+    async def dial(after_s, addrs):
+        await trio.sleep(after_s)
+        dialed.append((await a.dial(b.peer_id, addrs), trio.current_time()))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(dial, 0, b.listen_addrs())
+        nursery.start_soon(dial, 0, b.listen_addrs())
+        nursery.start_soon(dial, 0.25, ())
+        await trio.sleep(0.5)
+        assert a.dials_in_progress() == [False]
+    [connection] = a.connections()
+    assert dialed == [(connection, 1.0)] * 3
+    assert len(b.connections()) == 1 and a.dials_in_progress() == []
+
+
+@pytest.mark.parametrize(("second_at_s", "connected_at_s"), [(0.25, 1.0), (0.75, 1.75)])
+async def test_a_dial_goes_on_only_while_some_caller_waits(autojump_clock, second_at_s, connected_at_s):
+    network = MemoryNetwork(latency_s=0.5)
+    a, b = network.host(), network.host()
+
+    async def give_up():
+        with trio.move_on_after(0.5):
+            await a.dial(b.peer_id, b.listen_addrs())
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(give_up)
+        await trio.sleep(second_at_s)
+        connection = await a.dial(b.peer_id, b.listen_addrs())
+    assert a.connections() == [connection]
+    assert trio.current_time() == connected_at_s
