@@ -8,8 +8,8 @@ from typing import Final
 
 from bench.harness.processes import WorkerError
 
-PREVIOUS_RELEASE: Final = "d28634c2"
-"""The commit of the release whose wire this tree must speak: 0.8.0."""
+PREVIOUS_RELEASE: Final = "db28800c"
+"""The commit of the release whose wire this tree must speak: 0.9.0."""
 THIS_TREE: Final = Path(__file__).parents[2]
 
 

@@ -13,7 +13,8 @@ COMMITS = {
     "0.5.0": "861a32a0",
     "0.6.0": "3bec8bd3",
     "0.7.0": "d66891fd",
-    "0.8.0": PREVIOUS_RELEASE,
+    "0.8.0": "d28634c2",
+    "0.9.0": PREVIOUS_RELEASE,
 }
 """The releases whose clients and files the tests use. Nodes from `OLDEST_RELEASE` on share a realm with this tree."""
 
