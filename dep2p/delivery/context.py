@@ -30,7 +30,7 @@ from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.realm.topology import Topology
 from dep2p.storage.wall_clock import WallClock
 from dep2p.tracing.event_log import TraceLog
-from dep2p.types import RealmId, Rng
+from dep2p.types import PeerId, RealmId, Rng
 
 _KEY_WAIT_S: Final = 3.0
 """How long to wait for the decryption key of a sealed message that has arrived before that key."""
@@ -46,6 +46,10 @@ class DeliveryGate(RealmGate, Protocol):
     def subscribe_verified(self, on_verified: Callable[[Connection], None]) -> Callable[[], None]: ...
 
     def clock_offsets_ms(self) -> list[int]: ...
+
+    def member(self, peer: PeerId) -> object | None: ...
+
+    def is_transient(self, peer: PeerId) -> bool: ...
 
     @property
     def topology(self) -> Topology: ...

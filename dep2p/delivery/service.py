@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from dep2p.delivery.trace_events import TracedStatuses
 
 _IDLE_CHECK_S: Final = 60.0
+_SWEEP_S: Final = 600.0
 _LISTED_MIN: Final = 1_000
 _HEADS_MAX: Final = 256
 _CHECKPOINT_MASK: Final = 7
@@ -250,6 +251,7 @@ class ReliableDelivery:
                         sending.resume()
                     task_status.started()
                     nursery.start_soon(self._close_idle)
+                    nursery.start_soon(self._sweep_windows)
                     nursery.start_soon(self.context.drops.run, self._journal.store.location, self._journal.on_loss)
                     await self.context.due.run()
                 finally:  # before the nursery closes, after which it takes no task
@@ -282,6 +284,11 @@ class ReliableDelivery:
             for sending in self._sending.values():
                 sending.writer.close_if_idle()
 
+    async def _sweep_windows(self) -> None:
+        while True:
+            await trio.sleep(_SWEEP_S)
+            self.inbound.windows.sweep()
+
     async def drain(self) -> None:
         """Stop accepting messages from programs and peers, and wait until stopping would lose no accepted message.
 
@@ -294,6 +301,8 @@ class ReliableDelivery:
             await self._journal.flush()
         else:
             await self.flush()
+            for sending in self._sending.values():
+                sending.writer.report_all_settled()
 
     @property
     def own_peer(self) -> PeerId:

@@ -322,6 +322,10 @@ class Membership(LedgerStanding):
         """One other member."""
         return self._table.member(peer)
 
+    def is_transient(self, peer: PeerId) -> bool:
+        """Whether the member's record says that its identity ends with its process. False without a record."""
+        return self._table.is_transient(peer)
+
     async def look_up(self, query: MemberQuery) -> None:
         """On a leaf, fetch the members that match a query, if its hub answers. A full member knows them already."""
         if self.topology.is_leaf:

@@ -133,8 +133,8 @@ class DeliveryBatch:
     """By (realm, peer)."""
     epochs: dict[tuple[str, str], SendWindowRow] = field(default_factory=dict[tuple[str, str], SendWindowRow])
     """New epochs, by (realm, peer). Unlike `windows`, they are written without a message."""
-    inboxes: dict[tuple[str, str], InboxRow] = field(default_factory=dict[tuple[str, str], InboxRow])
-    """By (realm, peer)."""
+    inboxes: dict[tuple[str, str], InboxRow | None] = field(default_factory=dict[tuple[str, str], InboxRow | None])
+    """By (realm, peer); None removes one."""
     cleared: list[tuple[str, str, int, int]] = field(default_factory=list[tuple[str, str, int, int]])
     """Ranges to remove: (realm, peer, lowest number, highest number)."""
     notes: dict[tuple[str, str], bytes | None] = field(default_factory=dict[tuple[str, str], bytes | None])
@@ -769,13 +769,7 @@ class SqliteDeliveryStore:
                 self._write_lost(batch)
                 windows = batch.epochs | batch.windows
                 self._put("lanes", [(*key, row.epoch, row.next_number) for key, row in windows.items()])
-                self._put(
-                    "inboxes",
-                    [
-                        (*key, row.epoch, row.floor, _pack(row.done), _pack(row.rejected))
-                        for key, row in batch.inboxes.items()
-                    ],
-                )
+                self._write_inboxes(batch.inboxes)
                 if batch.added:
                     self._tally.count(self._db, len(batch.added))
                 self._measure()
@@ -822,6 +816,12 @@ class SqliteDeliveryStore:
                 self._bodies.release(references)
             self._db.execute(_DELETE, values)
             self._put("outbox", _runs(kept))
+
+    def _write_inboxes(self, inboxes: Mapping[tuple[str, str], InboxRow | None]) -> None:
+        if gone := [key for key, row in inboxes.items() if row is None]:
+            self._db.executemany("delete from inboxes where realm = ? and peer = ?", gone)
+        kept = [(key, row) for key, row in inboxes.items() if row is not None]
+        self._put("inboxes", [(*key, row.epoch, row.floor, _pack(row.done), _pack(row.rejected)) for key, row in kept])
 
     def _write_notes(self, notes: Mapping[tuple[str, str], bytes | None]) -> None:
         gone = [key for key, value in notes.items() if value is None]

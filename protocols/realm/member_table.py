@@ -26,6 +26,7 @@ from dep2p.protocols.realm.hub_messages import MembersFound
 from dep2p.protocols.realm.marks import LEAF_MARK
 from dep2p.protocols.realm.member_record import (
     SKEW_MS,
+    TRANSIENT_FEATURE,
     MemberRecord,
     SealedRecord,
     State,
@@ -200,6 +201,11 @@ class MemberTable:
             statement=_NO_STATEMENT if record is None else record.statement,
             is_intermittent=entry is not None and entry.is_intermittent,
         )
+
+    def is_transient(self, peer: PeerId) -> bool:
+        """Whether the member has a live record with the mark ``transient``."""
+        sealed = self._store.get(peer)
+        return sealed is not None and TRANSIENT_FEATURE in sealed.record.features
 
     def is_real(self, peer: PeerId) -> bool:
         """Whether this node has met the member, or the ledger names it."""

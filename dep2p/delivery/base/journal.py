@@ -349,6 +349,11 @@ class Journal:
         """Write a receive window with the next commit, without waiting for it."""
         self._changed(is_lazy=is_lazy).inboxes[realm, lane] = row
 
+    def delete_inbox(self, realm: str, lane: str) -> None:
+        """Delete a stored receive window with a non-urgent commit."""
+        if self.is_durable:
+            self._changed(is_lazy=True).inboxes[realm, lane] = None
+
     async def commit(self) -> bool:
         """Write the changes that are in no commit yet; return whether that succeeded."""
         pending = self._changes.pending

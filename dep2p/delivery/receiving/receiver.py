@@ -1,4 +1,4 @@
-"""The receiving end of reliable delivery in one realm: the links of all senders, and the window of each lane."""
+"""The receiving end of reliable delivery in one realm: the links of all senders."""
 
 from collections import Counter
 from typing import Final
@@ -6,8 +6,9 @@ from typing import Final
 from dep2p.delivery.arrival import ArrivalReader
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.receiving.receive_link import ReceiveLink, Wanted
+from dep2p.delivery.receiving.windows import SenderWindows
 from dep2p.host.interface import ByteStream
-from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key, split_key
+from dep2p.protocols.delivery.lanes import LINKS_MAX, lane_key
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.unconfirmed import PlacesAsked, PlacesHandled, SentPlace
 from dep2p.protocols.wire.payload import PayloadReader
@@ -20,20 +21,18 @@ _LINKS_PER_LANE_MAX: Final = 2
 
 
 class DeliveryInbound:
-    """Accepts inbound links. It keeps each lane's receive window across reconnects, to recognise duplicates."""
+    """Accepts inbound links. Each gets its lane's receive window, which recognises duplicates."""
 
     topics: ArrivalReader
 
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context
-        self._windows: dict[PeerId, dict[int, ReceiveWindow]] = {}
         self._receiving: dict[PeerId, list[ReceiveLink]] = {}
+        self.windows: SenderWindows = SenderWindows(context, self._receiving)
 
     def restore(self, key: str, row: InboxRow) -> None:
         """Restore a lane's window from an earlier run."""
-        peer, lane = split_key(key)
-        window = ReceiveWindow(row.epoch, floor=row.floor, done=row.done, rejected=row.rejected)
-        self._windows.setdefault(peer, {})[lane] = window
+        self.windows.restore(key, row)
 
     def _all(self) -> list[ReceiveLink]:
         return [each for links in self._receiving.values() for each in links]
@@ -62,6 +61,15 @@ class DeliveryInbound:
             links.remove(receiving)
             if not links:
                 del self._receiving[peer]
+        if self._has_settled_all(receiving) and context.gate.is_transient(peer):
+            self.windows.note_settled(peer, receiving.lane)
+
+    def _has_settled_all(self, ended: ReceiveLink) -> bool:
+        """Whether an ended link was its lane's last, and its last HELLO covers every message that has an outcome."""
+        window = ended.window
+        if window is None or not self.is_current(ended.peer, window) or self.links_of(ended.peer, window):
+            return False
+        return window.dump() == (ended.settled, []) and not window.dump_rejected() and not window.has_working
 
     # Receive windows
 
@@ -71,18 +79,11 @@ class DeliveryInbound:
         if sum(each.key == lane_key(peer, lane) for each in self._receiving[peer]) >= _LINKS_PER_LANE_MAX:
             self._context.counts["links_refused_per_peer_max"] += 1
             return None
-        if peer not in self._windows and len(self._windows) >= self._context.limits.peers_known_max:
-            if (idle := next((known for known in self._windows if known not in self._receiving), None)) is not None:
-                del self._windows[idle]
-                self._context.counts["senders_forgotten"] += 1
-        windows = self._windows.setdefault(peer, {})
-        if lane not in windows or windows[lane].epoch != epoch:
-            windows[lane] = ReceiveWindow(epoch)
-        return windows[lane]
+        return self.windows.open(peer, lane, epoch)
 
     def is_current(self, peer: PeerId, window: ReceiveWindow) -> bool:
         """Whether a receive window still belongs to its lane's current epoch."""
-        return window in self._windows.get(peer, {}).values()
+        return window in self.windows.of(peer).values()
 
     def links_of(self, peer: PeerId, window: ReceiveWindow) -> list[ReceiveLink]:
         """Return the links that use a receive window, the newest last. An ended one may still be running a handler."""
@@ -102,7 +103,7 @@ class DeliveryInbound:
         return PlacesHandled(indexes, is_final, has_read_gaps, undecided)
 
     def _window_of(self, peer: PeerId, place: SentPlace) -> ReceiveWindow | None:
-        window = self._windows.get(peer, {}).get(place.lane)
+        window = self.windows.of(peer).get(place.lane)
         return window if window is not None and window.epoch == place.epoch else None
 
     def _report_left(self, peer: PeerId, asked: PlacesAsked) -> None:

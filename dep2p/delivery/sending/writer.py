@@ -1,6 +1,7 @@
 """Writes a lane's messages to its link in batches, and reads the acknowledgements."""
 
 from collections import Counter
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -43,6 +44,7 @@ class LaneWriter:
         self._write_items = max(1, min(batch_items, context.limits.delivery_queue_items_max // 2))
         self._used_until = 0
         self._received = 0
+        self._last_handled = 0
         self._freed = 0
 
     def start(self, connection: Connection, stream: ByteStream) -> SessionLink:
@@ -51,6 +53,7 @@ class LaneWriter:
         assert lane.link is None
         self._frames = FrameWriter(context, connection)
         link = context.make_link(stream, LinkCalls(self._collect, self._on_frames, self._on_end))
+        self._last_handled = 0
         lane.core.link_up(trio.current_time())
         lane.link, lane.receiver.is_unreachable = link, False
         context.counts["links_opened"] += 1
@@ -94,7 +97,21 @@ class LaneWriter:
         lane = self._lane
         used_until, self._used_until = self._used_until, lane.core.next_number
         if lane.link is not None and not lane.backlog and used_until == self._used_until:
+            self.report_all_settled()
             lane.link.end(StreamClosedError("the link was idle"))
+
+    def report_all_settled(self) -> None:
+        """Before the link ends, tell the receiver that nothing will be resent, so that it can delete its window.
+
+        Only an outbox in memory can promise that. It says nothing unless its last message was handled, because the
+        receiver would skip an expired message that it still has.
+        """
+        lane, core = self._lane, self._lane.core
+        if lane.link is None or self._context.journal.is_durable:
+            return
+        if core.is_settled and self._last_handled == core.settled:
+            with suppress(StreamClosedError):
+                lane.link.out.put_urgent(encode_hello(Hello(core.epoch, core.settled, lane.lane)))
 
     def _collect(self, bytes_max: int) -> list[bytes]:
         lane = self._lane
@@ -160,6 +177,7 @@ class LaneWriter:
                 self._context.admission.admit()  # senders also check whether `RESTART_S` is over
             elif ack.handled:
                 lane.receiver.has_results = True
+                self._last_handled = ack.handled[-1][1]
         if core.has_unsent and not (self.held_until and lane.lane == CLIENT_LANE):
             link.pulled.wake()
         self._admit(before - len(core.unsettled), now)
