@@ -2,6 +2,7 @@
 
 import ctypes
 import gc
+import sys
 from typing import Final
 
 import trio
@@ -11,11 +12,14 @@ from dep2p.base.system.process import IS_WINDOWS
 _YOUNG_OBJECTS: Final = 20_000
 """Between steps, the young generation is collected when allocations exceed deallocations by this many."""
 _YOUNG_ROUNDS: Final = 10
-_ALL_ROUNDS: Final = 1_000
+_ALL_ROUNDS: Final = 1
+"""Python scans the oldest generation only once it has also grown by a quarter, so this need not hold it back."""
 STEP_S: Final = 0.05
 """The interval between collection steps. A step takes microseconds when idle, and 5 ms under a flood from strangers."""
 SURVIVORS_STEPS: Final = 1_200
 """Surviving objects are scanned again after this many steps (one minute)."""
+_GROWTH: Final = 1.1
+"""That scan covers all objects once the heap has grown by this factor, so its cost is in proportion to the growth."""
 _TRIM_STEPS: Final = 200
 """Steps after which free memory goes back to the system: ten seconds."""
 _LIBC: Final = None if IS_WINDOWS else ctypes.CDLL(None)
@@ -27,7 +31,8 @@ def tune_gc() -> None:
     Call it once the node is open. Its modules are 100,000 objects: looking through them holds
     up all requests for 60 ms, and 100 ms while strangers come and go.
     Messages are freed by reference counts; with the default threshold of 700 objects the collector walks those that
-    wait (thousands, for a millisecond) again and again: 8 to 15 % of the time under load. Cycles are still found.
+    wait (thousands, for a millisecond) again and again: 8 to 15 % of the time under load. Cycles are still found,
+    also old ones, after some 400,000 objects have piled up; `collect_in_steps` finds them much sooner.
     """
     gc.collect()
     gc.freeze()
@@ -48,12 +53,22 @@ async def collect_in_steps() -> None:
     fast as new ones come, as under a flood of connections, the young become 50,000 before that, and then nothing else
     runs for 40 ms.
 
+    The steps keep the collector from beginning by itself, so they must also find cycles among the oldest objects. That
+    holds up everything for 220 ms at 3,000 MQTT clients. It is only a backstop: an ended connection leaves no cycle.
+
     It also returns free memory: glibc keeps all below its highest block in use, 100 MB after a burst of messages.
     """
-    step = 0
+    step, least_blocks = 0, sys.getallocatedblocks()
     while True:
         await trio.sleep(STEP_S)
         step += 1
-        gc.collect(0 if step % SURVIVORS_STEPS else 1)
+        if step % SURVIVORS_STEPS:
+            gc.collect(0)
+        elif sys.getallocatedblocks() < least_blocks * _GROWTH:
+            gc.collect(1)
+            least_blocks = min(least_blocks, sys.getallocatedblocks())
+        else:
+            gc.collect(2)
+            least_blocks = sys.getallocatedblocks()
         if not step % _TRIM_STEPS:
             _trim()
