@@ -1,6 +1,6 @@
 """The rules that say which states of a node need its operator. Pure."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
@@ -9,9 +9,11 @@ from dep2p.api.control.monitor import Attention, AttentionKind, BacklogRow, Memb
 from dep2p.api.control.replies import OutboxMessage, StoreCheckSummary
 from dep2p.daemon.api.monitor.channel_findings import channel_finding
 from dep2p.daemon.api.monitor.store_faults import StoreFault
+from dep2p.daemon.api.monitor.stuck_handlers import is_stuck
 from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
 from dep2p.protocols.capture.condition import CaptureCondition, ChannelTrouble
 from dep2p.protocols.queues.hosts import HostedQueue
+from dep2p.pubsub.unconfirmed import HandlerWait
 
 if TYPE_CHECKING:
     from dep2p.protocols.queues.admin import CopyInfo, ReaderLag
@@ -53,6 +55,10 @@ class NodeCondition:
     histories: Sequence["ShortHistory"] = ()
     durables: Sequence[tuple[str, float]] = ()
     """The name of each durable subscription, and the seconds since its program should have handled a message."""
+    handlers: Sequence[HandlerWait] = ()
+    """The programs that have a reliable message to confirm."""
+    cut_off_handlers: Sequence[HandlerWait] = ()
+    """The handlers of sends for which the daemon has stopped waiting."""
     crash_loops: Sequence["CrashLoop"] = ()
     lags: Sequence["DurableLag"] = ()
     """The durable names of this node's captures, whether their programs run or not."""
@@ -217,6 +223,20 @@ def _crash_loops(loops: Sequence["CrashLoop"]) -> Iterator[Attention]:
         yield _warn("delays", f"Workers keep failing on the same message: {_some(names)}", todo, "queues")
 
 
+def _handlers(node: NodeCondition) -> Iterator[Attention]:
+    def named(waits: Iterable[HandlerWait]) -> list[str]:
+        longest_first = sorted(waits, key=lambda each: -each.waited_s)
+        return [f"{each.name!r} in {each.program or 'a program'} ({_age(each.waited_s)})" for each in longest_first]
+
+    if names := named(filter(is_stuck, node.handlers)):
+        todo = "Restart that program if it hangs: later messages wait behind this one, and may expire."
+        yield _warn("delays", f"A handler is stuck at one reliable message: {_some(names)}", todo, "topics")
+    if names := named(node.cut_off_handlers):
+        text = f"The daemon has cut off a handler that did not confirm a reliable message: {_some(names)}"
+        todo = "Restart that program if it hangs. Put work that takes this long into a queue."
+        yield _warn("delays", text, todo, "log")
+
+
 def _jobs(node: NodeCondition) -> Iterator[Attention]:
     retire = "If it has ended for good, run `dep2p queue forget-job`."
     if names := [f"{job.name} on {queue}" for queue, job in node.jobs if job.is_overtaken]:
@@ -256,6 +276,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
     yield from _jobs(node)
     yield from _unread(node)
     yield from _crash_loops(node.crash_loops)
+    yield from _handlers(node)
     for name, copy in node.copies:
         how = f"is {_counted(copy.behind, 'message', 'messages')} behind" if copy.behind else "cannot be compared with"
         text = f"The capturing queue {name} {how} its copy on …{copy.node[-4:]}"

@@ -352,6 +352,8 @@ class NodeMonitor:
             crash_loops=[each for realm in realms for each in node.services(realm.realm_id).captures.crash_loops()],
             durables=[each for realm in realms for each in node.services(realm.realm_id).captures.durable_waits()],
             readers=[each for realm in realms for each in node.delivery(realm.realm_id).oldest()],
+            handlers=[*control.notifies.waits(), *control.topics.waits()],
+            cut_off_handlers=control.notifies.cut_off(),
             jobs=list(queue_jobs(control)),
             bridges=oldest_of_bridges(control),
             losses=[loss.text for loss in node.losses.unacknowledged if loss.what not in DROPS],
