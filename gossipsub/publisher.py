@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from dep2p.errors import MessageTooLargeError, NoPeersSubscribedError, NotInRealmError
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.gossipsub.effects import Deliver, Lane, PublishAccepted, PublishExpired, Send
 from dep2p.gossipsub.events import Publish
 from dep2p.gossipsub.gossip.idontwant import IDontWant
@@ -82,7 +83,7 @@ class Publisher:
             with_headers = f" with {event.headers.size_bytes} bytes of headers" if event.headers.size_bytes else ""
             raise MessageTooLargeError(
                 f"a message of {len(event.data)} bytes{with_headers}: at most {core.params.message_bytes_max} can be "
-                "published"
+                f"published. {self._size_advice(size)}"
             )
         self._rate.check(now)
         targets = self.all_targets(routes, now)
@@ -119,11 +120,17 @@ class Publisher:
         if core.params.emit_self and any(route.delivers for route in routes):
             core.out.effects.append(Deliver(message, None))
 
+    def _size_advice(self, size_bytes: int) -> str:
+        if self._compose_with_headers is None:
+            return "Raise [limits] message_bytes_max, or that of PublicPubSub.params, if all public peers accept more"
+        return f"{raise_node_limit(size_bytes)}, or set it in pubsub_params if you pass those"
+
     def check(self, name: str, size_bytes: int) -> None:
         """Check a message of the log. Raises :class:`MessageTooLargeError`, and ``ValueError`` for its topic."""
         if size_bytes > (most := self._core.params.message_bytes_max):
             raise MessageTooLargeError(
-                f"a message has {size_bytes} bytes with its headers: at most {most} can be published"
+                f"a message has {size_bytes} bytes with its headers: at most {most} can be published. "
+                f"{raise_node_limit(size_bytes)}"
             )
         if name not in self._checked:
             self._routes(name)

@@ -21,7 +21,8 @@ class Limits:
 
     # Wire
     message_bytes_max: int = 1_048_576
-    """Bytes of a request, response, notify or stream part, decompressed."""
+    """Bytes of any message or stream part, decompressed. New queues get it as their own limit, and existing ones keep
+    theirs (docs/howto/large-messages.md)."""
     headers_bytes_max: int = 16_384
     """Bytes of all headers of one message, encoded."""
     error_text_bytes_max: int = 1_024

@@ -40,6 +40,7 @@ from dep2p.client.topics import ClientSubscription
 from dep2p.client.transport import Transport
 from dep2p.errors import Dep2pError, StreamClosedError
 from dep2p.errors.outside_text import one_line, sendable
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.messaging.incoming import IncomingRequest, Notification, Request
 from dep2p.protocols.services.options import ServiceOptions
@@ -283,7 +284,8 @@ class Incoming:
             )
 
     def _too_large(self, name: str, op: ReplyOp) -> ReplyOp:
-        text = f"the response has {len(op.body)} bytes: at most {self._transport.message_bytes_max()} are allowed"
+        size, most = len(op.body), self._transport.message_bytes_max()
+        text = f"the response has {size} bytes: at most {most} are allowed. {raise_node_limit(size)}"
         logger.error("the request handler %r failed: %s", name, one_line(text))
         return ReplyOp(op.id, error=text, is_too_large=self._transport.has(ANSWER_HEADERS))
 

@@ -31,6 +31,7 @@ from dep2p.client.link.shell import QUIET_S, LinkShell
 from dep2p.client.reconnection.outages import DaemonWatch, ReconnectBounds, repeated
 from dep2p.errors import ConfigError, Dep2pError, MessageTooLargeError
 from dep2p.errors.outside_text import one_line
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.control_link.caller import GRACE_S, Exchange, LinkLostError
 from dep2p.protocols.control_link.opening import (
     LINK_PATH,
@@ -617,7 +618,9 @@ def _encoded(op: Op, link: LinkShell) -> bytes:
         return payload
     size = len(getattr(op, "body", payload))
     what = "the encoded call" if isinstance(op, RouteOp) else "the data"
-    raise MessageTooLargeError(f"{what} has {size} bytes; a message may have at most {welcome.message_bytes_max}")
+    raise MessageTooLargeError(
+        f"{what} has {size} bytes; a message may have at most {welcome.message_bytes_max}. {raise_node_limit(size)}"
+    )
 
 
 def _route(

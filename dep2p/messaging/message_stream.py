@@ -23,6 +23,7 @@ from dep2p.errors import (
     StreamClosedError,
     WireError,
 )
+from dep2p.errors.size_advice import RAISE_AT_RECEIVER
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.messaging.context import MessagingContext
 from dep2p.protocols.messaging.stream import (
@@ -95,7 +96,7 @@ class MessageStream:
         self._machine = StreamMachine(
             limits, context.zstd_for(stream.connection), is_opener=is_opener, timeouts=timeouts
         )
-        self._decoder = FrameDecoder(payload_bytes_max(limits))
+        self._decoder = FrameDecoder(payload_bytes_max(limits), size_advice=RAISE_AT_RECEIVER)
         self._frames: deque[Frame] = deque()
         self._lost: StreamClosedError | None = None
         self._lost_in_order = False

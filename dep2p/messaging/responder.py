@@ -18,6 +18,7 @@ from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import Dep2pError, ErrorCode, NotMemberError, StreamClosedError
 from dep2p.errors.closed_connection import is_connection_lost
 from dep2p.errors.outside_text import one_line
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.host.interface import ByteStream
 from dep2p.messaging.context import MessagingContext
 from dep2p.messaging.handlers import Registry, RequestWork, start_waiting
@@ -307,7 +308,8 @@ class InboundLink(Link):
     async def answer(self, job: Job, data: bytes) -> None:
         """Send a RESPONSE, or ERROR/MESSAGE_TOO_LARGE; waits while the peer does not read, up to the deadline."""
         if len(data) > self.limits.message_bytes_max:
-            text = f"the response has {len(data)} bytes: at most {self.limits.message_bytes_max} are allowed"
+            most = self.limits.message_bytes_max
+            text = f"the response has {len(data)} bytes: at most {most} are allowed. {raise_node_limit(len(data))}"
             logger.error("the request handler %r failed: %s", job.name, one_line(text))
             await self.answer_error(job, ErrorCode.MESSAGE_TOO_LARGE, text)
             return

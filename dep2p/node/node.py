@@ -226,7 +226,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         scoring; ``public_pubsub`` also speaks libp2p's GossipSub, to all peers. ``trace`` keeps the router's trace
         events in ``pubsub().traces``; ``trace_json`` appends them to a file in the format of libp2p's JSON tracer.
         ``outbox`` sets where pending reliable messages are stored, by default on disk when there is a ``data_dir``.
-        ``queues`` sets where queues are stored. ``trace_dir`` is a directory for a trace of everything, written from
+        ``queues`` sets where queues are stored, and their defaults; without it, new queues follow a raised
+        ``limits.message_bytes_max``. ``trace_dir`` is a directory for a trace of everything, written from
         startup according to ``trace_settings`` (docs/howto/traces.md); ``node.tracer`` starts and stops one later.
         ``trace_sharing`` sets whether members may start, stop and collect it. ``sealed`` lists the names whose payloads
         the node seals. ``leaf`` makes the node a leaf in every realm that it joins (docs/howto/fleet.md).

@@ -15,6 +15,7 @@ from dep2p.host.interface import Host
 from dep2p.identity import Identity
 from dep2p.messaging.service import Messaging
 from dep2p.node.queue_store import NodeQueueStore, QueueServiceOnDemand
+from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.rights.sealing import SealedNames
 from dep2p.pubsub.service import PubSub
 from dep2p.queues.settings import QueueSettings
@@ -129,6 +130,12 @@ class RealmServices(Struct, frozen=True):
         return {name: service.stats() for name, service in self.each()}
 
 
+def _queue_settings_for(limits: Limits) -> QueueSettings:
+    """Let new queues follow a raised size limit. Not a lowered one: programs rely on their own queues taking 1 MiB."""
+    message_bytes_max = max(limits.message_bytes_max, QueueOptions().message_bytes_max)
+    return QueueSettings(defaults=QueueOptions(message_bytes_max=message_bytes_max))
+
+
 class NodeServices:
     """Makes the services of each realm with the same settings, and holds the parts that all realms share."""
 
@@ -166,7 +173,7 @@ class NodeServices:
         self._outbox_on_disk = outbox != "memory" and data_dir is not None
         self.journal: Journal = Journal(MemoryDeliveryStore(), self.losses.add)
         self.queue_store: NodeQueueStore = NodeQueueStore(
-            queues or QueueSettings(), data_dir, host.peer_id, self.fairness, self.losses.add
+            queues or _queue_settings_for(limits), data_dir, host.peer_id, self.fairness, self.losses.add
         )
         if self.queue_store.file is not None:
             self.queue_store.file.on_repaired = self.losses.withdraw

@@ -21,6 +21,7 @@ from dep2p.errors import (
     as_stream_error,
     error_from_wire,
 )
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.messaging.stream_timeouts import NO_OWN_TIMEOUTS, StreamTimeouts, read_timeouts
 from dep2p.protocols.timing.stall import StallTimer
 from dep2p.protocols.wire.compression import Compression, Zstd
@@ -159,7 +160,8 @@ class StreamMachine:
             raise LocalProtocolError(f"open() is not allowed in state {self.state}")
         if len(data) > self._limits.message_bytes_max:
             raise MessageTooLargeError(
-                f"first data of {len(data)} bytes: at most {self._limits.message_bytes_max} are allowed"
+                f"first data of {len(data)} bytes: at most {self._limits.message_bytes_max} are allowed. "
+                f"{raise_node_limit(len(data))}"
             )
         self.state = "opening"
         self._deadline = now + self._limits.stream_open_timeout_s + (self.timeouts.open_s or 0.0)

@@ -16,6 +16,7 @@ from dep2p.errors import (
     QueueFullError,
     QueueIsDistributedError,
 )
+from dep2p.errors.size_advice import raise_queue_limit
 from dep2p.protocols.queues.aging.dedup_window import DedupWindow
 from dep2p.protocols.queues.aging.expiry import Expiry
 from dep2p.protocols.queues.aging.retention import LogRange, Retention, retains
@@ -30,7 +31,7 @@ from dep2p.protocols.queues.flow.limits import PublishPace
 from dep2p.protocols.queues.flow.moves import NO_MOVES, NOT_MOVED, QueueMoves, ShardMove
 from dep2p.protocols.queues.flow.schedule import StoredSchedule, schedule_key
 from dep2p.protocols.queues.message import NewMessage, QueuedMessage, decode_row, encode_meta, pack_meta
-from dep2p.protocols.queues.names import LOGICAL_PARTITIONS, check_name, is_ephemeral, logical_partition
+from dep2p.protocols.queues.names import LOGICAL_PARTITIONS, check_name, is_ephemeral, logical_partition, queue_of_shard
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.ordering.placement import Served, ShardLocation, readable
 from dep2p.protocols.queues.ordering.route_table import RouteTable
@@ -436,6 +437,14 @@ class Queue:
                 self.pace.admit(self.name, len(messages), wall_us / 1e6)
         return messages
 
+    def too_large(self, size_bytes: int) -> MessageTooLargeError:
+        """Return the error for a body above ``message_bytes_max``."""
+        name = self.name if self.serves is None else queue_of_shard(self.name)
+        return MessageTooLargeError(
+            f"the message has {size_bytes} bytes: the queue {name!r} accepts at most {self.options.message_bytes_max}. "
+            f"{raise_queue_limit(size_bytes, name, self.namespace)}"
+        )
+
     def _check(self, messages: Sequence[NewMessage]) -> None:
         if not messages:
             raise ValueError("nothing to publish")
@@ -451,10 +460,7 @@ class Queue:
                     f"the queue {self.name!r} preserves order per key: a keyed message cannot have a delay or priority"
                 )
             if len(body) > bytes_max:
-                raise MessageTooLargeError(
-                    f"the message has {len(message.body)} bytes: the queue {self.name!r} accepts at most "
-                    f"{self.options.message_bytes_max}"
-                )
+                raise self.too_large(len(body))
             if not 0 <= message.delay_s <= self.options.defer_max_s:
                 raise ValueError(
                     f"a delay of {message.delay_s:g} s: in the queue {self.name!r} it must be from 0 to "

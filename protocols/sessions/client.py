@@ -3,6 +3,7 @@
 from typing import Final, NamedTuple
 
 from dep2p.errors import MessageTooLargeError, ProtocolError, SessionClosedError, SessionFullError
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.protocols.sessions.receiver import SessionReceiver
 from dep2p.protocols.sessions.wire import (
@@ -225,7 +226,8 @@ class ClientSession:
         """
         if len(data) > self.options.message_bytes_max:
             raise MessageTooLargeError(
-                f"the message has {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
+                f"the message has {len(data)} bytes: at most {self.options.message_bytes_max} are allowed. "
+                f"{raise_node_limit(len(data))}"
             )
         if self.ended:
             raise SessionClosedError("the session has ended")

@@ -12,6 +12,7 @@ from dep2p.errors import (
     SessionClosedError,
     SessionFailedError,
 )
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.sessions.bindings import Bindings
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.protocols.sessions.sender import SessionSender
@@ -101,7 +102,8 @@ class ServerSession:
             raise SessionClosedError("this side has ended the session")
         if len(data) > self.options.message_bytes_max:
             raise MessageTooLargeError(
-                f"the message has {len(data)} bytes: at most {self.options.message_bytes_max} are allowed"
+                f"the message has {len(data)} bytes: at most {self.options.message_bytes_max} are allowed. "
+                f"{raise_node_limit(len(data))}"
             )
 
     def fill(self, seq: int, kind: int, data: bytes) -> None:

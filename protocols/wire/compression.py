@@ -5,6 +5,7 @@ from typing import Final
 import zstandard
 
 from dep2p.errors import ErrorCode, ProtocolError
+from dep2p.errors.size_advice import RAISE_AT_RECEIVER
 
 FEATURE: Final = "zstd"
 """The feature by which a peer offers compression in its realm handshake."""
@@ -81,7 +82,9 @@ class Zstd:
 
 def too_large(bytes_max: int) -> ProtocolError:
     """Return the violation of a body over its cap."""
-    return ProtocolError(f"a body over {bytes_max} bytes is not allowed here", ErrorCode.MESSAGE_TOO_LARGE)
+    return ProtocolError(
+        f"a body over {bytes_max} bytes is not allowed here. {RAISE_AT_RECEIVER}", ErrorCode.MESSAGE_TOO_LARGE
+    )
 
 
 class Compression:

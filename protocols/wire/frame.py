@@ -97,14 +97,19 @@ class FrameDecoder:
         "_notifies_bytes_max",
         "_payload_bytes_max",
         "_rest",
+        "_size_advice",
         "_skip_bytes",
         "error",
         "error_req_id",
         "skipped_frames",
     )
 
-    def __init__(self, payload_bytes_max: int, *, notifies_bytes_max: int = 0) -> None:
-        """``notifies_bytes_max``: a higher cap for NOTIFIES, whose sender does not know the receiver's limits."""
+    def __init__(self, payload_bytes_max: int, *, notifies_bytes_max: int = 0, size_advice: str = "") -> None:
+        """``notifies_bytes_max``: a higher cap for NOTIFIES, whose sender does not know the receiver's limits.
+
+        ``size_advice``: the step that raises the cap, if a setting decides it.
+        """
+        self._size_advice = size_advice and f". {size_advice}"
         self._notifies_bytes_max = notifies_bytes_max
         self._payload_bytes_max = payload_bytes_max
         self._rest: bytes = b""  # the start of a frame; less than a small frame
@@ -219,7 +224,7 @@ class FrameDecoder:
             return ProtocolError(f"frame version {version}: this side speaks {VERSION}", ErrorCode.UNSUPPORTED_VERSION)
         if length > self._payload_bytes_max and (type_ != FrameType.NOTIFIES or length > self._notifies_bytes_max):
             return ProtocolError(
-                f"frame of {length} bytes: at most {self._payload_bytes_max} are allowed here",
+                f"frame of {length} bytes: at most {self._payload_bytes_max} are allowed here{self._size_advice}",
                 ErrorCode.MESSAGE_TOO_LARGE,
             )
         if type_ >= 0x80:

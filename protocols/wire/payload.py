@@ -7,6 +7,7 @@ from dep2p.base.arguments import WrongTypeError
 from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, TEXT
 from dep2p.base.limits import Limits
 from dep2p.errors import ErrorCode, HeadersTooLargeError, MessageTooLargeError, ProtocolError
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.wire.compression import Compression, Zstd, too_large
 from dep2p.protocols.wire.frame import COMPRESSED, HEADERS, Frame
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, HeaderReader, encode_headers
@@ -161,7 +162,10 @@ def encode_answer_headers(headers: Mapping[str, object], bytes_max: int) -> byte
 
 def _within(headers: bytes, bytes_max: int) -> bytes:
     if len(headers) > bytes_max:
-        raise HeadersTooLargeError(f"the headers have {len(headers)} bytes: at most {bytes_max} are allowed")
+        raise HeadersTooLargeError(
+            f"the headers have {len(headers)} bytes: at most {bytes_max} are allowed. Put the rest into the body, or "
+            "raise [limits] headers_bytes_max on every member"
+        )
     return headers
 
 
@@ -182,7 +186,9 @@ def compressed_body(compression: Compression | None, body: bytes | memoryview) -
 def check_body(body: bytes, bytes_max: int) -> None:
     """Raises MessageTooLargeError for a body that must not be sent."""
     if len(body) > bytes_max:
-        raise MessageTooLargeError(f"the message has {len(body)} bytes: at most {bytes_max} are allowed")
+        raise MessageTooLargeError(
+            f"the message has {len(body)} bytes: at most {bytes_max} are allowed. {raise_node_limit(len(body))}"
+        )
 
 
 def required_name(headers: HeaderMap) -> str:

@@ -178,6 +178,7 @@ def _right(other: Node, name: str) -> Mapping[str, Any]:
         "group": "c",
         "ids": [1],
         "partitions": 2,
+        "message_bytes_max": 1_048_576,
         "handler": handler,
         "register": register,
         "on_event": ignore,

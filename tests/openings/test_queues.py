@@ -9,6 +9,7 @@ import trio
 from dep2p import (
     ChannelLimits,
     ChannelNotFoundError,
+    MessageTooLargeError,
     NotInFlightError,
     QueueFullError,
     QueueLimits,
@@ -187,6 +188,17 @@ async def test_channels_are_paused_emptied_and_deleted(program):
     await queues.delete_channel("channels", "workers")
     with pytest.raises(ChannelNotFoundError):
         await queue.pause("workers")
+
+
+@covers(NodeQueues="set_message_size")
+async def test_the_size_of_a_queues_messages_is_changed(program):
+    queues = program.queues
+    await queues.create("sized", {"message_bytes_max": 10})
+    with pytest.raises(MessageTooLargeError, match="dep2p queue message-size sized"):
+        await queues.publish("sized", bytes(11))
+    await queues.set_message_size("sized", 11)
+    await queues.publish("sized", bytes(11))
+    assert (await queues.info("sized")).bytes == 11
 
 
 @covers(NodeQueues="set_retention seek browse export import_messages backup")

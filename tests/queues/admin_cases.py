@@ -38,6 +38,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "columns": {"queue": "jobs", "after": 0, "until": {"offset": 1, "end": 1, "ahead": 0, "log": 1, "run": 1}},
     "producer": {"queue": "jobs", "publisher": "0" * 32},
     "seek": {"queue": "jobs", "channel": "a", "to": 0.0},
+    "message_size": {"queue": "jobs", "message_bytes_max": 5_000_000},
     "retain": {"queue": "jobs", "retention_s": 5.0, "retention_items": 5, "retention_bytes": 5},
     "dead": {"queue": "jobs", "channel": "a", "after": 0, "count": 5},
     "replay": {"queue": "jobs", "channel": "a", "ids": [1]},

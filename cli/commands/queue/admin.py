@@ -16,6 +16,7 @@ from dep2p.cli.commands.queue.dlq import register_dead_letters
 from dep2p.cli.commands.queue.durables import register_durables
 from dep2p.cli.commands.queue.land import register_land
 from dep2p.cli.commands.queue.limits import register_limits
+from dep2p.cli.commands.queue.message_size import register_message_size
 from dep2p.cli.commands.queue.next_door import place_text, queues_next_door, way_to
 from dep2p.cli.commands.queue.old_options import with_channel_option, with_channel_removal, with_defer_option
 from dep2p.cli.commands.queue.options import (
@@ -68,7 +69,7 @@ _TASKS: Final = {
     "Use a queue": ("create", "put", "consume", "relay", "ls", "info", "dlq", "rm"),
     "Receive and acknowledge in steps": ("receive", "ack", "invisible"),
     "Look inside": ("peek", "browse", "stats", "consumers", "deferred"),
-    "Control delivery": ("pause", "resume", "empty", "seek", "schedule", "retain", "limit", "durable"),
+    "Control delivery": ("pause", "resume", "empty", "seek", "schedule", "retain", "limit", "message-size", "durable"),
     "Channels": ("create-channel", "limit-channel", "rm-channel"),
     "Partitions": ("route", "locks", "expand", "move", "replace"),
     "Copies": ("export", "import", "backup", "restore"),
@@ -103,6 +104,14 @@ def create(
     ] = None,
     max_bytes: Annotated[
         str | None, typer.Option("--max-bytes", help="Maximum total size of the messages, like 500M.", metavar="SIZE")
+    ] = None,
+    message_size: Annotated[
+        str | None,
+        typer.Option(
+            "--message-size",
+            help="Maximum size of one message, like 8M (default: the node's limit); see `queue message-size`.",
+            metavar="SIZE",
+        ),
     ] = None,
     retain: Annotated[
         str | None,
@@ -189,8 +198,7 @@ def create(
         options["ttl_s"] = parse_history_seconds(ttl, "--ttl")
     if max_messages is not None:
         options["items_max"] = max_messages
-    if max_bytes is not None:
-        options["bytes_max"] = parse_bytes(max_bytes, "--max-bytes")
+    options |= _size_options(max_bytes, message_size)
     if retain is not None:
         options["retention_s"] = parse_history_seconds(retain, "--retain")
     options |= _capture_options(run, capture, last_only)
@@ -235,6 +243,11 @@ def create(
 def _warn_of_namesakes(run: Invocation, at: QueueTarget, queue: str) -> None:
     for place in {} if at.peer else run.with_calls(lambda client: queues_next_door(client, at.realm, queue)):
         run.advise(f"a separate queue {queue} is {place_text(place)}; to use that one, {way_to(place)}")
+
+
+def _size_options(max_bytes: str | None, message_size: str | None) -> "dict[str, OptionValue]":
+    given = (("bytes_max", "--max-bytes", max_bytes), ("message_bytes_max", "--message-size", message_size))
+    return {name: parse_bytes(text, option) for name, option, text in given if text is not None}
 
 
 def _capture_options(run: Invocation, capture: str | None, last_only: bool) -> "dict[str, OptionValue]":
@@ -724,5 +737,6 @@ def register(app: typer.Typer) -> None:
     command(queue, "rm-channel", examples=[("dep2p queue rm-channel jobs audit", "keeps the queue")])(remove_channel)
     command(queue, "export", examples=[("dep2p queue export jobs -o jobs.ndjson", "does not change the queue")])(export)
     register_replay(queue)
+    register_message_size(queue)
     register_backup(queue)
     register_dead_letters(queue)

@@ -59,6 +59,8 @@ def encode_item(item: bytes) -> bytes:
 class ItemTooLargeError(ValueError):
     """An item's length is over the bound."""
 
+    size_bytes: int = 0
+
 
 class ItemSplitter:
     """Puts items together from a body that arrives in pieces; never buffers more than one item and one piece."""
@@ -92,7 +94,9 @@ class ItemSplitter:
                 position = start
                 continue
             if length > self._item_bytes_max:
-                raise ItemTooLargeError(f"an item of {length} bytes; the limit is {self._item_bytes_max}")
+                error = ItemTooLargeError(f"an item of {length} bytes; the limit is {self._item_bytes_max}")
+                error.size_bytes = length
+                raise error
             if end - start < length:
                 break
             position = start + length

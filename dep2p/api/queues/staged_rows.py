@@ -130,7 +130,10 @@ class StagedRows:
             if count != (wanted := sum(call.tasks.values())):
                 raise QueueMessageNotFoundError(f"the daemon has {count} of {wanted} staged rows: run the batch again")
             if size > body_bytes_max:
-                raise MessageTooLargeError(f"a row's value has {size} bytes: the queue takes at most {body_bytes_max}")
+                raise MessageTooLargeError(
+                    f"a row's value has {size} bytes: the queue takes at most {body_bytes_max}. Raise that with "
+                    "`dep2p queue message-size`"
+                )
             run(_SORT, {"tasks": tasks, "by_value": call.by_value})
             if done and not call.by_value:  # the earlier attempt's file is gone, and with it the order within a key
                 before, after = (row[0] for row in self._rows(done - 1, 2))

@@ -26,6 +26,7 @@ from dep2p.daemon.asgi import HttpRequest, Message
 from dep2p.daemon.bounds import BODY_BYTES_PER_S_MIN, ControlBounds
 from dep2p.daemon.problems import Problem
 from dep2p.errors import MessageTooLargeError
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.gossipsub.headers import MessageHeaders, message_headers
 from dep2p.types import Headers, PeerId, parse_peer_id
 
@@ -128,7 +129,9 @@ def payload_of(call: CarriesPayload, bytes_max: int) -> bytes:
 def checked_size(data: bytes, bytes_max: int) -> bytes:
     """Return the bytes of a message. Raises MessageTooLargeError."""
     if len(data) > bytes_max:
-        raise MessageTooLargeError(f"the data has {len(data)} bytes; the limit is {bytes_max}")
+        raise MessageTooLargeError(
+            f"the data has {len(data)} bytes; the limit is {bytes_max}. {raise_node_limit(len(data))}"
+        )
     return data
 
 

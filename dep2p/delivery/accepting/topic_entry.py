@@ -24,6 +24,7 @@ from dep2p.delivery.receipts import Receipt, TopicPublish
 from dep2p.delivery.sending.sender import PeerSender
 from dep2p.delivery.types import TopicDraft
 from dep2p.errors import MessageTooLargeError, StoreError
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.gossipsub.chained_headers import dated_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.topic_types import PublishResult
@@ -271,7 +272,7 @@ class TopicEntry(LogEntry):
             if (size := len(draft.data) + headers.size_bytes + len(topic.encode())) > most - _SIGNED_OVERHEAD_BYTES:
                 raise MessageTooLargeError(
                     f"a reliable publish to a captured topic has {size} bytes with its topic and headers: at most "
-                    f"{most - _SIGNED_OVERHEAD_BYTES} are allowed"
+                    f"{most - _SIGNED_OVERHEAD_BYTES} are allowed. {raise_node_limit(size)}"
                 )
         elif audience.is_provisional or not audience.is_from_client:  # a capture may yet be learnt
             with suppress(ValueError):

@@ -308,7 +308,10 @@ class MessageLog:
         and what `LogEntry.write` raises. It is a checkpoint only if it waits.
         """
         if entry.size_bytes > self.bounds.message_bytes_max:
-            raise MessageTooLargeError(f"a message of {entry.size_bytes} bytes is larger than the whole outbox")
+            raise MessageTooLargeError(
+                f"a message of {entry.size_bytes} bytes is larger than the whole outbox. Raise [limits] "
+                "delivery_queue_bytes_max and delivery_disk_bytes_max above that, and restart the node"
+            )
         self.forget_idle()
         if (full := self.attempt(entry, None)) is not None:
             full.writer.write_now()

@@ -324,8 +324,9 @@ _ROWS: Final = (
     ErrorInfo(
         "D5004",
         "message too large",
-        "The body exceeds the size limit of this node or of the peer; no part of the message was handled.",
-        "Use a stream (`dep2p stream send`), or raise [limits] message_bytes_max on both sides.",
+        "The body exceeds the size limit of this node, of the peer or of a queue; no part of the message was handled.",
+        "Raise the limit that the error names: a node's with [limits] message_bytes_max, a queue's with "
+        "`dep2p queue message-size`. Or use a stream (`dep2p stream send`).",
         413,
         EXIT_REFUSED,
     ),

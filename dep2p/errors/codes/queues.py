@@ -38,7 +38,8 @@ QUEUE_ROWS: Final = (
         "the queue already exists",
         "A queue of that name exists with other options, or on another member of the realm. Or one of its partitions "
         "is moving, in which case try again later.",
-        "Use it as it is, choose another name, or delete it first.",
+        "Use it as it is, with the options that `dep2p queue info` shows, or choose another name. "
+        "`dep2p queue retain`, `message-size` and `expand` change a queue without deleting it.",
         409,
         EXIT_REFUSED,
     ),

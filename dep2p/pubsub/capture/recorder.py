@@ -120,6 +120,11 @@ class Recorder:
         """Whether no message from pub/sub is waiting or being written."""
         return not self._bytes
 
+    @property
+    def message_bytes_max(self) -> int:
+        """The size of the largest body that it stores. An operator can change it."""
+        return self._queue.options.message_bytes_max
+
     def append(self, entry: tuple[RpcMessage, PeerId | None], /) -> None:
         """Queue a message from pub/sub for writing. Skip a gather's request, which no one can answer later, and a
         message that its author also sends directly."""
@@ -295,9 +300,8 @@ class Recorder:
     # Writing
 
     def _entry(self, message: RpcMessage, stored_us: int = 0) -> _Entry:
-        most = self._queue.options.message_bytes_max
-        if len(message.data) > most:
-            raise MessageTooLargeError(f"a message has {len(message.data)} bytes: the queue accepts at most {most}")
+        if len(message.data) > self.message_bytes_max:
+            raise self._queue.too_large(len(message.data))
         self._pubsub.complete(message)
         return _Entry(message, attributes_of(message, stored_us), stored_us)
 

@@ -118,6 +118,8 @@ class _Other:
     covered_us: int = 0
     """When the last complete round began, in Unix microseconds."""
     retry_s: float = 0.0
+    message_bytes_max: int = 0
+    """This copy's size limit in the last round. After a change, refused messages are tried again at once."""
     taken: dict[bool, RangeSummary] = field(default_factory=dict[bool, RangeSummary])
     """The other copy's digests of its positions (key True) and messages (key False) when nothing was left to fetch. An
     unchanged digest saves the comparison."""
@@ -355,6 +357,8 @@ class Repair:
         other.latest = state, clock
         if state.run != other.run:
             other.run, other.retry_s, other.expired = state.run, 0.0, Floors()
+        if other.message_bytes_max != self._recorder.message_bytes_max:
+            other.message_bytes_max, other.retry_s = self._recorder.message_bytes_max, 0.0
         if trio.current_time() >= other.retry_s:
             other.retry_s, other.taken, other.passed = trio.current_time() + _REFUSED_AGAIN_S, {}, Ranges()
             other.findings = 0

@@ -14,6 +14,7 @@ from dep2p.base.seams import time
 from dep2p.base.topic_patterns import has_wildcard
 from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, StoreError
 from dep2p.errors.outside_text import one_line
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
@@ -56,7 +57,8 @@ class ValueWrite(Generic[_Result]):
         size, most = stored_size(topic, body, headers), keepers.limits.message_bytes_max - _OVERHEAD_BYTES
         if size > most:
             raise MessageTooLargeError(
-                f"a retained value has {size} bytes with its topic and headers: at most {most} are allowed"
+                f"a retained value has {size} bytes with its topic and headers: at most {most} are allowed. "
+                f"{raise_node_limit(size)}"
             )
         self._keepers = keepers
         self._headers = headers

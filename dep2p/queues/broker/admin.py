@@ -12,6 +12,7 @@ from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
 from dep2p.protocols.queues.operations import copies, deferred, durables, limits, moves, offsets, schedules, stats
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
+from dep2p.protocols.queues.repeated_create import note_defaults, options_to_create
 from dep2p.protocols.queues.rights import Right
 from dep2p.queues.access import Rights, parse_access
 from dep2p.queues.broker.copy_channels import continue_if_gone, dismiss_if_gone, locate_channel, with_other_copy
@@ -82,12 +83,16 @@ class BrokerAdmin:
             raise ValueError("only queues of a realm can be on several nodes: name the realm")
         access = None if request.access is None else parse_access(request.access, rights.of(namespace, name))
         changed = None if access == rights.of(namespace, name) else access
-        options, captures = self._engine.options_from(request.options), self._engine.captures.get(namespace)
+        queues, defaults = self._engine.registry.queues, self._engine.defaults
+        options = options_to_create(request.options, defaults, queues.get((namespace, name)))
+        captures = self._engine.captures.get(namespace)
         if options.capture:
             if captures is None or is_ephemeral(name):
                 raise ValueError("only a non-ephemeral queue in a realm can capture topics: name the realm (--realm)")
             captures.check(name, options.capture, self._member)
         await self._engine.create_queue(namespace, name, options, self._member, changed)
+        if note_defaults(self._engine.registry.find(namespace, name), request.options, defaults):
+            await self._engine.flush()
         if options.capture and captures is not None:
             await captures.review()
         return await self.describe(request)
@@ -205,6 +210,13 @@ class BrokerAdmin:
             self._namespace,
             request.queue,
             lambda changes: changes.set_options(with_retention(changes.queue.options, request)),
+        )
+        return admin.Done()
+
+    async def set_message_size(self, request: limits.SetMessageSize) -> admin.Done:
+        """Set the size of the largest body."""
+        await self._engine.change(
+            self._namespace, request.queue, lambda changes: changes.set_message_size(request.message_bytes_max)
         )
         return admin.Done()
 
@@ -431,6 +443,7 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     admin.ListConsumers: BrokerAdmin.consumers,
     admin.ListLocks: BrokerAdmin.locks,
     limits.LimitQueue: BrokerAdmin.limit,
+    limits.SetMessageSize: BrokerAdmin.set_message_size,
     limits.LimitChannel: BrokerAdmin.limit,
     stats.ReadStats: BrokerAdmin.read_stats,
     deferred.ListDeferred: BrokerAdmin.list_deferred,

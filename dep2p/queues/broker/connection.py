@@ -23,6 +23,7 @@ from dep2p.errors import (
     QueueFullError,
     StreamClosedError,
 )
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.queues.admin import AdminRequest, R, ReceiveMessages, operation_of
 from dep2p.protocols.queues.names import message_id
@@ -198,7 +199,9 @@ class ServedQueueLink(Link):
         batch = wire.decode_publish(payload)
         size, most = len(payload), self.limits.message_bytes_max
         if size > most and any(len(each.body) > most for each in batch.messages):
-            self._refuse(req_id, MessageTooLargeError(f"a body of more than {self.limits.message_bytes_max} bytes"))
+            advice = raise_node_limit(max(len(each.body) for each in batch.messages))
+            text = f"a body of more than {most} bytes, the limit of the broker's node. {advice}"
+            self._refuse(req_id, MessageTooLargeError(text))
             return
         ledger, peer = self._ledger, self.peer
         if not ledger.acquire(peer, "queue_publish_bytes", size, most=_PUBLISH_BYTES_MAX):

@@ -67,7 +67,7 @@ from dep2p.protocols.queues.names import is_ephemeral, shard_name
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
 from dep2p.protocols.queues.operations.copies import LocateChannel
 from dep2p.protocols.queues.operations.deferred import CancelDeferred, ListDeferred, RescheduleDeferred
-from dep2p.protocols.queues.operations.limits import LimitQueue
+from dep2p.protocols.queues.operations.limits import LimitQueue, SetMessageSize
 from dep2p.protocols.queues.operations.moves import MovePartition, ReplacePartition
 from dep2p.protocols.queues.operations.offsets import DescribeProducer, FindOffsets, ReadColumns
 from dep2p.protocols.queues.operations.schedules import DeleteSchedule, ListSchedules, SetSchedule
@@ -431,7 +431,7 @@ class QueueController:
             return await self._delete(queue, request, perform_locally)
         if isinstance(request, CreateChannel):
             return await self._create_channel(queue, request, perform_locally)
-        if isinstance(request, SeekChannel | SetRetention):
+        if isinstance(request, SeekChannel | SetRetention | SetMessageSize):
             await self._reach_others({location.node: location.shard for location in queue.locations.values()})
         if isinstance(request, SeekChannel):
             queue.channel(request.channel)

@@ -34,7 +34,7 @@ from dep2p.protocols.queues.aging.retention import with_retention
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.flow.limits import NO_CHANNEL_LIMITS
 from dep2p.protocols.queues.names import is_ephemeral
-from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue
+from dep2p.protocols.queues.operations.limits import LimitChannel, LimitQueue, SetMessageSize
 from dep2p.protocols.queues.ordering.placement import ShardLocation, ranges_of
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.ownership import StoreOwnership
@@ -256,6 +256,8 @@ def _differences(
             retention_items=options.retention_items,
             retention_bytes=options.retention_bytes,
         )
+    if found.options.message_bytes_max != options.message_bytes_max:
+        yield SetMessageSize(queue=shard, message_bytes_max=options.message_bytes_max)
     there = {each.name: each for each in found.channels}
     for name, channel in queue.channels.items():
         if not channel.is_ephemeral:

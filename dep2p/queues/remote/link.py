@@ -1,5 +1,6 @@
 """The opener's end of a stream of queue frames: requests that wait for answers, and subscriptions that get messages."""
 
+import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -8,6 +9,8 @@ from typing import Final, Protocol
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     Dep2pError,
+    ErrorCode,
+    MessageTooLargeError,
     ProtocolError,
     StreamClosedError,
     error_from_wire,
@@ -20,6 +23,8 @@ from dep2p.protocols.wire.frame import Frame, FrameType, decode_error
 from dep2p.queues.wire_errors import error_of, payload_bytes_max
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.link import Link
+
+logger: logging.Logger = logging.getLogger("dep2p.queues")
 
 _ERROR: Final = int(FrameType.ERROR)
 _REQ_ID_MAX: Final = 0xFFFF_FFFF
@@ -135,7 +140,11 @@ class QueueLink(Link):
                 raise ProtocolError(f"an ERROR frame has the unexpected flags 0x{frame.flags:04x}")
             code, text = decode_error(payload)
             self.counters["links_refused_by_peer"] += 1
-            self.end(error_from_wire(code, text), abort=True)
+            error = error_from_wire(code, text)
+            # Sent again on a new link, this request would end that link too, and hold up all others for good.
+            if isinstance(error, MessageTooLargeError) and (on_answer := self._waiting.pop(req_id, None)):
+                on_answer(LinkAnswer(error=error))
+            self.end(error, abort=True)
             return
         wire.require_request(frame)
         if kind == wire.DELIVER:
@@ -185,6 +194,8 @@ class QueueLink(Link):
 
     def ended(self, error: Dep2pError) -> None:
         self._on_ended(self)
+        if isinstance(error, ProtocolError) and error.code is ErrorCode.MESSAGE_TOO_LARGE:
+            logger.warning("%s sent a queue's message that is too large for this node: %s", self.peer, error)
         waiting, self._waiting = self._waiting, {}
         for on_answer in waiting.values():
             on_answer(LinkAnswer(error=StreamClosedError(f"the link to {self.peer} ended: {error}")))

@@ -25,6 +25,7 @@ from dep2p.errors import (
     StoreUnknownError,
     StreamClosedError,
 )
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.queues.ordering.key_queues import key_of
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES, WireMessage
@@ -166,7 +167,8 @@ class PeerPublisher:
             size += len(attributes) + len(body)
             if len(body) > self._limits.message_bytes_max:
                 raise MessageTooLargeError(
-                    f"the message has {len(body)} bytes: a queue accepts at most {self._limits.message_bytes_max}"
+                    f"the message has {len(body)} bytes: this node sends at most {self._limits.message_bytes_max}. "
+                    f"{raise_node_limit(len(body))}"
                 )
         if len(messages) > wire.BATCH_ITEMS_MAX or (size > 4 * _BATCH_BYTES and len(messages) > 1):
             raise MessageTooLargeError(

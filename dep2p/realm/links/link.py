@@ -23,6 +23,7 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
+from dep2p.errors.size_advice import RAISE_AT_RECEIVER
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.protocols.messaging.notify import NOTIFIES_BYTES_MAX, notifies_in
 from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_error
@@ -106,7 +107,9 @@ class Link(ABC):
         """Whether the link was used since the last idle check, which clears it: no clock is read per frame."""
         self.error: Dep2pError | None = None
         """Why the link is over; None while it lives."""
-        self._decoder = FrameDecoder(payload_bytes_max, notifies_bytes_max=NOTIFIES_BYTES_MAX)
+        self._decoder = FrameDecoder(
+            payload_bytes_max, notifies_bytes_max=NOTIFIES_BYTES_MAX, size_advice=RAISE_AT_RECEIVER
+        )
         self._paused = 0
         self._abort = False
         self._writing = trio.CancelScope()

@@ -90,6 +90,7 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     consumers.CheckConsumers: Operation(None, Right.DESCRIBE, Pacing.FREE),
     copies.LocateChannel: Operation(None, Right.CONSUME, Pacing.FREE),
     limits.LimitQueue: Operation(f"POST {QUEUE}/limits", Right.ADMINISTER, Pacing.SERIAL),
+    limits.SetMessageSize: Operation(f"POST {QUEUE}/message-size", Right.ADMINISTER, Pacing.SERIAL),
     limits.LimitChannel: Operation(f"POST {CHANNEL}/limits", Right.ADMINISTER, Pacing.SERIAL),
     stats.ReadStats: Operation(f"GET {QUEUE}/stats", Right.DESCRIBE, Pacing.FREE),
     deferred.ListDeferred: Operation(f"GET {QUEUE}/deferred", Right.CONSUME, Pacing.FREE),

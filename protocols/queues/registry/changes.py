@@ -6,6 +6,7 @@ no message becomes visible between the two. Reasons: docs/design/queues.md.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
@@ -20,6 +21,7 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import Cursor, CursorChange, StoreBatch
 from dep2p.protocols.queues.registry.registry import QueueRegistry
+from dep2p.protocols.queues.repeated_create import FORMER_SIZES_NOTE, former_sizes_note
 
 T = TypeVar("T")
 Plan = Callable[[StoreBatch], Callable[[], T]]
@@ -69,6 +71,22 @@ class QueueChanges:
             self.queue.retention.cut_by = ""
             self.queue.recount()
             self._registry.define_queue(self.queue)
+
+        return apply
+
+    def set_message_size(self, message_bytes_max: int) -> Callable[[], None]:
+        """Change the size of the largest body, and remember the former one for programs that name it."""
+        queue, note = self.queue, former_sizes_note(self.queue)
+
+        def edit(changed: Queue) -> None:
+            changed.options = replace(changed.options, message_bytes_max=message_bytes_max)
+
+        set_size = self.edit(edit)
+        self.batch.definitions[queue.note_key(FORMER_SIZES_NOTE)] = note
+
+        def apply() -> None:
+            set_size()
+            queue.set_note(FORMER_SIZES_NOTE, note)
 
         return apply
 

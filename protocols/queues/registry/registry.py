@@ -317,9 +317,7 @@ class QueueRegistry:
             if not retains(options):  # a program makes its queue at each start; an operator may have set one since
                 options = with_retention(options, found.options)
             if found.options != options:
-                there = options_as_dict(found.options)
-                differing = [key for key, value in options_as_dict(options).items() if there[key] != value]
-                raise QueueExistsError(f"the queue {name!r} already exists with a different {', '.join(differing)}")
+                raise _other_options(found, options)
             return found
         if options.capture and not retains(options):
             options = with_capture_retention(options)
@@ -754,3 +752,15 @@ class QueueRegistry:
             if held:
                 consumer.staged[:0] = held
                 self.staged[consumer] = None
+
+
+def _other_options(found: Queue, wanted: QueueOptions) -> QueueExistsError:
+    there = options_as_dict(found.options)
+    differing = [key for key, value in options_as_dict(wanted).items() if there[key] != value]
+    text = f"the queue {found.name!r} already exists with a different {', '.join(differing)}"
+    if "message_bytes_max" in differing:
+        text += (
+            f". It accepts {found.options.message_bytes_max} bytes: change that with `dep2p queue message-size` or "
+            "queues.set_message_size"
+        )
+    return QueueExistsError(text)

@@ -37,6 +37,7 @@ CALLS: Final[dict[str, Call]] = {
     "producer": Call("POST", f"{QUEUE}/producer", body=("publisher",)),
     "browse": Call("POST", f"{QUEUE}/browse", body=("key", "tag", "id", "start", "after", "count")),
     "seek": Call("POST", f"{CHANNEL}/seek", body=("to",)),
+    "message_size": Call("POST", f"{QUEUE}/message-size", body=("message_bytes_max",)),
     "retain": Call("POST", f"{QUEUE}/retention", body=("retention_s", "retention_items", "retention_bytes")),
     "dead": Call("GET", f"{CHANNEL}/dead-letters", query=("after", "count")),
     "replay": Call("POST", f"{CHANNEL}/dead-letters/replay", body=("ids", "all")),

@@ -246,6 +246,11 @@ def test_messages_are_scheduled_and_limited(office: Office) -> None:
     page.finish()
 
 
+def test_a_queue_takes_larger_messages(office: Office) -> None:
+    HowtoReader("large-messages", office.cli).finish()
+    assert office.do("queue info scans --json").json["options"]["message_bytes_max"] == 8 << 20
+
+
 def test_a_service_answers(office: Office) -> None:
     office.found(bob=office.bob)
     script("resize.sh", "head -c 2")

@@ -16,6 +16,7 @@ QUEUE_OPERATIONS = {
     **dict.fromkeys(("peek", "export", "browse", "dead", "deferred", "schedules", "durables"), CONSUME),
     **dict.fromkeys(("receive", "ack", "invisible", "end_receive", "locate_channel", "create_channel"), CONSUME),
     **dict.fromkeys(("create", "may_create", "delete", "delete_channel", "pause", "resume", "empty"), ADMINISTER),
+    "message_size": ADMINISTER,
     **dict.fromkeys(("seek", "retain", "replay", "forget_dead", "expand", "limit", "limit_channel"), ADMINISTER),
     **dict.fromkeys(("cancel_deferred", "reschedule", "delete_schedule", "move", "replace"), ADMINISTER),
     **dict.fromkeys(("serve", "stage", "trail", "copy"), ADMINISTER),

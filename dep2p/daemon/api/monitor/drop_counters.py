@@ -246,9 +246,10 @@ SHOWN: Final = (
         only_if_lasting=True,
     ),
     ShownCounters(
-        "*_links_refused_too_large messaging_streams_refused_too_large queues_refused_too_large", "refusals", "members",
+        "*_links_refused_message_too_large messaging_streams_refused_message_too_large queues_refused_too_large",
+        "refusals", "members",
         "A member's messages were refused because they are too large",
-        "Set limits.message_bytes_max to the same value on all members, and check a queue's own message_bytes_max.",
+        "Set limits.message_bytes_max to the same value on all members. For a queue, see `dep2p queue message-size`.",
     ),
     ShownCounters(
         "quota_refused_sessions", "refusals", "sessions",

@@ -277,9 +277,13 @@ def _checked_attributes(queue: Queue, request: SetSchedule) -> bytes:
         )
     headers = decode_headers(request.headers)
     attributes = encode_options(key=request.key, tags=request.tags, priority=request.priority, headers=headers)
-    most = min(_MESSAGE_BYTES_MAX - len(attributes), queue.options.message_bytes_max)
-    if len(request.body) > most:
-        raise MessageTooLargeError(f"the body of this schedule has {len(request.body)} bytes: at most {most}")
+    if len(request.body) > (most := _MESSAGE_BYTES_MAX - len(attributes)):
+        raise MessageTooLargeError(
+            f"the body of this schedule has {len(request.body)} bytes: at most {most}. No setting raises that limit "
+            "of schedules, so store the data elsewhere and name it in the message"
+        )
+    if len(request.body) > queue.options.message_bytes_max:
+        raise queue.too_large(len(request.body))
     return attributes
 
 

@@ -1,7 +1,7 @@
 """Publish once; keep, find, replay and back up messages (client).
 
 Shows: ClientQueues.publish_once, ClientQueues.set_retention, ClientQueues.browse, ClientQueues.seek,
-ClientQueues.import_messages, PublishedMessage, ClientQueues.backup, BackupSummary
+ClientQueues.set_message_size, ClientQueues.import_messages, PublishedMessage, ClientQueues.backup, BackupSummary
 """
 
 import asyncio
@@ -15,6 +15,7 @@ async def main() -> None:
         queues = client.queues
         await queues.create("bills")
         await queues.set_retention("bills", retention_s=86_400)
+        await queues.set_message_size("bills", 65_536)
         first = await queues.publish_once("bills", b"bill 17", "order-17", key="ann")
         again = await queues.publish_once("bills", b"bill 17", "order-17", key="ann")
         print(first.already, again.already, again.id == first.id)  # False True True

@@ -1,7 +1,7 @@
 """Publish once; keep, find and replay messages (node).
 
 Shows: Queues.publish_once, Queues.set_retention, Queues.browse, Queues.seek,
-Queues.import_messages, PublishedMessage
+Queues.set_message_size, Queues.import_messages, PublishedMessage
 """
 
 import trio
@@ -14,6 +14,7 @@ async def main() -> None:
         queues = ann.queues
         await queues.create("bills")
         await queues.set_retention("bills", retention_s=86_400)
+        await queues.set_message_size("bills", 65_536)
         first = await queues.publish_once("bills", b"bill 17", "order-17", key="ann")
         again = await queues.publish_once("bills", b"bill 17", "order-17", key="ann")
         print(first.already, again.already, again.id == first.id)  # False True True

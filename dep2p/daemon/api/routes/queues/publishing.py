@@ -40,6 +40,7 @@ from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, Message
 from dep2p.daemon.problems import Problem, json_response, problem_response
 from dep2p.deprecated import routes as deprecated
 from dep2p.errors import Dep2pError, MessageTooLargeError, PartitionMovedError, StreamClosedError
+from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.queues.attributes import encode_options, with_dedup_id
 from dep2p.protocols.queues.names import ALREADY, message_id
 from dep2p.protocols.queues.operations.catalog import QUEUE
@@ -80,7 +81,9 @@ async def _with_bodies(control: Control, request: HttpRequest) -> tuple[Queues, 
         _check_batch_size(len(items) - 1)
     first, *bodies = items or [b""]
     if (size := max(map(len, bodies), default=0)) > bounds.message_bytes_max:
-        raise MessageTooLargeError(f"the body has {size} bytes; the limit is {bounds.message_bytes_max}")
+        raise MessageTooLargeError(
+            f"the body has {size} bytes; the limit is {bounds.message_bytes_max}. {raise_node_limit(size)}"
+        )
     return queues, parse_json(first), bodies
 
 
@@ -280,7 +283,9 @@ def _decoded_body(text: str, encoding: Literal["base64", "utf-8"], bytes_max: in
 
 def _checked_body(body: bytes, bytes_max: int) -> bytes:
     if len(body) > bytes_max:
-        raise MessageTooLargeError(f"the body has {len(body)} bytes; the limit is {bytes_max}")
+        raise MessageTooLargeError(
+            f"the body has {len(body)} bytes; the limit is {bytes_max}. {raise_node_limit(len(body))}"
+        )
     return body
 
 
@@ -347,7 +352,7 @@ def _items(splitter: ItemSplitter, piece: bytes, *, last: bool) -> list[bytes]:
     try:
         items = splitter.feed(piece)
     except ItemTooLargeError as error:
-        raise MessageTooLargeError(str(error)) from None
+        raise MessageTooLargeError(f"{error}. {raise_node_limit(error.size_bytes)}") from None
     if splitter.aborted:
         raise StreamClosedError("the control client disconnected")
     if last and splitter.is_inside_item:

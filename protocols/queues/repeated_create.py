@@ -1,0 +1,66 @@
+"""The options of a `create` whose queue may exist already. Pure.
+
+A program creates its queue at each start. Since its first start, the node's settings may have changed, and an operator
+may have changed the queue's message size. Neither is a difference between the program and its queue.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from dep2p.protocols.queues.options import QueueOptions, options_as_dict, options_from
+from dep2p.protocols.queues.queue import Queue
+
+OF_SETTINGS: Final = frozenset(
+    {"msg_timeout_s", "msg_timeout_max_s", "max_attempts", "items_max", "bytes_max", "message_bytes_max"}
+)
+"""The options that the configuration of a daemon can decide."""
+FORMER_SIZES_NOTE: Final = "former-sizes"
+_FORMER_SIZES_MAX: Final = 16
+_OF_DEFAULTS_NOTE: Final = "node-defaults"
+"""Further options that a queue has from `QueueSettings.defaults`, which can decide any."""
+_USUAL: Final = options_as_dict(QueueOptions())
+
+
+def options_to_create(given: Mapping[str, object], defaults: QueueOptions, existing: Queue | None) -> QueueOptions:
+    """Return the given options over the node's defaults. An ``existing`` queue keeps the options that a setting can
+    decide and that are not given. Raises ``ValueError``."""
+    if existing is None:
+        return options_from(given, defaults)
+    stored = options_as_dict(existing.options)
+    exempt = OF_SETTINGS | {*_unusual(defaults), *_noted_defaults(existing)}
+    wanted = {name: value for name, value in stored.items() if name in exempt} | dict(given)
+    if wanted["message_bytes_max"] in _former_sizes(existing):
+        wanted["message_bytes_max"] = existing.options.message_bytes_max
+    return options_from(wanted, defaults)
+
+
+def note_defaults(queue: Queue, given: Mapping[str, object], defaults: QueueOptions) -> bool:
+    """Remember what the node's defaults have decided, for a start without them. Return whether that is new."""
+    noted = _noted_defaults(queue)
+    known = OF_SETTINGS | {*given, *noted}
+    new = [
+        name
+        for name in _unusual(defaults)
+        if name not in known and getattr(queue.options, name) == getattr(defaults, name)
+    ]
+    if new:
+        queue.set_note(_OF_DEFAULTS_NOTE, " ".join([*noted, *new]).encode())
+    return bool(new)
+
+
+def former_sizes_note(queue: Queue) -> bytes:
+    """Return the note of a queue whose message size is about to change. The size at its creation is never dropped."""
+    first, *later = dict.fromkeys([*_former_sizes(queue), queue.options.message_bytes_max])
+    return b" ".join(b"%d" % size for size in [first, *later[1 - _FORMER_SIZES_MAX :]])
+
+
+def _unusual(defaults: QueueOptions) -> list[str]:
+    return [name for name, value in options_as_dict(defaults).items() if value != _USUAL[name]]
+
+
+def _noted_defaults(queue: Queue) -> list[str]:
+    return queue.notes.get(_OF_DEFAULTS_NOTE, b"").decode("ascii", "replace").split()
+
+
+def _former_sizes(queue: Queue) -> list[int]:
+    return [int(size) for size in queue.notes.get(FORMER_SIZES_NOTE, b"").split() if size.isdigit()]
