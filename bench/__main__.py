@@ -44,6 +44,7 @@ from bench.queues.crash import STORES, crash
 from bench.reach.matrix import nat
 from bench.reach.recovery import recovery
 from bench.reach.soak import soak
+from bench.realm.benchmark import MEMBERS_MIN, realm
 from bench.rights.cost import rights
 from bench.rights.removal import removal
 from bench.services.benchmark import services
@@ -84,6 +85,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "memory": (memory, "resident memory, idle and for each connected peer, against a py-libp2p host"),
     "footprint": (footprint, "the start of a daemon and of commands; a daemon's memory before and after a burst"),
     "growth": (growth, "a join, an expiry and idling with 10 to 10,000 members; a topic's join with up to 1,000"),
+    "realm": (realm, "25 to 300 equal members in virtual time: the bytes of a start, a join, an hour and a publish"),
     "peers": (peers, "requests, one way, bulk and pub/sub, against zenoh, NATS, ZeroMQ, gRPC and iroh"),
     "pubsub": (pubsub, "1 KiB signed, among two and ten processes, and a burst, against js-libp2p and py-libp2p"),
     "delivery": (delivery, "100 B reliably, outbox in memory and on disk, and pushed in order, against notifies"),
@@ -118,6 +120,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--store", choices=STORES, help="crash: only this store; else each that is installed")
     parser.add_argument("--rounds", type=int, metavar="N", help="crash: how often to kill, 100 by default")
     parser.add_argument("--attack", choices=SCENARIOS, help="hostile: only this attack; else each of them")
+    parser.add_argument("--members", type=int, metavar="N", help="realm: the largest size; else the most that fit")
     parser.add_argument("--profile", metavar="DIR", type=Path, help="write a cProfile file for each process; slower")
     parser.add_argument("--tiny", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--ours", default="dep2p", help=argparse.SUPPRESS)
@@ -130,6 +133,10 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         parser.error("--attack is an option of hostile")
     if options.rounds is not None and options.rounds < 1:
         parser.error(f"--rounds is {options.rounds}: at least 1")
+    if options.name not in ("realm", "all") and options.members is not None:
+        parser.error("--members is an option of realm")
+    if options.members is not None and options.members < MEMBERS_MIN:
+        parser.error(f"--members is {options.members}: at least {MEMBERS_MIN}")
     return options
 
 
@@ -145,7 +152,7 @@ def main(arguments: list[str]) -> int:
         options.profile.mkdir(parents=True, exist_ok=True)
     run = Run(effort, profile_dir=options.profile, ours=options.ours)
     run.store, run.crash_rounds = options.store or "", options.rounds or 0
-    run.attack = options.attack or ""
+    run.attack, run.members = options.attack or "", options.members or 0
     report = Report(options.name, describe())
     failed = False
     for name in BENCHES if options.name == "all" else [options.name]:

@@ -52,6 +52,9 @@ class Run:
     crash_rounds: int = 0
     """The number of kills in ``crash``; as the effort says when 0."""
 
+    members: int = 0
+    """The largest size of ``realm``; as the effort says when 0."""
+
     def crew(self) -> Crew:
         """The processes of one benchmark, as an async context manager."""
         return Crew(self.profile_dir)

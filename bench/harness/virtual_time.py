@@ -27,6 +27,12 @@ def verifying_once() -> Generator[None, None, None]:
         _verify_once.cache_clear()
 
 
+def signature_checks() -> int:
+    """Return how many signatures the nodes have checked in `verifying_once`, remembered or not."""
+    counted = _verify_once.cache_info()
+    return counted.hits + counted.misses
+
+
 def run_in_folder(main: Callable[[Path], Awaitable[T]], seed: int, clocks: VirtualClocks) -> T:
     """Run ``main`` in virtual time, and pass it a folder for the nodes' files, in memory where possible."""
     with tempfile.TemporaryDirectory(prefix="dep2p-virtual-", dir=memory_disk()) as root, verifying_once():

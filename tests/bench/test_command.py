@@ -19,9 +19,11 @@ _TIMEOUT_S = 400
 _FIGURES = {"value", "peer_value", "ratio"}
 _ALWAYS = {"name", "unit", "peer", *_FIGURES}
 _DETAILS = {"p50_ms", "p99_ms", "cpu_us", "fsyncs", "target", "is_reached", "grown_mb", "site_kb", "hub_kb", "readings"}
-_DETAILS |= {"sent_per_s"}
+_DETAILS |= {"sent_per_s", "sent_bytes", "writes", "connections", "signature_checks", "cpu_ms"}
 _MAY_BE_ZERO = ("memory/peer", "growth/hub/idle/10")
 """Two peers can fit in memory that the process had already, and a tiny run into one tick of its CPU time."""
+_REALM_PUBLISHES = ("first-publish", "mesh", "publish", "first-reliable-publish", "reliable-publish")
+_REALM_EVENTS = ("start", "leave", "join", "idle-hour", *_REALM_PUBLISHES)
 
 NAMES = {
     "apps": {
@@ -54,6 +56,9 @@ NAMES = {
     },
     "growth": {f"growth/{each}/10" for each in ("table/join", "table/idle-hour", "table/expiry", "topic", "hub/join")}
     | {f"growth/{each}/10" for each in ("hub/idle", "live/join", "live/spread", "live/idle", "live/leave")},
+    "realm": {
+        f"realm/{event}/{whose}/{size}" for event in _REALM_EVENTS for whose in ("mean", "busiest") for size in (4, 6)
+    },
     "ordered": {"ordered/p2p", "ordered/handover"},
     "simulator": {"simulator/1000", "simulator/10000"},
     "trace": {"trace/event", "trace/event/all", "trace/bytes", "trace/overhead", "trace/overhead/cpu"}
@@ -135,9 +140,11 @@ def test_a_crash_run_counts_what_was_promised() -> None:
         (["crash", "--rounds", "0"], "at least 1"),
         (["queue", "--store", "sqlite"], "options of crash"),
         (["dial", "--rounds", "3"], "options of crash"),
+        (["dial", "--members", "30"], "an option of realm"),
+        (["realm", "--members", "3"], "at least 4"),
     ],
 )
-def test_options_of_a_crash_run_are_checked(
+def test_options_of_a_single_benchmark_are_checked(
     arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as exit_info:

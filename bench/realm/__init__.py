@@ -1,0 +1,1 @@
+"""What a realm of whole nodes pays for its events, as it grows."""
