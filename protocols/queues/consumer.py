@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dep2p.base.callbacks import ignore
 from dep2p.errors import NotInFlightError
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.partition_log import LogRun, RunSummary
@@ -92,6 +93,10 @@ class FinishedMessages(Struct, frozen=True, gc=False):
     refused: list[tuple[int, int]]
 
 
+def _nothing_unread(_now: float) -> list[tuple[int, int]]:
+    return []
+
+
 class ChannelConsumer:
     """A consumer; `Channel.attach` attaches it to one channel."""
 
@@ -136,8 +141,13 @@ class ChannelConsumer:
         """Whether it has outlasted an isolation: it may be waiting for a full batch before it settles any message."""
         self.heard_at: float | None = None
         """The time of its last sign of life, for a consumer on a connection."""
-        self.withdraw_unread: Callable[[float], list[tuple[int, int]]] = lambda _now: []
+        self.withdraw_unread: Callable[[float], list[tuple[int, int]]] = _nothing_unread
         """Takes back the deliveries that its program has not asked for, when the oldest of them is overdue."""
+
+    def release_callbacks(self) -> None:
+        """Let go of its owner, once no channel has it any more."""
+        self.on_deliver = self.on_closed = ignore
+        self.withdraw_unread = _nothing_unread
 
     @property
     def room(self) -> int:

@@ -84,6 +84,7 @@ STRANGER_BYTES_MAX: Final = 16_384
 """The limits on time and plaintext bytes before AUTH, when a token is required."""
 _HANDSHAKE_S: Final = 5.0
 _WRONG_TOKEN_S: Final = 1.0
+_BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
 
 
 class NsqQueues(Protocol):
@@ -195,18 +196,13 @@ class NsqConnection:
                 nursery.start_soon(self._beat)
                 if self._is_stranger:
                     nursery.cancel_scope.deadline = trio.current_time() + STRANGER_S
+                # If an error leaves the block, trio's traceback of the tasks that it cancels forms a cycle.
                 try:
-                    await self._read()
-                except NsqError as error:
-                    self._fail(error)
-                self._ending = True
-                if self.consumer is not None:
-                    await self.consumer.aclose()  # its messages go to others now, even with open answers
-                with trio.move_on_after(END_TIMEOUT_S):
-                    await self._all_written()
-                    await self._linger()
+                    await self._serve()
+                except _BROKEN:
+                    self._queues.counts["connections_broken"] += 1
                 nursery.cancel_scope.cancel()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        except* _BROKEN:
             self._queues.counts["connections_broken"] += 1
         except* Exception:
             logger.exception("the connection of client %s failed", self.remote)
@@ -216,6 +212,18 @@ class NsqConnection:
                     await self.consumer.aclose()
             self._queues.quotas.memory.hold(self, 0)
             await trio.aclose_forcefully(self.transport.socket)
+
+    async def _serve(self) -> None:
+        try:
+            await self._read()
+        except NsqError as error:
+            self._fail(error)
+        self._ending = True
+        if self.consumer is not None:
+            await self.consumer.aclose()  # its messages go to others now, even with open answers
+        with trio.move_on_after(END_TIMEOUT_S):
+            await self._all_written()
+            await self._linger()
 
     async def _linger(self) -> None:
         """Read on for a moment: closing with unread data would lose the last frames to the client."""

@@ -3,6 +3,7 @@
 import logging
 from typing import Protocol
 
+from dep2p.base.callbacks import ignore
 from dep2p.errors import LocalProtocolError, StreamClosedError
 from dep2p.host.interface import EndCallback, ReceiveCallback
 from dep2p.host.resources.scopes import Account
@@ -284,6 +285,8 @@ class StreamState:
         self.on_readable()
 
     def _finish_receiving(self) -> None:
+        if self._on_data is not None and not self.buffer:
+            self._on_data = ignore
         on_end, self._on_end = self._on_end, None
         if on_end is not None:
             try:

@@ -1,6 +1,7 @@
 """A consumer of a queue that this node stores."""
 
 import contextlib
+import copy
 import logging
 from collections.abc import Callable, Sequence
 
@@ -109,7 +110,8 @@ class LocalConsumer(Consumer):
                     self._waiting.wake()
                 return taken
             if self.error is not None:
-                raise self.error.with_traceback(None)
+                # A copy, because the stored error would hold this consumer and its caller through the traceback.
+                raise copy.copy(self.error) from self.error.__cause__
             if self.core.is_stalled and self.core.heard_at is None:
                 self._resume()
             await self._waiting.wait()
@@ -192,4 +194,6 @@ class LocalConsumer(Consumer):
                     self._channel.release(self.core, key)
             self.stop_because("it was closed")
             self._engine.detach(self._channel, self)
+        if self._channel.consumers.get(self.core.id) is not self.core:
+            self.core.release_callbacks()
         await trio.lowlevel.checkpoint()

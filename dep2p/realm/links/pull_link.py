@@ -7,6 +7,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from dep2p.base.callbacks import ignore
 from dep2p.base.limits import Limits
 from dep2p.errors import (
     Dep2pError,
@@ -68,6 +69,10 @@ class PulledOutput(LinkOutput):
                 return  # the writer gets the same error, and ends the link
             if len(data) >= _WRITE_BYTES:
                 self.wake()
+
+    def close(self, error: StreamClosedError) -> None:
+        super().close(error)
+        self._collect = lambda _bytes_max: []
 
     async def run(self) -> None:
         """Write until `close`, and until everything is handed over. Raises StreamClosedError when the stream ends."""
@@ -187,3 +192,4 @@ class SessionLink(Link):
 
     def ended(self, error: Dep2pError) -> None:
         self._on_link_end(self, error)
+        self._on_frames = self._on_link_end = ignore

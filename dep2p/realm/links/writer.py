@@ -7,6 +7,7 @@ from typing import Final
 import trio
 from outcome import Error, Value
 
+from dep2p.base.callbacks import ignore
 from dep2p.base.concurrency.wait_queue import Sleeper, suspend
 from dep2p.base.limits import Limits
 from dep2p.errors import StreamClosedError
@@ -149,7 +150,7 @@ class LinkOutput:
         """Take no more frames; `run` still writes the waiting ones, and then returns. Idempotent."""
         if self._closed is None:
             self.close_frame()
-            self._closed = error
+            self._closed, self._on_low = error, ignore
             for task, _size in self._waiters:
                 trio.lowlevel.reschedule(task, Error(StreamClosedError(str(error))))
             self._waiters.clear()

@@ -635,6 +635,7 @@ class ControlLink:
         self._control.link_calls -= 1
         self._control.link_bytes -= call.size
         self._awaited -= call.route is None
+        call.route = None  # the two hold each other
         if self._is_ending:
             self.end_when_idle()
 

@@ -7,6 +7,7 @@ import trio
 
 from dep2p.api.control.encoding import NDJSON, LineFormat
 from dep2p.api.control.replies import WithdrawnLine
+from dep2p.base.callbacks import ignore
 from dep2p.daemon.asgi import SEND_NOW, Message, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import PIECES_WRITTEN
@@ -54,7 +55,7 @@ class LineQueue:
         """Cancelling it cuts the reader off."""
         self.feed_id: str | None = None
         """The reader's secret name for this feed, by which it can withdraw. `SubscriptionRegistry.name` sets it."""
-        self.detach: Callable[[], None] = lambda: None
+        self.detach: Callable[[], None] = ignore
         """Stops the source of the lines. Idempotent."""
         self.is_withdrawn: bool = False
         self.send_now: Callable[[bytes], bool] | None = None
@@ -148,6 +149,7 @@ class LineQueue:
     def end(self) -> None:
         """Close, and give up the lines that the reader did not get."""
         self.close()
+        self.detach = ignore
         for line in [*self._writing, *self._lines]:
             if isinstance(line, _Tracked):
                 line.end(was_written=False)
