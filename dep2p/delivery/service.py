@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 _IDLE_CHECK_S: Final = 60.0
 _SWEEP_S: Final = 600.0
+_REPORT_S: Final = 1.0
+"""How long a stop waits for a clogged connection to take a report that only saves its receiver some memory."""
 _LISTED_MIN: Final = 1_000
 _HEADS_MAX: Final = 256
 _CHECKPOINT_MASK: Final = 7
@@ -301,8 +303,15 @@ class ReliableDelivery:
             await self._journal.flush()
         else:
             await self.flush()
-            for sending in self._sending.values():
-                sending.writer.report_all_settled()
+            await self._report_all_settled()
+
+    async def _report_all_settled(self) -> None:
+        """Let the receivers delete their windows. The stop resets all streams, so the reports must leave before it."""
+        for sending in self._sending.values():
+            sending.writer.report_all_settled()
+        with trio.move_on_after(_REPORT_S):
+            for link in [each.link for each in self._sending.values() if each.link is not None]:
+                await link.flush()
 
     @property
     def own_peer(self) -> PeerId:

@@ -144,3 +144,22 @@ def test_a_full_table_forgets_ended_runs_before_a_lasting_member(tmp_path):
             assert server.delivery().counters()["senders_forgotten"] == 1
 
     play(story, tmp_path)
+
+
+@pytest.mark.real
+async def test_a_default_run_reports_its_end_before_its_sockets_close(tmp_path):
+    realm = Realm.generate("site")
+    async with Node.open(realm, data_dir=tmp_path) as server:
+
+        @server.on_notify("job")
+        async def handle(_message):
+            pass
+
+        async with Node.open(realm) as node:
+            await node.connect(server.listen_addrs()[0])
+            while server.membership().member(node.peer_id).seq == 0:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+            await node.send(server.peer_id, "job", b"1", reliable=True)
+        with trio.fail_after(30):
+            while f"inbox until {node.peer_id}" not in server.delivery().context.notes:  # noqa: ASYNC110
+                await trio.sleep(0.01)
