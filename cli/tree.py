@@ -79,7 +79,7 @@ _TASKS: Final = {
 """The commands by heading, in the order of the help, each with the module below ``dep2p.cli`` that registers it."""
 _MODULES: Final = {name: module for commands in _TASKS.values() for name, module in commands.items()}
 _ALIASES: Final = {"pub": "publish", "sub": "subscribe", "stop": "shutdown", "version": "--version"}
-_SYNONYMS: Final = (("rm", "remove", "delete"), ("ls", "list"), ("create", "new", "add"))
+_SYNONYMS: Final = (("rm", "remove", "delete"), ("ls", "list"), ("create", "new", "add"), ("put", "publish", "pub"))
 """Verbs that differ between groups, and that no likeness of spelling finds."""
 _FORMS_FOR_MOSQUITTO: Final = {
     "dep2p publish": "dep2p publish TOPIC BODY   (without mosquitto_pub's -t and -m)",

@@ -10,6 +10,8 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 
 AddrsOption = list[str] | None
+_CLOSING_MAX_S = 60.0
+"""A daemon that hangs ends itself well within this time after twice its drain timeout, unless it is frozen."""
 
 
 def daemon(
@@ -75,18 +77,40 @@ def daemon(
     return run_daemon(config)
 
 
-def shutdown(run: Invocation) -> None:
+def shutdown(
+    run: Invocation,
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Return only when the daemon has stopped, so that a new one can start.")
+    ] = False,
+) -> None:
     """Stop the running daemon. It drains first, so that work in flight can finish."""
     from dep2p.client import Client
 
     async def body(client: Client) -> None:
         await client.admin.shutdown()
 
-    run.with_calls(body)
-    if run.json:
-        run.emit({"shutdown": "started"})
+    if wait:
+        _shut_down_and_wait(run)
     else:
-        run.say("the daemon is draining and will then stop")
+        run.with_calls(body)
+    if run.json:
+        run.emit({"shutdown": "finished" if wait else "started"})
+    else:
+        run.say("the daemon has stopped" if wait else "the daemon is draining and will then stop")
+
+
+def _shut_down_and_wait(run: Invocation) -> None:
+    from dep2p.cli.commands.daemon_end import DaemonLock
+    from dep2p.client import Client
+
+    async def body(client: Client) -> tuple[DaemonLock, float]:
+        status, limits = await client.status(), (await client.admin.config()).values["limits"]
+        lock = DaemonLock(Path(status.data_dir), status.pid)
+        await client.admin.shutdown()
+        return lock, float(str(limits["drain_timeout_s"]))
+
+    lock, drain_timeout_s = run.with_calls(body)
+    lock.wait(2 * drain_timeout_s + _CLOSING_MAX_S)
 
 
 def register(app: typer.Typer) -> None:
@@ -105,4 +129,11 @@ def register(app: typer.Typer) -> None:
         notes="Options override DEP2P_* variables, which override the configuration file (`dep2p help config show`). "
         "--json does not affect the log; use --log-format json.",
     )(daemon)
-    command(app, "shutdown", examples=[("dep2p shutdown", "stops the daemon of the default data directory")])(shutdown)
+    command(
+        app,
+        "shutdown",
+        examples=[
+            ("dep2p shutdown", "stops the daemon of the default data directory"),
+            ("dep2p shutdown --wait && dep2p daemon", "restarts it"),
+        ],
+    )(shutdown)

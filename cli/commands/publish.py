@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -15,6 +16,7 @@ import typer
 from dep2p.base.files.bounded_files import LineTooLongError, NotTextError, SavedLineSplitter
 from dep2p.base.system.process import IS_WINDOWS
 from dep2p.cli.commands.other_uses import pointing_to_other_uses
+from dep2p.cli.commands.publish_reconnect import PlainLines, Reconnection, check_topic
 from dep2p.cli.commands.reliable_publish import CONCURRENCY_MAX, Critical, publish_many, publish_one
 from dep2p.cli.commands.send import ReliableOption, TtlOption, WaitOption, parse_ttl
 from dep2p.cli.framework.command import Invocation, command
@@ -117,6 +119,13 @@ def publish(
     ] = None,
     timeout: WaitOption = 30.0,
     ttl: TtlOption = None,
+    reconnect: Annotated[
+        bool,
+        typer.Option(
+            "--reconnect",
+            help="With --lines: if the daemon stops, wait for it and go on. Also wait up to 60 s for a subscriber.",
+        ),
+    ] = False,
     realm: RealmOption = None,
     public: PublicOption = False,
 ) -> int:
@@ -135,17 +144,14 @@ def publish(
         raise CliError(
             "--count needs BODY to repeat", "D1001", tries=("dep2p publish TOPIC 'message {{n}}' --count 5",)
         )
+    reconnection = _reconnection(run, topic, lines=lines) if reconnect else None
     headers = read_headers(header)
     ttl_s = parse_ttl(ttl, reliable=reliable)
-    if expiry is not None and not retain:
-        raise CliError("--expiry needs --retain", "D1001")
     if retain and (reliable or public):
         raise CliError("--retain cannot be combined with --reliable or --public", "D1001")
-    expiry_s = None if expiry is None else parse_seconds(expiry, "--expiry")
-    if expiry_s is not None and not 0 < expiry_s <= 2**32:
-        raise CliError(f"--expiry {expiry!r} must be above 0 and at most 136 years; omit it for no expiry", "D1001")
+    expiry_s = None if expiry is None else _parse_expiry(expiry, retain=retain)
     is_many = lines or count is not None or len(files or ()) > 1
-    source = _PublishSource(data or "", files or (), stdin_lines(run) if lines else None, count, interval)
+    source = _PublishSource(data or "", files or (), _stdin_batches(run) if lines else None, count, interval)
     if any(given):
         content = b"" if is_many else read_payload(data, files[0] if files else None)
     else:
@@ -155,17 +161,32 @@ def publish(
             if public:
                 raise CliError("--reliable works only in a realm, and cannot be combined with --public", "D1001")
             wait_for: WaitFor = copies or ("any" if any_ else "all")
-            wanted = Critical(critical or [], wait_for, timeout, ttl_s, realm, headers, concurrency or 1)
+            wanted = Critical(critical or [], wait_for, timeout, ttl_s, realm, headers, concurrency or 1, reconnection)
             if is_many:
                 return run.with_client(lambda client: publish_many(run, client, topic, source.messages(), wanted))
             return run.with_client(lambda client: publish_one(run, client, topic, content, wanted))
         if critical or any_:
             raise CliError("--critical and --any need --reliable", "D1001")
-        place = _Place(realm, public, policy, headers, retain, expiry_s)
+        place = _Place(realm, public, policy, headers, retain, expiry_s, reconnection)
         if is_many:
             send = _retain_many if retain else _many
             return run.with_client(lambda client: send(run, client, topic, source, place))
         return run.with_calls(lambda client: _one(run, client, topic, content, place))
+
+
+def _reconnection(run: Invocation, topic: str, *, lines: bool) -> Reconnection:
+    if not lines or not run.reconnect:
+        raise CliError("--reconnect needs --lines, and cannot be combined with --no-reconnect", "D1001")
+    return Reconnection(run, topic)
+
+
+def _parse_expiry(expiry: str, *, retain: bool) -> float:
+    if not retain:
+        raise CliError("--expiry needs --retain", "D1001")
+    expiry_s = parse_seconds(expiry, "--expiry")
+    if not 0 < expiry_s <= 2**32:
+        raise CliError(f"--expiry {expiry!r} must be above 0 and at most 136 years; omit it for no expiry", "D1001")
+    return expiry_s
 
 
 def _piped_body() -> bytes:
@@ -225,15 +246,25 @@ class _Place:
     headers: dict[str, object] | None
     retain: bool
     expiry_s: float | None
+    reconnection: Reconnection | None
 
 
 async def _retain_many(run: Invocation, client: "Client", topic: str, source: "_PublishSource", place: _Place) -> int:
     count = size = 0
+    if place.reconnection is not None:
+        await check_topic(partial(client.publish_from, topic, realm=place.realm))
     async with aclosing(source.messages()) as messages:
         async for body in messages:
-            await client.publish(
-                topic, body, realm=place.realm, headers=place.headers, retain=True, expiry_s=place.expiry_s
+            call = partial(
+                client.publish,
+                topic,
+                body,
+                realm=place.realm,
+                headers=place.headers,
+                retain=True,
+                expiry_s=place.expiry_s,
             )
+            await (call() if place.reconnection is None else place.reconnection.retry(call))
             count, size = count + 1, size + len(body)
     if run.json:
         run.emit({"topic": topic, "messages": count, "bytes": size})
@@ -243,16 +274,22 @@ async def _retain_many(run: Invocation, client: "Client", topic: str, source: "_
 
 
 async def _many(run: Invocation, client: "Client", topic: str, source: "_PublishSource", place: "_Place") -> int:
-    started_s = time.monotonic()
-    async with aclosing(source.messages()) as messages:
-        result = await client.publish_from(
-            topic,
-            messages,
-            realm=place.realm,
-            public=place.public,
-            on_no_peers=place.on_no_peers,
-            headers=place.headers,
-        )
+    started_s, in_doubt = time.monotonic(), 0
+    publish_from = partial(
+        client.publish_from,
+        topic,
+        realm=place.realm,
+        public=place.public,
+        on_no_peers=place.on_no_peers,
+        headers=place.headers,
+    )
+    if place.reconnection is None:
+        async with aclosing(source.messages()) as messages:
+            result = await publish_from(messages)
+    else:
+        plain = PlainLines(run, place.reconnection, publish_from)
+        result = await plain.publish(source.batches())
+        in_doubt = plain.in_doubt
     elapsed_s = time.monotonic() - started_s
     if run.json:
         run.emit(
@@ -265,6 +302,7 @@ async def _many(run: Invocation, client: "Client", topic: str, source: "_Publish
                 "peers": result.peers,
                 "local_subscriptions": result.local_subscriptions,
                 "elapsed_s": round(elapsed_s, 3),
+                **({} if place.reconnection is None else {"in_doubt": in_doubt}),
             }
         )
     else:
@@ -273,9 +311,10 @@ async def _many(run: Invocation, client: "Client", topic: str, source: "_Publish
         reached = f", each to at least {each}" if result.messages > result.queued else ""
         run.say(
             f"published {result.messages} messages ({byte_count(result.bytes)}) in {duration(elapsed_s)}"
-            f"{reached}{waiting}"
+            f"{reached}{waiting}{f'; {in_doubt} more may be lost' if in_doubt else ''}"
         )
-    return _exit_code(run, result.dropped, result.peers + result.local_subscriptions)
+    exit_code = _exit_code(run, result.dropped, result.peers + result.local_subscriptions)
+    return EXIT_FAILED if in_doubt else exit_code
 
 
 def _reached(peers: int, local_subscriptions: int) -> str:
@@ -304,7 +343,7 @@ class _PublishSource:
         self,
         template: str,
         files: Sequence[Path],
-        lines: AsyncGenerator[bytes, None] | None,
+        lines: AsyncGenerator[list[bytes], None] | None,
         count: int | None,
         interval_s: float,
     ) -> None:
@@ -326,11 +365,21 @@ class _PublishSource:
                 first = False
                 yield message
 
+    def batches(self) -> AsyncGenerator[list[bytes], None]:
+        """Yield the messages that are due together."""
+        return self._singly() if self._lines is None or self._interval_s else self._lines
+
+    async def _singly(self) -> AsyncGenerator[list[bytes], None]:
+        async with aclosing(self.messages()) as messages:
+            async for message in messages:
+                yield [message]
+
     async def _all(self) -> AsyncGenerator[bytes, None]:
         if self._lines is not None:
-            async with aclosing(self._lines) as lines:
-                async for line in lines:
-                    yield line
+            async with aclosing(self._lines) as batches:
+                async for batch in batches:
+                    for line in batch:
+                        yield line
         elif self._count is not None:
             for number in range(1, self._count + 1):
                 yield fill(self._template, number)
@@ -351,9 +400,18 @@ def fill(template: str, number: int) -> bytes:
 
 async def stdin_lines(run: Invocation) -> AsyncGenerator[bytes, None]:
     """Yield the lines of standard input as they come, without their ends or a BOM. Raises :class:`CliError`."""
+    async with aclosing(_stdin_batches(run)) as batches:
+        async for batch in batches:
+            for line in batch:
+                yield line
+
+
+async def _stdin_batches(run: Invocation) -> AsyncGenerator[list[bytes], None]:
+    """Yield the lines of each read. The lines before a bad one are yielded before its error is raised."""
     splitter, number, has_said = SavedLineSplitter(PAYLOAD_BYTES_MAX), 0, run.json  # with --json, stderr is JSON
     while True:
-        piece = await _read_stdin()
+        piece, failure = await _read_stdin(), None
+        lines: list[bytes] = []
         try:
             for line in splitter.feed(piece):
                 number += 1
@@ -361,11 +419,15 @@ async def stdin_lines(run: Invocation) -> AsyncGenerator[bytes, None]:
                     has_said = True
                     what = "has a carriage return" if b"\r" in line else "ends with white space" if line else "is blank"
                     run.say(f"note: line {number} {what}; such lines are sent as they are")
-                yield line
+                lines.append(line)
         except LineTooLongError:
-            raise CliError(f"a line exceeds {byte_count(PAYLOAD_BYTES_MAX)}: line {number + 1}", "D5004") from None
+            text = f"a line exceeds {byte_count(PAYLOAD_BYTES_MAX)}: line {number + 1}"
+            failure = CliError(text, "D5004", tries=("dep2p stream send PEER FILE",))
         except NotTextError as error:
-            raise cannot_read("standard input", error) from None
+            failure = cannot_read("standard input", error)
+        yield lines
+        if failure is not None:
+            raise failure
         if not piece:
             return
 
@@ -392,7 +454,7 @@ def register(app: typer.Typer) -> None:
         examples=[
             ("dep2p publish chat 'hello everyone'", "one message"),
             ("uptime | dep2p publish load", "all of the input is one message"),
-            ("tail -f app.log | dep2p publish logs --lines", "each line is a message, sent as it arrives"),
+            ("tail -f app.log | dep2p publish logs --lines --reconnect", "each line is a message, sent as it arrives"),
             ("dep2p publish photos --file a.jpg --file b.jpg", "one message per file"),
             ("dep2p publish ticks 'tick {{n}} at {{time}}' --count 10 --interval 1", "ten messages, one a second"),
             ("dep2p publish orders 'sold' --header trace=42 --header kind=sale", "headers, which subscribers get too"),
@@ -407,5 +469,6 @@ def register(app: typer.Typer) -> None:
         notes="The command exits when the messages are in the send queues of this node's neighbours, and waits while "
         "those queues are full. If no peer or local program is subscribed, nothing is sent and the exit status is 4. "
         "Delivery is best effort: a subscriber that is disconnected or overloaded can miss messages. For messages "
-        "that must arrive, use --reliable or a queue.",
+        "that must arrive, use --reliable or a queue. With --reconnect, a line that is on its way when the daemon "
+        "is killed may be lost, which makes the exit status 1; with --reliable it is sent again, and may arrive twice.",
     )(publish)

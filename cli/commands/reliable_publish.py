@@ -10,6 +10,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal
 
 from dep2p.base.concurrency.exception_groups import first_error
+from dep2p.cli.commands.publish_reconnect import BeforeRetry, Reconnection, check_topic, may_have_run
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
@@ -46,21 +47,43 @@ class Critical:
     realm: str | None
     headers: dict[str, object] | None
     concurrency: int = 1
+    reconnection: Reconnection | None = None
 
     async def resolved(self, client: "Client") -> list[str] | None:
         """Return the ids of the named peers, or None for all subscribers."""
         return [await resolve_peer(client, peer) for peer in self.peers] or None
 
-    async def publish(self, client: "Client", topic: str, body: bytes, peers: list[str] | None) -> "ClientTopicPublish":
+    async def publish(
+        self,
+        client: "Client",
+        topic: str,
+        peers: list[str] | None,
+        body: bytes,
+        before_retry: BeforeRetry | None = None,
+    ) -> "ClientTopicPublish":
         """Put one message into the daemon's outbox."""
+        call = partial(
+            client.publish_reliably,
+            topic,
+            body,
+            peers,
+            self.wait_for,
+            self.realm,
+            ttl_s=self.ttl_s,
+            headers=self.headers,
+        )
         try:
-            return await client.publish_reliably(
-                topic, body, peers, self.wait_for, self.realm, ttl_s=self.ttl_s, headers=self.headers
-            )
+            return await (call() if self.reconnection is None else self.reconnection.retry(call, before_retry))
         except NoPeersSubscribedError as error:  # the usual advice, --on-no-peers, does not apply to reliable messages
             tries = ("start a subscriber: dep2p subscribe TOPIC", "keep the message for a peer with --critical PEER")
             text = f"no peer to acknowledge {printable(topic)!r}: none is subscribed now"
             raise CliError(text, "D5013", tries=tries) from error
+
+    async def until_ended(self, receipt: "ClientReceipt") -> str:
+        """Wait for a receipt's final state, with ``--reconnect`` also through a restart."""
+        if self.reconnection is None or receipt.has_ended:  # without a call, nothing shows that the daemon is back
+            return await receipt.until_ended()
+        return await self.reconnection.retry(receipt.until_ended)
 
     def is_met_by(self, done: "ClientTopicPublish") -> bool:
         """Whether enough peers have the message. Without a wait it is enough that the outbox has it, as for `send`."""
@@ -101,7 +124,7 @@ async def publish_one(run: Invocation, client: "Client", topic: str, content: by
     """Publish one message, say who has acknowledged it, and return the exit code."""
     from anyio import move_on_after
 
-    done = await wanted.publish(client, topic, content, await wanted.resolved(client))
+    done = await wanted.publish(client, topic, await wanted.resolved(client), content)
     failure: DeliveryFailedError | None = None
     with move_on_after(wanted.wait_s):
         try:
@@ -161,7 +184,7 @@ class _Confirmations:
                 await _ask_together(list(islice(receipts, self._wanted.concurrency)))
             receipt = receipts.popleft()
             with suppress(Dep2pError):  # take_oldest asks again
-                if await receipt.until_ended() == "acknowledged":
+                if await self._wanted.until_ended(receipt) == "acknowledged":
                     self._failing.discard(peer)
                     if not receipts:
                         self._late.discard(peer)
@@ -179,7 +202,7 @@ class _Confirmations:
 
         async def wait(receipt: "ClientReceipt") -> None:
             try:
-                await receipt.until_ended()
+                await self._wanted.until_ended(receipt)
             except DeliveryUnknownError:
                 unknown.add(receipt.peer)
             if self._wanted.is_met_by(done):
@@ -212,13 +235,16 @@ class _Publishes:
 
     def __init__(
         self,
-        publish: "Callable[[bytes], Awaitable[ClientTopicPublish]]",
+        run: Invocation,
+        publish: "Callable[[bytes, BeforeRetry], Awaitable[ClientTopicPublish]]",
         results: _Confirmations,
-        concurrency: int,
+        wanted: Critical,
     ) -> None:
+        self._run = run
         self._publish = publish
         self._results = results
-        self._concurrency = concurrency
+        self._concurrency = wanted.concurrency
+        self._reconnection = wanted.reconnection
         self._latest: Event | None = None
         """Set when the latest message and all before it are published."""
         self.begun = 0
@@ -231,17 +257,27 @@ class _Publishes:
         from anyio import Event
 
         is_alone = self._concurrency == 1 or not self.count or len(body) > _SMALL_BYTES
+        is_alone |= self._reconnection is not None and self._reconnection.retrying > 0  # it would overtake those
         if is_alone or self.begun - self.count >= self._concurrency:
             await self.finish()  # not just the oldest: calls that start together are committed together
         self.begun += 1
         if is_alone:
-            self._note(await self._publish(body), body, group)
+            self._note(await self._publish(body, partial(self._before_retry, self.begun, None)), body, group)
         else:  # asyncio starts tasks in order, and the daemon keeps the order of the calls
             previous, self._latest = self._latest, Event()
-            group.start_soon(self._publish_after, body, previous, self._latest, group)
+            group.start_soon(self._publish_after, self.begun, body, previous, self._latest, group)
 
-    async def _publish_after(self, body: bytes, previous: "Event | None", own: "Event", group: "TaskGroup") -> None:
-        done = await self._publish(body)
+    async def _before_retry(self, number: int, previous: "Event | None", error: Dep2pError) -> None:
+        """Retry messages in their order. One that may be published already is repeated, since it must not be lost."""
+        if may_have_run(error):
+            self._run.advise(f"line {number} was on its way and is sent again, so it may arrive twice")
+        if previous is not None:
+            await previous.wait()
+
+    async def _publish_after(
+        self, number: int, body: bytes, previous: "Event | None", own: "Event", group: "TaskGroup"
+    ) -> None:
+        done = await self._publish(body, partial(self._before_retry, number, previous))
         if previous is not None and not previous.is_set():
             await previous.wait()
         self._note(done, body, group)
@@ -287,7 +323,9 @@ async def publish_many(
 
     started_s, peers = time.monotonic(), await wanted.resolved(client)
     results = _Confirmations(run, wanted)
-    publishes = _Publishes(partial(wanted.publish, client, topic, peers=peers), results, wanted.concurrency)
+    publishes = _Publishes(run, partial(wanted.publish, client, topic, peers), results, wanted)
+    if wanted.reconnection is not None:
+        await check_topic(partial(client.publish_from, topic, realm=wanted.realm))
     try:
         async with create_task_group() as group, aclosing(messages):
             try:

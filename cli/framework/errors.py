@@ -1,6 +1,7 @@
 """Reports of errors: the error, its cause, the next step and the code. The command line has no other way."""
 
 import errno
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -33,6 +34,7 @@ EXIT_MEANINGS: Final = {
     EXIT_REFUSED: "refused by the other side, or not allowed",
     EXIT_INTERRUPTED: "interrupted (Ctrl-C)",
 }
+_NOT_UTF_8: Final = re.compile(r"(\w+) must be text that UTF-8 can encode|surrogates not allowed")
 
 
 class CliError(Dep2pError):
@@ -113,6 +115,10 @@ def describe(error: BaseException) -> ErrorReport:
         exit_code = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_FAILED
         where = f"{error.filename}: " if error.filename else ""
         return _failure(f"{where}{error.strerror or error}", "D6006", exit_code=exit_code)
+    if isinstance(error, ValueError) and (found := _NOT_UTF_8.search(str(error))):
+        # Only the system gives this program such text: Python keeps undecodable bytes of arguments as surrogates.
+        what = f"the {found[1]}" if found[1] else "an argument"
+        return _failure(f"{what} is not valid UTF-8", "D1001", ("check the encoding of your terminal or script",))
     return _failure(
         f"internal error: {type(error).__name__}: {error}",
         "D9001",

@@ -58,3 +58,17 @@ def test_a_misspelt_channel_is_an_argument_and_not_all_channels(cli: Callable[..
 def test_a_misspelling_of_the_option_itself_is_still_named(cli: Callable[..., Any]) -> None:
     done = cli("queue", "empty", "jobs", "--all-chanels")
     assert done.code == 2 and "dep2p queue empty --all-channels" in done.err
+
+
+def test_publishing_to_a_queue_is_called_put(cli: Callable[..., Any]) -> None:
+    assert "dep2p queue put   (did you mean this?)" in cli("queue", "publish", "jobs", "x").err
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["publish a\udcff x", "subscribe a\udcff", "topic peers a\udcff", "queue put jobs x --key a\udcff"],
+    ids=ascii,
+)
+def test_an_argument_that_is_not_utf_8_is_bad_input(cli: Callable[..., Any], line: str) -> None:
+    done = cli(*line.split())
+    assert done.code == 2 and "is not valid UTF-8" in done.err
