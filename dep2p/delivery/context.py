@@ -93,6 +93,8 @@ class DeliveryContext:
 
     def __post_init__(self) -> None:
         self.gaps = GapReports(self.notes, self.note, self.rng)
+        if self.journal.is_durable:
+            self.gaps.before_commit = self.journal.before_commit
         self.drops = DropReports(self.notes, self.note, self.counts)
         self.zstd = Zstd(self._frame_bytes_max)
 

@@ -146,6 +146,10 @@ class TopicEntry(LogEntry):
             self._records = self._publish_run(has_jobs)
         else:
             self._records = [self._publish(draft, lanes, has_jobs) for draft in self.drafts]
+        if audience.lapsed:
+            parts.log.context.gaps.add_skipped(audience.lapsed, [each.topic for each in self.drafts])
+        if audience.seemingly_lapsed:
+            parts.log.context.gaps.add_lapsed(audience.seemingly_lapsed, [each.topic for each in self.drafts])
         for record in self._records:
             record.run = run
             topic, shared_body = record.topic, encode_topic_record(record)
@@ -187,7 +191,7 @@ class TopicEntry(LogEntry):
         audience, given = self.audience, self.drafts[0].headers
         if self.items == 1 or not audience.capturing or len(audience.patterns) != 1:
             return False
-        if audience.lapsed or audience.seemingly_lapsed or audience.closing or OwnHeader.RETAIN in given.own:
+        if audience.closing or OwnHeader.RETAIN in given.own:
             return False
         has_same_headers = all([each.headers.encoded == given.encoded for each in self.drafts])
         return has_same_headers and self._parts.pubsub.logged.is_unobserved({each.topic for each in self.drafts})
@@ -225,10 +229,6 @@ class TopicEntry(LogEntry):
                 GroupChoice(not has_jobs, audience.sent_to),
                 is_caught_up=parts.log.is_caught_up(parts.own),
             )
-        for peer in audience.lapsed:
-            parts.log.context.gaps.add(peer, topic)
-        for peer in audience.seemingly_lapsed:
-            parts.log.context.gaps.add_lapsed(peer, topic)
         for peer in audience.closing:
             parts.reboot_gaps.add(peer, topic)
         return TopicRecord(

@@ -5,7 +5,7 @@ counts no loss twice, because a report keeps its id until it is confirmed, also 
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from os.path import commonprefix
 from typing import Final
@@ -82,10 +82,15 @@ class GapReports:
     """
 
     def __init__(self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None], rng: Rng) -> None:
+        self.before_commit: Callable[[Callable[[], None]], None] = lambda prepare: prepare()
+        """Has a function called once before the next commit takes its changes; without a disk, at once."""
         self._rng = rng
         self._notes = notes
         self._note = note
         self._reports: dict[PeerId, GapReport] = {}
+        self._tallies: defaultdict[tuple[PeerId, ...], Counter[str]] = defaultdict(Counter)
+        """For some members, the messages by topic that have skipped them all, and are in no note yet."""
+        self._tallied: set[PeerId] = set()
         self.readers_of: Callable[[PeerId, str], Sequence[object]] = lambda _peer, _key: []
         """Given a member and the key of a loss count (`key_of`), returns its affected subscriptions and workers."""
         self.on_untold: Callable[[PeerId], None] = lambda _peer: None
@@ -106,16 +111,42 @@ class GapReports:
 
     def counts(self, peer: PeerId) -> dict[str, int]:
         """Return by topic how many messages ``peer`` has missed, leaving out the losses that it has confirmed."""
+        if peer in self._tallied:
+            self._note_tallies()
         stored = self._notes.get(_NOTE + peer)
         return msgpack.decode(stored, type=dict[str, int]) if stored else {}
 
     def add(self, peer: PeerId, topic: str, count: int = 1) -> None:
         """Record that ``peer`` has missed ``count`` more messages of ``topic``, and schedule a report to it."""
         assert count >= 0
+        self._add_all(peer, {topic: count})
+
+    def _add_all(self, peer: PeerId, added: Mapping[str, int]) -> None:
         counts = self.counts(peer)
-        topic = self._counted_as(peer, topic, counts)
-        self._note(_NOTE + peer, msgpack.encode(counts | {topic: counts.get(topic, 0) + count}))
+        for topic, count in added.items():
+            key = topic if topic in counts else self._counted_as(peer, topic, counts)
+            counts[key] = counts.get(key, 0) + count
+        self._note(_NOTE + peer, msgpack.encode(counts))
         self.on_untold(peer)
+
+    def add_skipped(self, peers: Iterable[PeerId], topics: Iterable[str]) -> None:
+        """Record that all ``peers`` have missed a message for each of ``topics``.
+
+        Absent members can be many, so the messages of one commit share the work for each.
+        """
+        skipped = tuple(peers)
+        if skipped not in self._tallies:
+            self._tallied.update(skipped)
+        tally = self._tallies[skipped]
+        for topic in topics:
+            tally[topic] += 1
+        self.before_commit(self._note_tallies)
+
+    def _note_tallies(self) -> None:
+        tallies, self._tallies, self._tallied = self._tallies, defaultdict(Counter), set()
+        for peers, tally in tallies.items():
+            for peer in peers:
+                self._add_all(peer, tally)
 
     def _counted_as(self, peer: PeerId, topic: str, counts: Mapping[str, int]) -> str:
         if topic in counts:
@@ -154,12 +185,12 @@ class GapReports:
         for each in (_UNASKED, *served):
             self.remove(each, {topic: count})
 
-    def add_lapsed(self, peer: PeerId, topic: str) -> None:
-        """Count a message not kept for ``peer``, which seemed offline for too long while this node was cut off.
+    def add_lapsed(self, peers: Iterable[PeerId], topics: Iterable[str]) -> None:
+        """Count messages not kept for ``peers``, which seemed offline for too long while this node was cut off.
 
         The count becomes a gap in `assign_lapsed`, unless a backfill delivers the message first.
         """
-        self.add(PeerId(_LAPSED + peer), topic)
+        self.add_skipped([PeerId(_LAPSED + peer) for peer in peers], topics)
 
     def remove_lapsed(self, peer: PeerId, topic: str) -> None:
         """Take back one provisional loss (`add_lapsed`), because a backfill has given ``peer`` the message.
@@ -176,6 +207,7 @@ class GapReports:
 
         Call it when no backfill can deliver those messages any more.
         """
+        self._note_tallies()
         for key in [each for each in self._notes if each.startswith(_NOTE + _LAPSED)]:
             for topic, count in self.counts(PeerId(key.removeprefix(_NOTE))).items():
                 if count:
@@ -184,7 +216,7 @@ class GapReports:
 
     def has(self, peer: PeerId) -> bool:
         """Whether a member has yet to be told of a loss."""
-        return _NOTE + peer in self._notes
+        return _NOTE + peer in self._notes or peer in self._tallied
 
     def remove(self, peer: PeerId, counts: Mapping[str, int]) -> None:
         """Subtract ``counts`` from a member's losses, and limit its pending report to what is left."""
