@@ -1,9 +1,10 @@
 """Remembers the subscriptions of disconnected peers, so that a rebooting subscriber is still expected to come back.
 Pure."""
 
+import heapq
 import math
 from collections import OrderedDict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -36,10 +37,14 @@ class _Absent(Struct):
 class AbsentSubscribers:
     """Remembers the topics and patterns of disconnected peers, which stay subscribers for ``keep_s`` seconds."""
 
-    __slots__ = ("_absent", "_by_topic", "_ended", "_keep_s", "_names")
+    __slots__ = ("_absent", "_by_topic", "_ended", "_ends", "_keep_s", "_names", "on_change")
 
     def __init__(self, keep_s: float) -> None:
+        self.on_change: Callable[[PeerId], None] = lambda _peer: None
+        """Called with a peer for which `get` has another result."""
         self._keep_s = keep_s
+        self._ends: list[tuple[float, PeerId]] = []
+        """A heap of the times at which peers are forgotten, with outdated entries."""
         self._names = 0
         self._by_topic: dict[str, list[tuple[PeerId, _Absent]]] = {}
         self._absent: dict[PeerId, _Absent] = {}
@@ -67,6 +72,7 @@ class AbsentSubscribers:
             self._names -= 1
             self._by_topic.clear()
             absent.patterns = [each for each in absent.patterns if each != name]
+            self.on_change(peer)
             if not absent.names:
                 self._drop(peer)
 
@@ -92,6 +98,7 @@ class AbsentSubscribers:
             absent.since = now
             self._by_topic.clear()
             self._names += len(added)
+            self.on_change(peer)
             while len(self._absent) > _PEERS_MAX or self._names > _NAMES_MAX:
                 self._drop(next(iter(self._absent)))
         return list(names)
@@ -99,18 +106,25 @@ class AbsentSubscribers:
     def _drop(self, peer: PeerId) -> None:
         self._names -= len(self._absent.pop(peer).names)
         self._by_topic.clear()
+        self.on_change(peer)
+
+    def _keep_until(self, peer: PeerId, until: float) -> None:
+        self._absent[peer].until = until
+        heapq.heappush(self._ends, (until, peer))
+        if len(self._ends) > 2 * len(self._absent) + 64:
+            self._ends = sorted((absent.until, each) for each, absent in self._absent.items())
 
     def left_again(self, peer: PeerId, now: float) -> None:
         """Cancel the deadline that `peer_up` has set, because the peer has disconnected before its programs could
         subscribe."""
         if (absent := self._absent.get(peer)) is not None and absent.until >= now:
-            absent.until = now + max(self._keep_s, _LONGEST_S)
+            self._keep_until(peer, now + max(self._keep_s, _LONGEST_S))
 
     def peer_up(self, peer: PeerId, now: float) -> None:
         """Give a peer that has reconnected `RETURN_S` to subscribe again, after which its old subscriptions are
         forgotten."""
         if (absent := self._absent.get(peer)) is not None:
-            absent.until = min(absent.until, now + RETURN_S)
+            self._keep_until(peer, min(absent.until, now + RETURN_S))
 
     def expect_back(self, peer: PeerId, names: Iterable[str], now: float) -> bool:
         """Give a peer that has restarted, and is already connected, `RETURN_S` to subscribe to ``names`` again.
@@ -136,12 +150,21 @@ class AbsentSubscribers:
         earliest = now - self._keep_s
         return [peer for peer, absent in found if absent.until > now and absent.since > earliest]
 
-    def everyone(self, now: float) -> list[tuple[PeerId, Collection[str], float]]:
-        """Return each remembered peer with its topics and patterns, and the time at which it disconnected."""
-        for peer in [peer for peer, absent in self._absent.items() if absent.until <= now]:
-            self._drop(peer)
-        return [(peer, absent.names, absent.since) for peer, absent in self._absent.items()]
+    def get(self, peer: PeerId) -> tuple[Collection[str], float] | None:
+        """Return a remembered peer's topics and patterns, and the time at which it disconnected."""
+        absent = self._absent.get(peer)
+        return None if absent is None else (absent.names, absent.since)
+
+    def expire(self, now: float) -> None:
+        """Forget the peers whose time is over."""
+        while self.next_end_s() <= now:
+            self._drop(self._ends[0][1])
 
     def next_end_s(self) -> float:
         """Return the earliest time at which a peer's subscriptions are forgotten; infinity if none are remembered."""
-        return min((absent.until for absent in self._absent.values()), default=math.inf)
+        while self._ends:
+            until, peer = self._ends[0]
+            if peer in self._absent and self._absent[peer].until == until:
+                return until
+            heapq.heappop(self._ends)
+        return math.inf

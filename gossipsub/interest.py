@@ -16,6 +16,11 @@ class RealmInterest:
         self.peer_up: Callable[[PeerId, float], None] = core.absent.peer_up
         self.left_again: Callable[[PeerId, float], None] = core.absent.left_again
         self.next_end_s: Callable[[], float] = core.absent.next_end_s
+        self.expire: Callable[[float], None] = core.absent.expire
+
+    def follow_absent(self, on_change: Callable[[PeerId], None]) -> None:
+        """Call ``on_change`` with each peer whose subscriptions as an absent one begin, change or end."""
+        self._core.absent.on_change = on_change
 
     def subscribers_of(self, name: str) -> Collection[PeerId]:
         """Return the known subscribers of exactly this topic or pattern."""
@@ -47,14 +52,20 @@ class RealmInterest:
         """Withdraw no more subscriptions, because this node stops. Publishers would skip it until it disconnects."""
         self._core.is_stopping = True
 
-    def everyone(self, now: float) -> dict[PeerId, tuple[list[str], float | None]]:
-        """Return the topics and patterns of each member, and since when it is absent; None if it is present."""
+    def present_and(self, others: Iterable[PeerId]) -> dict[PeerId, tuple[list[str], float | None]]:
+        """Return the subscribers that are present, and those among ``others`` that are absent.
+
+        Each has its topics and patterns, and the time since which it is absent; None if it is present.
+        """
         present: dict[PeerId, set[str]] = {}
         for name, topic in self._core.topics.items():
             for peer in topic.readers():
                 present.setdefault(peer, set()).add(name)
         found: dict[PeerId, tuple[list[str], float | None]] = {}
-        for peer, names, since_s in self._core.absent.everyone(now):
+        for peer in (*others, *present):
+            if (absent := self._core.absent.get(peer)) is None:
+                continue
+            names, since_s = absent
             if peer in present:
                 present[peer].update(names)
             else:

@@ -5,6 +5,7 @@ once, in order, whichever routes bring it. A lane falls back to its own link whe
 """
 
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
@@ -61,7 +62,7 @@ class MemberRoutes:
         the id as soon as a third member could serve as a holder.
         """
         if self._is_durable and not self._has_third_member:
-            others = self._topology.full_members()[:2]
+            others = islice(self._topology.full_members(), 2)
             self._has_third_member = any(each.peer not in (one, self._known.own) for one in others for each in lanes)
         return self._context.current_run() if self._has_third_member or len(lanes) > self._direct_max else b""
 
@@ -102,9 +103,8 @@ class MemberRoutes:
     def _is_relayed(self, peer: PeerId) -> bool:
         if (connection := self._gate.verified_connection(peer)) is not None:
             return connection.circuit is not None
-        if (dialable := self._topology.dialable()) and self._known.own not in dialable:
-            return peer not in dialable
-        return False
+        topology = self._topology
+        return any(topology.dialable()) and not (topology.is_dialable(self._known.own) or topology.is_dialable(peer))
 
     # Lanes
 

@@ -549,7 +549,8 @@ class Node(BaseNode[Receipt, MessageStream, Subscription, Gathering, TopicPublis
         Only this node forgets it, and it keeps its rights: it is listed again if it returns. `Governance.remove` ends
         a membership at all nodes.
 
-        Raises PeerNotFoundError if no such member is listed, ``ValueError`` if it is connected, NotInRealmError.
+        Raises PeerNotFoundError if no such member is listed or has declared readers, ``ValueError`` if it is connected,
+        NotInRealmError.
         """
         membership = self.membership(realm)
         membership.forget(membership.peer_named(peer) or PeerId(peer))

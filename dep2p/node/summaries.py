@@ -36,12 +36,11 @@ from dep2p.types import PeerId
 
 def realm_summary(joined: Joined) -> RealmSummary:
     """Summarize a joined realm."""
-    members = joined.membership.members()
     return RealmSummary(
         name=joined.realm.name,
         realm_id=joined.realm.realm_id,
-        members_known=len(members),
-        members_up=sum(member.state == "up" for member in members),
+        members_known=joined.membership.listed_count,
+        members_up=len(joined.membership.topology.members_up()),
         introducers=joined.membership.introducers,
         problems=(*joined.membership.problems(), *joined.pubsub.problems()),
         has_ledger=joined.membership.has_ledger,

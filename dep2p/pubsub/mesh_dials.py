@@ -56,14 +56,19 @@ class MeshDials:
         wanted = {name: pubsub.hubs.mesh_shortfall(name) for name in busy if name in pubsub.topics_by_name}
         if not any(wanted.values()):
             return []
-        own, dialable = self._membership.rights.own, set(topology.dialable())
-        others = [peer for peer in topology.full_members() if not (pubsub.is_neighbour(peer) or peer in self._retry_at)]
-        others = [peer for peer in others if topology.direct_addrs(peer)]
-        others.sort(key=lambda peer: (peer not in dialable, hashlib.sha256(f"{own}|{peer}".encode()).digest()))
+        own = self._membership.rights.own
+
+        def is_worth_a_dial(peer: PeerId) -> bool:
+            is_new = peer in topology.full_members() and not (pubsub.is_neighbour(peer) or peer in self._retry_at)
+            return is_new and bool(topology.direct_addrs(peer))
+
+        def rank(peer: PeerId) -> tuple[bool, bytes]:
+            return not topology.is_dialable(peer), hashlib.sha256(f"{own}|{peer}".encode()).digest()
+
         chosen: dict[PeerId, None] = {}
         for name, count in wanted.items():
-            subscribers = pubsub.interest.subscribers_of(name) if count and others else ()
-            chosen |= dict.fromkeys([peer for peer in others if peer in subscribers][:count])
+            subscribers = pubsub.interest.subscribers_of(name) if count else ()
+            chosen |= dict.fromkeys(sorted(filter(is_worth_a_dial, subscribers), key=rank)[:count])
         return list(chosen)[:_DIALS_MAX]
 
     async def _dial(self, peer: PeerId) -> None:

@@ -159,8 +159,8 @@ class TopicReaders:
             self._topology.subscribe(self._on_topology),
         )
         try:
-            for member in self._membership.members():
-                self._on_topology(member.peer)
+            for peer in self._topology.members_up():
+                self._on_topology(peer)
             task_status.started()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._mesh_dials.run)
@@ -208,9 +208,9 @@ class TopicReaders:
         if self._topology.is_attached(peer) or peer in self._topology.hubs():
             self._pubsub.add_neighbour(peer)
         if self._topology.is_leaf and not self._topology.hubs():
-            for member in self._membership.members():
-                if (way := self._membership.verified_connection(member.peer)) and not is_tunnelled(way):
-                    self._pubsub.add_neighbour(member.peer)
+            for other in self._topology.members_up():
+                if (way := self._membership.verified_connection(other)) and not is_tunnelled(way):
+                    self._pubsub.add_neighbour(other)
         self.review()
 
     def viewing(self, name: str) -> AbstractAsyncContextManager[None]:
@@ -276,7 +276,7 @@ class TopicReaders:
         names, hubs = pubsub.topic_names(), pubsub.hubs.connected()
         if names and not (hubs or pubsub.hubs.is_hub or self._topology.is_leaf):
             neighbours = set(pubsub.peers())
-            is_apart = any(each.peer not in neighbours and each.state == "up" for each in membership.members())
+            is_apart = any(peer not in neighbours for peer in self._topology.members_up())
             return names if is_apart or membership.member_count > KEPT_MAX else []
         return [name for name in names if not all(self._may_read(hub, name) for hub in hubs)]
 

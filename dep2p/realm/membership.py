@@ -207,6 +207,8 @@ class Membership(LedgerStanding):
         self._armed_at = 0.0
         self._addrs = AddrsChanged(())
         self._roster_fed: tuple[object, ...] = ()
+        self.roster_version: int = 0
+        """Rises with each change of members, rights or keys, except when members have only joined."""
         self._unlinked: dict[int, None] = {}
         """Verified inbound connections that may have no members stream."""
         self._retained: dict[PeerId, None] = {}
@@ -318,6 +320,11 @@ class Membership(LedgerStanding):
         """The number of other members that have a record."""
         return self._table.standing_count
 
+    @property
+    def listed_count(self) -> int:
+        """The length of `members`."""
+        return self._table.listed_count
+
     def member(self, peer: PeerId) -> RealmMember | None:
         """One other member."""
         return self._table.member(peer)
@@ -334,7 +341,7 @@ class Membership(LedgerStanding):
     async def peers_up(self) -> list[PeerId]:
         """Return all other members that are up. A leaf asks its hub, and raises PeerNotFoundError without one."""
         if not self.topology.is_leaf:
-            return [each.peer for each in self.members() if each.state == "up"]
+            return self._table.peers_up()
         peers = await self.topology.ask_hub(UP_QUERY)
         if peers is None:
             raise PeerNotFoundError(
@@ -358,8 +365,7 @@ class Membership(LedgerStanding):
 
     def forget(self, peer: PeerId) -> None:
         """See `Node.forget_member`."""
-        member = self._table.member(peer)
-        if member is None:
+        if self._table.member(peer) is None and not self._table.has_readers(peer):
             raise PeerNotFoundError(f"this node lists no member {peer} in the realm {self.realm.name!r}")
         if self.topology.is_reachable(peer):
             raise ValueError(
@@ -404,11 +410,19 @@ class Membership(LedgerStanding):
         back."""
         found: dict[str, list[PeerId]] = {}
         for name, entry in self._table.book.announced(kind):
-            peer = entry.peer
-            is_expected = entry.is_lasting or self.is_up(peer)
-            if is_expected and peer != self.rights.own and not self.rights.is_shut_out(peer):
-                found.setdefault(name, []).append(peer)
+            if self._is_expected(entry.peer):
+                found.setdefault(name, []).append(entry.peer)
         return found
+
+    def announces(self, peer: PeerId, kind: str) -> bool:
+        """Whether a member is among those of `announced`."""
+        entry = self._table.book.get(peer)
+        is_named = entry is not None and any(each.group == kind for each in entry.announced)
+        return is_named and self._is_expected(peer)
+
+    def _is_expected(self, peer: PeerId) -> bool:
+        is_expected = self.topology.is_expected_back(peer) or self.is_up(peer)
+        return is_expected and peer != self.rights.own and not self.rights.is_shut_out(peer)
 
     def queue_owner(self, name: str) -> PeerId | None:
         """Return the member that owned a queue's name when this node last used it, also before a restart."""
@@ -452,8 +466,8 @@ class Membership(LedgerStanding):
         more = len(refusals) - len(texts)
         texts += [f"the same applies to {more} more peers"] if more else []
         texts += [
-            f"{peer} sent records of {UNPROVED_PER_INTRODUCER_MAX} members that this node has never connected to; no "
-            "more are accepted from it until some of them are verified"
+            f"{peer} sent records of {UNPROVED_PER_INTRODUCER_MAX} members that are down and that this node has never "
+            "connected to, so further ones are listed only when they are up. A realm with a ledger lists them all"
             for peer in self._table.full_introducers()[:PROBLEMS_MAX]
         ]
         texts += map(too_old_text, too_old[:PROBLEMS_MAX])
@@ -791,6 +805,7 @@ class Membership(LedgerStanding):
         member_keys = core.keyring.member_keys(trio.current_time())
         has_only_grown = self._roster_fed == (core.roster, member_keys, is_member)
         self._roster_fed = (core.roster, member_keys, is_member)
+        self.roster_version += not has_only_grown
         for connection in [] if has_only_grown else [entry.connection for entry in self._verified.values()]:
             if not is_member or self.role_of(connection.peer) is None:
                 self._unverify(connection)

@@ -2,8 +2,9 @@
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 import trio
@@ -96,8 +97,6 @@ class Topology:
         self._lookups: dict[MemberQuery, _Lookup] = {}
         self._one_verified = trio.Event()
         self._has_ended = False
-        self._reviewed_book = -1
-        self._expects_full_member = False
         self._spares_at = 0.0
         self._created_at = math.inf
         self._started_at = math.inf
@@ -129,20 +128,30 @@ class Topology:
         """Return the connected hubs that this node is attached to, the best first. A replaced one stays for 3 s."""
         return tuple(self._overlay.hubs)
 
-    def dialable(self) -> list[PeerId]:
-        """Return the full members that others can dial, also this node and absent ones, in their order as hubs."""
-        choice = self._overlay.choice
+    def dialable(self) -> Iterator[PeerId]:
+        """Yield the full members that others can dial, also this node and absent ones, in their order as hubs."""
+        return chain(self._unranked(), self._overlay.choice.dialable())
+
+    def running_dialable(self) -> list[PeerId]:
+        """Return those of `dialable` that are up. The members that have ended cost it no time."""
+        return [*self._unranked(), *self._overlay.choice.running_dialable()]
+
+    def is_dialable(self, peer: PeerId) -> bool:
+        """Whether a member is among `dialable`."""
+        return self._overlay.choice.is_dialable(peer) or peer in self._unranked()
+
+    def _unranked(self) -> list[PeerId]:
+        """A node that has just joined has connections, and no records yet."""
         if self._overlay.hubs or self.is_hub:
-            return choice.dialable()
-        # A node that has just joined has connections, and no records yet.
+            return []
         verified = self._handshakes.verified
         offers = {each.peer: verified[each.id].features for each in self._host.connections() if each.id in verified}
         full = [peer for peer, features in offers.items() if LEAF_MARK not in features]
-        return [*(peer for peer in full if not choice.is_ranked(peer)), *choice.dialable()]
+        return [peer for peer in full if not self._overlay.choice.is_ranked(peer)]
 
-    def full_members(self) -> list[PeerId]:
-        """Return the other members that are no leaves."""
-        return list(self._overlay.full)
+    def full_members(self) -> Collection[PeerId]:
+        """Return a live view of the other members that are no leaves."""
+        return self._overlay.full
 
     def direct_addrs(self, peer: PeerId) -> list[str]:
         """Return the addresses of a member that need no relay."""
@@ -202,6 +211,10 @@ class Topology:
         member = self._table.member(peer)
         return member is not None and member.state == "up"
 
+    def members_up(self) -> list[PeerId]:
+        """Return the members for which `is_up` holds."""
+        return self._table.peers_up()
+
     def may_answer(self, peer: PeerId) -> bool:
         """Whether a member is reachable, or this leaf has yet to ask its hub."""
         return self.is_reachable(peer) or (self.is_leaf and bool(self._overlay.hubs) and not self._table.member(peer))
@@ -216,17 +229,22 @@ class Topology:
         entry = self._table.book.get(peer)
         return entry is not None and entry.seq > 0
 
+    def has_ended(self, peer: PeerId) -> bool:
+        """Whether a member is known not to come back: it is transient, has left, or was forgotten."""
+        entry = self._table.book.get(peer)
+        return entry is not None and entry.has_ended
+
+    def note_readers(self, has_readers: Callable[[PeerId], bool]) -> None:
+        """Set which members have declared readers, so that a full table does not hide what becomes of them."""
+        self._table.note_readers(has_readers)
+
     def has_met_members(self) -> bool:
         """Whether this node has ever been connected to a member that it remembers."""
         return any(each.is_met for each in self._table.book)
 
     def expects_informant(self) -> bool:
         """Whether some member may know of readers that this node does not. Its own leaves do not."""
-        book = self._table.book
-        if self._reviewed_book != book.version:
-            self._reviewed_book = book.version
-            self._expects_full_member = any(each.is_lasting and not each.is_leaf for each in book)
-        if self.is_leaf or self._expects_full_member:
+        if self.is_leaf or self._table.book.expects_full_member:
             return True
         named = (*self._seeds, *self.introducers, *self.bootstrap)
         return any(peer != self._host.peer_id and not self.has_heard_of(peer) for peer in named)
@@ -368,9 +386,8 @@ class Topology:
         """
         if self._overlay.hubs or self._overlay.attached:
             return []
-        known = dict.fromkeys(
-            (*self.introducers, *self.bootstrap, *(each.peer for each in self._table.book if not each.is_leaf))
-        )
+        dialed = (*self._table.book.last_dialed, *self._overlay.choice.considered())
+        known = dict.fromkeys((*self.introducers, *self.bootstrap, *dialed))
         found = filter(None, map(self._host.take_successor, known))
         return [ProbePeer(peer, (addr,)) for peer, addr in found if not self._host.connections(peer)]
 

@@ -6,6 +6,7 @@ member's invention: it is not listed, and `PeerSelection` probes it within the l
 
 from collections import Counter
 from collections.abc import Callable, Collection, Container
+from itertools import islice
 from typing import Final
 
 from dep2p.protocols.realm.address_book import LONG_ABSENCE_S, ROUND_S, AddressBook, BookEntry
@@ -60,6 +61,10 @@ class AbsentMembers:
         """Return the entries of the members that are listed as absent."""
         return [entry for entry in self._book if entry.peer not in self._present and self._is_expected(entry)]
 
+    def latest(self, count: int) -> list[BookEntry]:
+        """Return the entries of the members that have become absent last, if they hold their records."""
+        return list(islice((entry for entry in self._book.latest_expired() if self.get(entry.peer)), count))
+
     def is_real(self, entry: BookEntry) -> bool:
         """Whether the member is more than hearsay."""
         return entry.is_met or entry.peer in self.certified
@@ -85,18 +90,15 @@ class AbsentMembers:
         dials_all = all_from is not None and now >= all_from
         # A ledger that came from a removed member lists nobody else, and only the others have the rest of it.
         dials_unlisted = all_from is not None and not self.is_removed
-        wanted = [
-            entry
-            for entry in self._book
-            if (
-                entry.peer not in self._present
-                or ((dials_all or is_sought(entry.peer)) and entry.peer not in self._selection)
-            )
-            and (self._is_expected(entry) or (dials_unlisted and entry.is_lasting and entry.is_met))
-            and (entry.addrs or entry.good_addrs)
-            and (dials_all or not (entry.is_leaf or self.is_leaf))
-        ]
-        peers = self._book.dial_round(wanted, now, is_alone=all_from is not None)
+
+        def is_wanted(entry: BookEntry) -> bool:
+            peer = entry.peer
+            if self.is_leaf and not dials_all:
+                return False
+            is_missed = peer not in self._present or ((dials_all or is_sought(peer)) and peer not in self._selection)
+            return is_missed and (self._is_expected(entry) or (dials_unlisted and entry.is_met))
+
+        peers = self._book.dial_round(is_wanted, now, with_leaves=dials_all, is_alone=all_from is not None)
         if all_from is not None and not dials_all:
             self._book.dial_soon(all_from)
         return peers
@@ -109,7 +111,7 @@ class AbsentMembers:
         if TRANSIENT_FEATURE in sealed.record.features or not (self.is_real(entry) or entry.is_lasting):
             self._give_up(entry, now, keeps_envelope=sealed.record.state == "left")
         elif self.is_real(entry):
-            self._book.dial_soon(now)
+            self._book.dial_member_soon(peer, now)
         else:
             return self._probe_hearsay(entry, now)
         return SelectionChange()
@@ -118,7 +120,7 @@ class AbsentMembers:
         # Only a record that has expired here is used up. A neighbour's word must not hide a member's live record.
         if entry.life_s and entry.envelope:
             self._book.forget(entry.peer, now, keeps_envelope=keeps_envelope)
-        else:
+        elif not self._store.has_readers(entry.peer):  # without the entry, messages would go on waiting for it
             self._book.drop(entry.peer)
 
     def end_hearsay(self, peer: PeerId) -> None:
@@ -130,7 +132,8 @@ class AbsentMembers:
         if self.is_leaf or entry.is_leaf:
             return SelectionChange()
         if entry.peer not in self._hearsay and len(self._hearsay) >= HEARSAY_MAX:
-            self._give_up(entry, now, keeps_envelope=False)
+            if not self._store.has_readers(entry.peer):
+                self._give_up(entry, now, keeps_envelope=False)
             return SelectionChange()
         self._hearsay[entry.peer] = None
         return self._selection.offer(entry.peer, entry.addrs, is_proved=False, now=now)

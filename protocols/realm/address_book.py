@@ -8,13 +8,16 @@ received it at different times, would hand it back to each other for ever.
 Ages count the seconds that this node has run, over all its runs. No wall clock can expire or revive an entry.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
+from cachetools import FIFOCache
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.protocols.realm.announcements import announcements_in
+from dep2p.protocols.realm.dial_line import DialLine
 from dep2p.protocols.realm.marks import INTERMITTENT_MARK, LEAF_MARK
 from dep2p.protocols.realm.member_record import TRANSIENT_FEATURE, SealedRecord
 from dep2p.protocols.realm.statement import TopicGroup
@@ -30,6 +33,7 @@ ROUND_S: Final = 5.0
 """The least time between two rounds of dials."""
 ROUND_DIALS: Final = 4
 ROUND_DIALS_ALONE: Final = 16
+_LAST_DIALED_MAX: Final = 4 * ROUND_DIALS_ALONE
 _QUEUE_OWNERS_MAX: Final = 65_536
 """Beyond this, the name that was unused for longest is forgotten."""
 
@@ -63,6 +67,11 @@ class BookEntry(Struct, omit_defaults=True):
     is_leaf: bool = False
     is_intermittent: bool = False
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether its record or `AddressBook.forget` has said that it is not expected back."""
+        return not self.is_lasting and (self.seq > 0 or self.life_s > 0)
+
 
 class BookContents(Struct, frozen=True):
     """The book as it is kept between runs."""
@@ -84,10 +93,18 @@ class AddressBook:
         self._entries: dict[PeerId, BookEntry] = {}
         self._announced: dict[str, dict[tuple[str, PeerId], BookEntry]] = {}
         """The announced names and their members, by kind."""
+        self._lasting_full: dict[PeerId, BookEntry] = {}
+        self._dialable_full: dict[PeerId, BookEntry] = {}
+        self._dialable_leaves: dict[PeerId, BookEntry] = {}
+        self._expired: dict[PeerId, BookEntry] = {}
+        """These four hold only members that are expected back, so that no event has to walk the whole book."""
         self._queue_owners: dict[str, PeerId] = {}
         self._running_offset_s = 0.0
         self._dials: dict[PeerId, tuple[float, int]] = {}
         """The time of the next dial, and the number of dials so far."""
+        self._line = DialLine()
+        self.last_dialed: FIFOCache[PeerId, None] = FIFOCache(_LAST_DIALED_MAX)
+        """The full members of the last rounds."""
         self._round_at: float | None = None
         self._last_round_at = float("-inf")
 
@@ -100,6 +117,29 @@ class AddressBook:
     def get(self, peer: PeerId) -> BookEntry | None:
         """Return the entry of a member."""
         return self._entries.get(peer)
+
+    @property
+    def expects_full_member(self) -> bool:
+        """Whether a member that is no leaf is expected back."""
+        return bool(self._lasting_full)
+
+    def latest_expired(self) -> Iterator[BookEntry]:
+        """Return the members that are expected back and whose records have expired, the last to expire first."""
+        return reversed(self._expired.values())
+
+    def _index(self, peer: PeerId) -> None:
+        entry = self._entries.get(peer, BookEntry(peer))
+        has_addrs = bool(entry.addrs or entry.good_addrs)
+        for index, belongs in (
+            (self._lasting_full, not entry.is_leaf),
+            (self._dialable_full, has_addrs and not entry.is_leaf),
+            (self._dialable_leaves, has_addrs and entry.is_leaf),
+            (self._expired, bool(entry.envelope)),
+        ):
+            if belongs and entry.is_lasting:
+                index[peer] = entry
+            else:
+                index.pop(peer, None)
 
     def announced(self, kind: str) -> Iterator[tuple[str, BookEntry]]:
         """Return the names of a kind in the members' last records, each with its member."""
@@ -148,6 +188,8 @@ class AddressBook:
         self._queue_owners = dict(contents.queue_owners)
         for entry in self:
             self._set_announced(entry, entry.announced)
+        for entry in sorted(self, key=lambda entry: entry.received_s):
+            self._index(entry.peer)
 
     def contents(self, own_seq: int, now: float) -> BookContents:
         """Return a copy for the disk."""
@@ -169,6 +211,7 @@ class AddressBook:
         entry.addrs = tuple(addrs) or entry.addrs
         entry.name = record.statement.fields.get("name", "")
         entry.envelope = b""
+        self._index(entry.peer)
         self.version += before != (entry.addrs, entry.name, entry.is_lasting, entry.envelope, entry.announced)
         return entry
 
@@ -176,6 +219,7 @@ class AddressBook:
         """Keep a record that no longer counts."""
         entry = self._entry(sealed.record.peer)
         entry.envelope = sealed.envelope
+        self._index(entry.peer)
         self.version += 1
         return entry
 
@@ -186,6 +230,7 @@ class AddressBook:
         entry.is_met, entry.last_seen_s = True, wall_s
         if dialed_addr is not None:
             entry.good_addrs = tuple(dict.fromkeys((dialed_addr, *entry.good_addrs)))[:GOOD_ADDRS_MAX]
+            self._index(peer)
         self.version += before != (entry.is_met, entry.good_addrs)
         self._dials.pop(peer, None)
 
@@ -197,6 +242,7 @@ class AddressBook:
         self._entries[peer] = BookEntry(
             peer, entry.seq, now + self._running_offset_s - 1.0, 1.0, entry.envelope if keeps_envelope else b""
         )
+        self._index(peer)
         self._dials.pop(peer, None)
         self.version += 1
 
@@ -205,6 +251,7 @@ class AddressBook:
         self._dials.pop(peer, None)
         if (entry := self._entries.pop(peer, None)) is not None:
             self._set_announced(entry, ())
+            self._index(peer)
             self.version += 1
 
     def _entry(self, peer: PeerId) -> BookEntry:
@@ -220,27 +267,52 @@ class AddressBook:
         return self._round_at
 
     def dial_soon(self, at: float, *, resets_backoff: bool = False) -> None:
-        """Have a round at that time, or as soon after it as the pace allows."""
+        """Have a round at that time, or as soon after it as the pace allows, because any member may be wanted now."""
         if resets_backoff:
             self._dials.clear()
+        self._line.outdate()
+        self._plan_round(at)
+
+    def dial_member_soon(self, peer: PeerId, at: float) -> None:
+        """As `dial_soon`, because one member may be wanted now."""
+        self._line.add(peer)
+        self._plan_round(at)
+
+    def _plan_round(self, at: float) -> None:
         at = max(at, self._last_round_at + ROUND_S)
         self._round_at = at if self._round_at is None else min(self._round_at, at)
 
-    def dial_round(self, wanted: Iterable[BookEntry], now: float, *, is_alone: bool) -> list[PeerId]:
-        """Return those of the wanted members to dial now: the longest waiting first, then the last heard of."""
-        order = sorted(wanted, key=lambda entry: (self._due(entry), -entry.received_s))
+    def dial_round(
+        self, is_wanted: Callable[[BookEntry], bool], now: float, *, with_leaves: bool, is_alone: bool
+    ) -> list[PeerId]:
+        """Return those of the wanted members to dial now: the longest waiting first, then the last heard of.
+
+        Only members that are expected back and have an address are dialed.
+        """
+        entries = ChainMap(self._dialable_full, self._dialable_leaves if with_leaves else {})
+        if self._line.is_outdated:
+            wanted = sorted(filter(is_wanted, entries.values()), key=self._turn)
+            self._line.renew([entry.peer for entry in wanted], len(entries))
+        front = self._line.front(lambda peer: peer in entries and is_wanted(entries[peer]))
+        order = sorted(map(entries.__getitem__, front), key=self._turn)
         due = [entry for entry in order[: ROUND_DIALS_ALONE if is_alone else ROUND_DIALS] if self._due(entry) <= now]
         for entry in due:
             tries = self._dials.get(entry.peer, (0.0, 0))[1] + 1
             is_long = not is_alone and self.age_s(entry, now) > LONG_ABSENCE_S
             wait_s = LONG_ABSENCE_DIAL_S if is_long else DIAL_BACKOFF.jittered(tries, self._rng)
             self._dials[entry.peer] = (now + wait_s, tries)
+            if not entry.is_leaf:
+                self.last_dialed[entry.peer] = None
         self._round_at = None
         if due:
             self._last_round_at = now
         if order:
-            self.dial_soon(min(map(self._due, order)))
+            self._plan_round(min(map(self._due, order)))
+        self._line.dialed([entry.peer for entry in due])
         return [entry.peer for entry in due]
+
+    def _turn(self, entry: BookEntry) -> tuple[float, float]:
+        return self._due(entry), -entry.received_s
 
     def _due(self, entry: BookEntry) -> float:
         return self._dials.get(entry.peer, (float("-inf"), 0))[0]

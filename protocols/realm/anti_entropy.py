@@ -15,6 +15,7 @@ Expired records are not part of the sum. Neighbours with the feature `lapsed` co
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice, takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -22,8 +23,9 @@ from msgspec import Struct
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.realm.address_book import AddressBook
-from dep2p.protocols.realm.member_record import envelope_under
+from dep2p.protocols.realm.member_record import SEQ_MAX, envelope_under
 from dep2p.protocols.realm.messages import (
+    ENTRIES_PER_MESSAGE_MAX,
     Digest,
     Want,
     encode_digest,
@@ -55,6 +57,7 @@ CLAIMANTS_WAITING_MAX: Final = 4
 CLAIMS_MAX: Final = 65_536
 """The most records that have such a queue. Further ones are requested from every neighbour that claims them."""
 WANTED_PER_LINK_MAX: Final = 4_096
+"""Records that one neighbour is asked for at a time. More requests could fill the stream while it writes its list."""
 INVALID_PER_LINK_MAX: Final = 32
 """Bad records after which a link is closed."""
 OWN_WANTS_MAX: Final = 2
@@ -92,11 +95,19 @@ class _SyncLink:
     """False on a link with a leaf."""
     next_digest_at: float = float("-inf")
     wanted: dict[PeerId, float] = field(default_factory=dict[PeerId, float])
+    """The members whose records it was asked for, each with the end of that wait; the earliest first."""
+    unasked: dict[PeerId, int] = field(default_factory=dict[PeerId, int])
+    """The entries of its list that found no room in ``wanted``. They are asked for as the others arrive."""
     invalid: int = 0
     own_wanted: tuple[int, int] = (-1, 0)
     """The number of this node's record that the neighbour last asked for, and how often it did."""
     news: list[tuple[PeerId, bytes]] = field(default_factory=list[tuple[PeerId, bytes]])
     """Records of the present message to pass on, and whose they are; at most those of one message."""
+
+
+def _end_waits(link: _SyncLink, now: float) -> None:
+    for peer in list(takewhile(lambda peer: link.wanted[peer] <= now, link.wanted)):
+        del link.wanted[peer]
 
 
 class MemberSync:
@@ -284,7 +295,8 @@ class MemberSync:
             return []
         missing: list[PeerId] = []
         outdated: dict[PeerId, None] = {}
-        room = self._store.room_for_introduced(entry.peer)
+        _end_waits(entry, now)
+        room = self._store.room_for_introduced(entry.peer) - len(entry.wanted)
         for peer, seq in digest.entries:
             known_seq = self._store.seq(peer)
             if seq <= known_seq:
@@ -293,19 +305,47 @@ class MemberSync:
                 if seq < kept.seq:
                     outdated[peer] = None
                 continue
-            is_introduced = known_seq < 0 and not self._store.is_proved(peer) and peer not in self._store.certified
-            if is_introduced and room == 0:
+            needs_room = known_seq < 0 and not self._is_needed(peer, seq)
+            if needs_room and room <= 0:
                 self._counts["want_introducer_full"] += 1
                 continue
-            if entry.wanted.get(peer, now) > now or self._waits_in_line(link, peer, seq, now):
+            if peer in entry.wanted or self._waits_in_line(link, peer, seq, now):
                 continue
-            if not self._has_room(entry, now):
-                break
+            if len(entry.wanted) >= WANTED_PER_LINK_MAX:
+                self._ask_later(entry, peer, seq)
+                continue
             self._ask(entry, peer, now)
             missing.append(peer)
-            room -= is_introduced
+            room -= needs_room
         frames = (*encode_want(missing), *self._lapsed_for(entry, outdated))
         return [SendFrames(link, frames, is_reply=True)] if frames else []
+
+    def _is_needed(self, peer: PeerId, seq: int) -> bool:
+        """Whether an unknown member's record is asked for beyond the neighbour's quota."""
+        if self._store.is_real(peer) or self._store.shares.is_up(peer):
+            return True
+        kept = self._book.get(peer)
+        return self._store.has_readers(peer) and (kept is None or kept.seq < seq)
+
+    def _ask_later(self, entry: _SyncLink, peer: PeerId, seq: int) -> None:
+        if len(entry.unasked) < self._store.records_max:
+            entry.unasked[peer] = seq
+        else:
+            self._counts["want_full"] += 1
+
+    def ask_for_more(self, link: int, now: float) -> list[SendFrames]:
+        """Go on with a long list, because records have arrived. The neighbour's next list may be minutes away."""
+        entry, effects = self._links.get(link), list[SendFrames]()
+        while entry and entry.unasked and len(entry.wanted) + ENTRIES_PER_MESSAGE_MAX <= WANTED_PER_LINK_MAX:
+            some = list(islice(entry.unasked, ENTRIES_PER_MESSAGE_MAX))
+            effects += self.on_digest(link, Digest(tuple((peer, entry.unasked.pop(peer)) for peer in some)), now)
+        return effects
+
+    def on_reported(self, link: int, peers: Iterable[PeerId], now: float) -> list[SendFrames]:
+        """Ask for the missing records of members that the neighbour reports as up. They may have found no room while
+        they seemed to be down."""
+        unknown = tuple((peer, SEQ_MAX) for peer in peers if peer not in self._store and self._store.is_listed(peer))
+        return self.on_digest(link, Digest(unknown), now) if unknown else []
 
     def _waits_in_line(self, link: int, peer: PeerId, seq: int, now: float) -> bool:
         """Whether another neighbour was just asked, so that this one waits for its turn."""
@@ -319,16 +359,8 @@ class MemberSync:
         claim.waiting.append((link, seq))
         return True
 
-    def _has_room(self, entry: _SyncLink, now: float) -> bool:
-        if len(entry.wanted) >= WANTED_PER_LINK_MAX:
-            for peer in [peer for peer, until in entry.wanted.items() if until <= now]:
-                del entry.wanted[peer]
-            if len(entry.wanted) >= WANTED_PER_LINK_MAX:
-                self._counts["want_full"] += 1
-                return False
-        return True
-
     def _ask(self, entry: _SyncLink, peer: PeerId, now: float) -> None:
+        entry.wanted.pop(peer, None)
         entry.wanted[peer] = now + WANT_TIMEOUT_S
         claim = self._claims.get(peer)
         if claim is None:
@@ -359,8 +391,12 @@ class MemberSync:
         while claim.waiting:
             link, seq = claim.waiting.pop(0)
             entry = self._links.get(link)
-            if entry is not None and seq > self._store.seq(peer) and self._has_room(entry, now):
+            if entry is None or seq <= self._store.seq(peer):
+                continue
+            _end_waits(entry, now)
+            if len(entry.wanted) < WANTED_PER_LINK_MAX:
                 return link
+            self._ask_later(entry, peer, seq)
         return None
 
     def on_want(self, link: int, want: Want) -> list[SendFrames]:

@@ -2,14 +2,20 @@
 
 Full members share one ranking, so they meet at the same few hubs. A leaf mixes its own id into the ranking, so leaves
 spread over equal hubs. A node always uses the best members that it is connected to, and dials better ones meanwhile.
+
+A realm can remember thousands of members that have ended. So a choice *considers* only the members that are up, and a
+few of the others. The address book dials the rest of those that are expected back.
 """
 
+import bisect
 import hashlib
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
+
+from cachetools import FIFOCache
 
 from dep2p.protocols.addresses.dialable import AddressScope, widest_scope
 from dep2p.protocols.realm.marks import CROWDED_MARK, HUB_MARK, INTERMITTENT_MARK
@@ -26,6 +32,8 @@ SETTLING_S: Final = 10.0
 """For this long after it got a hub, a leaf moves to a better one at once."""
 REBALANCE_S: Final = 600.0
 """Later, leaves spread their moves over this time."""
+DOWN_CONSIDERED: Final = 32
+"""Of the members that are down, a choice considers this many with the best rank, and this many that were up last."""
 _HEARSAY_S: Final = 30.0
 _HEARSAY_BURST: Final = 8
 """The pace of dials to members that only a record names. They may be invented, with a third party's address."""
@@ -92,6 +100,13 @@ class HubChoice:
         self._is_leaf = is_leaf
         self._candidates: dict[PeerId, _HubCandidate] = {}
         self._order: list[_HubCandidate] = []
+        """All candidates as of the last `choose`, the best first. ``_ranked`` has the same by peer."""
+        self._ranked: dict[PeerId, _HubCandidate] = {}
+        self._changed: dict[PeerId, None] = {}
+        self.running: dict[PeerId, None] = {}
+        """The candidates that are up."""
+        self._last_running = FIFOCache[PeerId, None](DOWN_CONSIDERED)
+        self._considered: list[_HubCandidate] = []
         self._chosen: list[PeerId] = []
         self._round_at = 0.0
         self._hearsay_at = -math.inf
@@ -106,13 +121,26 @@ class HubChoice:
         """Whether a member can be dialed directly and may carry every topic."""
         return any(each.is_fit and each.carries for each in self._candidates.values())
 
-    def dialable(self) -> list[PeerId]:
-        """Return the candidates that can be dialed directly, the best first."""
-        return [each.peer for each in self._order if each.reach is not DialReach.INDIRECT]
+    def dialable(self) -> Iterator[PeerId]:
+        """Yield the candidates that can be dialed directly, the best first."""
+        return (each.peer for each in self._order if each.reach is not DialReach.INDIRECT)
+
+    def running_dialable(self) -> list[PeerId]:
+        """Return those of `dialable` that are up."""
+        running = sorted((self._ranked[peer] for peer in self.running if self.is_dialable(peer)), key=self._rank)
+        return [each.peer for each in running]
+
+    def is_dialable(self, peer: PeerId) -> bool:
+        """Whether a peer is among `dialable`."""
+        return peer in self._ranked and self._ranked[peer].reach is not DialReach.INDIRECT
+
+    def considered(self) -> list[PeerId]:
+        """Return the candidates that the last `choose` has considered."""
+        return [each.peer for each in self._considered]
 
     def is_ranked(self, peer: PeerId) -> bool:
         """Whether the last `choose` knew of a candidate."""
-        return any(each.peer == peer for each in self._order)
+        return peer in self._ranked
 
     def lot(self, peer: PeerId) -> bytes:
         """Return the hash that orders equally good candidates."""
@@ -127,31 +155,45 @@ class HubChoice:
         self._candidates[record.peer] = _HubCandidate(
             record.peer, reach, carries, is_unsteady, lot, bool(addrs), CROWDED_MARK in record.features
         )
+        self._changed[record.peer] = None
+
+    def note_presence(self, peer: PeerId, *, is_up: bool) -> None:
+        """Note whether a member is up, after each change of that or of its record."""
+        if is_up and peer in self._candidates:
+            self.running[peer] = None
+            self._last_running.pop(peer, None)
+        elif peer in self.running:
+            del self.running[peer]
+            self._last_running[peer] = None
 
     def discard(self, peer: PeerId) -> None:
         """Drop a candidate."""
-        self._candidates.pop(peer, None)
+        if self._candidates.pop(peer, None) is not None:
+            self.running.pop(peer, None)
+            self._changed[peer] = None
 
     def follow_rights(self, carries: Callable[[PeerId], bool]) -> None:
         """Read the candidates' rights again."""
         for each in self._candidates.values():
             each.carries = carries(each.peer)
+        self._order.sort(key=self._rank)
 
     def reset_backoff(self) -> None:
         """Allow a dial of every candidate now."""
-        for each in self._candidates.values():
+        for each in self._considered:
             each.dials, each.dial_at = 0, 0.0
 
     def choose(
         self, linked: Container[PeerId], is_up: Callable[[PeerId], bool], now: float, *, serves: bool
     ) -> list[PeerId]:
         """Return the hubs to use among the linked members. ``serves``: members are attached to this node."""
-        self._order = sorted(self._candidates.values(), key=self._rank)
-        running = [each for each in self._order if each.is_fit and (each.peer == self._own or is_up(each.peer))]
-        relays = [each for each in self._order if each.reach is DialReach.RELAY]
+        self._update_order()
+        considered = self._considered = self._worth_considering()
+        running = [each for each in considered if each.is_fit and (each.peer == self._own or is_up(each.peer))]
+        relays = [each for each in considered if each.reach is DialReach.RELAY]
         relays.sort(key=lambda each: not (each.peer == self._own or is_up(each.peer)))
         self.core = list(dict.fromkeys(each.peer for each in (*_best(running), *relays[:RELAYING_HUBS_MAX])))
-        chosen = self._pick([each for each in self._order if each.peer in linked], serves=serves)
+        chosen = self._pick([each for each in considered if each.peer in linked], serves=serves)
         if self._chosen and not chosen:
             self.reset_backoff()
         elif not self._chosen:
@@ -160,6 +202,20 @@ class HubChoice:
         for peer in chosen:
             self._candidates[peer].dials, self._candidates[peer].dial_at = 0, 0.0
         return chosen
+
+    def _update_order(self) -> None:
+        changed, self._changed = self._changed, {}
+        for peer in changed:
+            if (old := self._ranked.pop(peer, None)) is not None:
+                del self._order[bisect.bisect_left(self._order, self._rank(old), key=self._rank)]
+            if (new := self._candidates.get(peer)) is not None:
+                self._ranked[peer] = new
+                bisect.insort(self._order, new, key=self._rank)
+
+    def _worth_considering(self) -> list[_HubCandidate]:
+        best = (each.peer for each in self._order[: len(self.running) + DOWN_CONSIDERED])
+        peers = dict.fromkeys((*best, *self.running, *self._last_running))
+        return sorted((self._candidates[peer] for peer in peers if peer in self._candidates), key=self._rank)
 
     def hubs_named(self, is_up: Callable[[PeerId], bool]) -> None:
         """Keep a leaf's first hub if its favourite runs and was only too busy: a move would add to that load."""
@@ -170,6 +226,7 @@ class HubChoice:
             self._traded_lots = {hub: self.lot(favourite), favourite: self.lot(hub)}
             for each in self._candidates.values():
                 each.lot = self.lot(each.peer)
+            self._order.sort(key=self._rank)
 
     def dials(
         self,
@@ -198,7 +255,7 @@ class HubChoice:
         def dial_at(each: _HubCandidate) -> float:
             return max(each.dial_at, self._hearsay_at) if is_hearsay(each.peer) else each.dial_at
 
-        usable = [each for each in self._order if each.peer in linked or is_worth(each)]
+        usable = [each for each in self._considered if each.peer in linked or is_worth(each)]
         self.due_at = math.inf
         if all(peer in linked for peer in self._pick(usable, serves=serves_full)):
             return []

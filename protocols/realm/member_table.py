@@ -5,11 +5,12 @@ what is shown to users.
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from cachetools import FIFOCache
+from msgspec import Struct
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.addresses.dialable import AddressScope, plausible_addrs
@@ -22,7 +23,7 @@ from dep2p.protocols.realm.address_book import (
 from dep2p.protocols.realm.announcements import without_health
 from dep2p.protocols.realm.anti_entropy import MemberSync
 from dep2p.protocols.realm.clone_watch import CloneReports, run_of
-from dep2p.protocols.realm.hub_messages import MembersFound
+from dep2p.protocols.realm.hub_messages import MembersFound, PresenceReport
 from dep2p.protocols.realm.marks import LEAF_MARK
 from dep2p.protocols.realm.member_record import (
     SKEW_MS,
@@ -95,7 +96,8 @@ class RealmMember:
     addrs: tuple[str, ...]
     state: MemberState
     """"up": connected to this node or to a hub of the realm, or lost for less than 15 s; "down": any other member. It
-    stays listed until it leaves, is removed or is forgotten."""
+    stays listed until it leaves, is removed or is forgotten; for only a day if it is transient, or if this node has
+    never met it and no ledger names it."""
     seq: int
     """The number of its record; 0 while none has arrived."""
     issued_s: float
@@ -127,6 +129,13 @@ class _Standing:
     is_member: bool = False
     is_present: bool = False
     connections: dict[int, None] = field(default_factory=dict[int, None])
+
+
+class _Census(Struct, frozen=True):
+    """What takes a walk over all members. A scrape asks for it several times, so it is kept until the next event."""
+
+    absent_count: int
+    full_introducers: list[PeerId]
 
 
 class MemberTable:
@@ -167,8 +176,10 @@ class MemberTable:
             self, store, self._sync, rng, features=own_record.features, members_max=members_max
         )
         self._absent.is_leaf = self.overlay.is_leaf
+        store.shares.is_up = lambda peer: peer in self._connected or self.overlay.is_up(peer)
         self._early = FIFOCache[PeerId, tuple[int, Records]](_EARLY_RECORDS_MAX)
         self._answer_due = 0.0
+        self._census: _Census | None = None
 
     # Queries
 
@@ -217,11 +228,29 @@ class MemberTable:
         """The number of members that are not absent."""
         return len(self._standing)
 
+    @property
+    def listed_count(self) -> int:
+        """The length of `members`."""
+        return len(self._standing) + self._take_census().absent_count
+
+    def _take_census(self) -> _Census:
+        if self._census is None:
+            self._census = _Census(len(self._absent.all()), self._store.full_introducers())
+        return self._census
+
     def members(self) -> list[RealmMember]:
         """Return all other members, also those that left lately, in the order in which they became known. Absent
         members, whose records have expired, come last."""
         views = map(self.member, [*self._standing, *(entry.peer for entry in self._absent.all())])
         return [view for view in views if view is not None]
+
+    def peers_up(self) -> list[PeerId]:
+        """Return the members whose state is ``up``."""
+        return list(self._presence.up)
+
+    def has_readers(self, peer: PeerId) -> bool:
+        """Whether a member has declared readers, so that messages may wait for it although it is not listed."""
+        return self._store.has_readers(peer)
 
     @property
     def own_clone(self) -> MemberRecord | None:
@@ -278,8 +307,8 @@ class MemberTable:
         return plausible_addrs(record.addrs, heard_over=scope, own=self._own_addrs)
 
     def full_introducers(self) -> list[PeerId]:
-        """Return the members that brought as many records of members that this node never met as it takes from one."""
-        return self._store.full_introducers()
+        """Return the members that know of more absent members than this node takes from one."""
+        return self._take_census().full_introducers
 
     def next_deadline(self) -> float | None:
         """When `on_deadline` is due."""
@@ -293,6 +322,10 @@ class MemberTable:
             self.overlay.next_deadline(),
         ]
         return min((time for time in times if time is not None), default=None)
+
+    def note_readers(self, has_readers: Callable[[PeerId], bool]) -> None:
+        """Set the source of `has_readers`."""
+        self._store.has_readers = has_readers
 
     # Events
 
@@ -366,6 +399,7 @@ class MemberTable:
         return [*effects, *self._settle(now)]
 
     def _settle(self, now: float) -> list[TableEffect]:
+        self._census = None
         change = self.overlay.settle(now)
         effects: list[TableEffect] = [*change.frames, *map(NeighbourChanged, change.neighbours)]
         for peer in change.reselect:
@@ -373,7 +407,9 @@ class MemberTable:
         for peer in change.presence:
             effects += self._update_presence(peer, now)
             if self.overlay.seeks(peer):
-                self.book.dial_soon(now + ROUND_S)
+                self.book.dial_member_soon(peer, now + ROUND_S)
+        if change.seeks_all and self.book.expects_full_member:
+            self.book.dial_soon(now + ROUND_S)
         effects += [ProbePeer(peer, self.dialable_addrs(peer)) for peer in change.dials]
         return [*effects, *(QueryAnswered(*answer) for answer in change.answers)]
 
@@ -382,6 +418,7 @@ class MemberTable:
         return self._selected(self._keep.offer(peer, addrs, is_proved=self._store.is_proved(peer), now=now), now)
 
     def _update_presence(self, peer: PeerId, now: float) -> list[TableEffect]:
+        self._store.shares.review(peer)
         standing = self._standing.get(peer)
         if standing is None or not standing.is_member:
             return []
@@ -419,10 +456,7 @@ class MemberTable:
         absent: list[tuple[PeerId, int]] = []
         gossips = not (event.is_leaf or self.overlay.is_leaf or self.overlay.has_mark(event.peer, LEAF_MARK))
         if gossips:
-            latest = sorted(
-                (entry for entry in self._absent.all() if entry.envelope), key=lambda entry: -entry.received_s
-            )
-            absent = [(entry.peer, entry.seq) for entry in latest[:ENTRIES_PER_MESSAGE_MAX]]
+            absent = [(entry.peer, entry.seq) for entry in self._absent.latest(ENTRIES_PER_MESSAGE_MAX)]
         greeting = self._sync.opened(event.link, event.peer, now, scope=event.scope, absent=absent, gossips=gossips)
         if not event.is_tunnelled:  # the overlay carries tunnels, so it cannot rest on them
             self.overlay.opened(event)
@@ -506,13 +540,18 @@ class MemberTable:
             case Records():
                 self._answer_due = now + _ANSWER_S
                 effects = self._on_records(link, message, now)
-                return effects if event.has_more else [*effects, *self._sync.pass_on(link, now)]
+                if event.has_more:
+                    return effects
+                return [*effects, *self._sync.pass_on(link, now), *self._sync.ask_for_more(link, now)]
             case Digest():
                 return list(self._sync.on_digest(link, message, now))
             case Want():
                 return list(self._sync.on_want(link, message))
             case Summary():
                 return list(self._sync.on_summary(link, message.digest, now))
+            case PresenceReport():
+                self.overlay.on_message(link, message, now)
+                return list(self._sync.on_reported(link, filter(self.overlay.is_reported, message.hops), now))
             case _:
                 if isinstance(message, MembersFound):
                     self._answer_due = now
@@ -548,8 +587,9 @@ class MemberTable:
 
     def _on_records(self, link: int, records: Records, now: float) -> list[TableEffect]:
         effects: list[TableEffect] = []
-        source = RecordSource(self._sync.peer(link), self._sync.scope(link))
-        takes_all = not self.overlay.is_leaf or self.overlay.is_from_hub(link)
+        is_answer = self.overlay.is_leaf and self.overlay.is_from_hub(link)
+        source = RecordSource(self._sync.peer(link), self._sync.scope(link), is_answer=is_answer)
+        takes_all = is_answer or not self.overlay.is_leaf
 
         def life_left_s(record: MemberRecord) -> float | None:
             if record.peer != source.introducer and not takes_all:
@@ -583,6 +623,8 @@ class MemberTable:
                         effects.append(CloneNoticed(self._own))
                 case _:
                     self.counts[f"record_{outcome.reason}"] += 1
+                    if outcome.without_room is not None:  # a report of it must be able to ask again at once
+                        self._sync.was_wanted(link, outcome.without_room)
                     early = outcome.early if takes_all or outcome.early == source.introducer else None
                     if early is not None and (outcome.reason == "unlisted" or not self._sync.gossips(link)):
                         self._keep_early(early, link, Records((envelope,), records.are_lapsed), now)
@@ -643,7 +685,7 @@ class MemberTable:
         standing = self._standing.get(peer)
         effects: list[TableEffect] = []
         if standing is None:
-            if len(self._standing) >= self._members_max and (evicted := self._store.evict_unproved()) is not None:
+            if len(self._standing) >= self._members_max and (evicted := self._store.evict()) is not None:
                 effects += self._on_evicted(evicted, now)
             if len(self._standing) >= self._members_max:
                 # It may talk: it holds the secret. It is only not listed.
@@ -679,8 +721,15 @@ class MemberTable:
             self._absent.set_alone(now, is_alone=True)
 
     def _on_evicted(self, sealed: SealedRecord, now: float) -> list[TableEffect]:
-        self.book.drop(sealed.record.peer)
-        return self._on_expired(sealed, now)
+        """Treat a record that gave way as expired, if its member is real or has readers, and forget any other."""
+        peer, effects = sealed.record.peer, self._on_expired(sealed, now)
+        entry = self.book.get(peer)
+        # The book would take a transient member's record for used up, although that member may only be cut off.
+        is_worth_keeping = entry is not None and (entry.is_lasting or sealed.record.state == "left")
+        if is_worth_keeping and (self.is_real(peer) or self.has_readers(peer)):
+            return [*effects, *self._selected(self._absent.shelve(sealed, now), now)]
+        self.book.drop(peer)
+        return effects
 
     def _on_expired(self, sealed: SealedRecord, now: float) -> list[TableEffect]:
         peer = sealed.record.peer
@@ -718,7 +767,7 @@ class MemberTable:
                 del self._standing[change.peer]
                 effects += [MemberChanged(change.peer, "expired"), *self._release(change.peer, now)]
                 if self.member(change.peer) is not None:
-                    self.book.dial_soon(now)
+                    self.book.dial_member_soon(change.peer, now)
         return effects
 
     def _selected(self, change: SelectionChange, now: float) -> list[TableEffect]:

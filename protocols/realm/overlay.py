@@ -42,7 +42,7 @@ HANDOVER_S: Final = 3.0
 REPORT_INTERVAL_S: Final = 0.1
 """Changes of presence within this time are sent together."""
 _REVIEW_S_PER_MEMBER: Final = 0.002
-"""Choosing hubs sorts the full members, so a large realm does it less often."""
+"""Choosing hubs sorts the full members that are up, so a large realm does it less often."""
 APART_S: Final = 30.0
 """Two running members without a link for this long cannot reach each other. A silent death is noticed sooner."""
 _CALLS_PER_S: Final = 2.0
@@ -68,6 +68,8 @@ class OverlayChange:
     dials: list[PeerId] = field(default_factory=list[PeerId])
     presence: dict[PeerId, None] = field(default_factory=dict[PeerId, None])
     """Members for which `Overlay.is_reported` or `Overlay.seeks` may have changed."""
+    seeks_all: bool = False
+    """This node has become a hub, so `Overlay.seeks` holds for every full member that is down."""
     neighbours: dict[PeerId, None] = field(default_factory=dict[PeerId, None])
     """Members that became, or ceased to be, a hub of this node or attached to it."""
     reselect: list[PeerId] = field(default_factory=list[PeerId])
@@ -120,7 +122,7 @@ class Overlay:
         self._carries: Callable[[PeerId], bool] = lambda _: True
         self._has_carrier = True
         self._feed = PresenceFeed(members_max)
-        self._answers = HubAnswers(store, table.book, self._is_up, self._spares_for)
+        self._answers = HubAnswers(store, table.book, self.is_up, self._spares_for)
         self._links: dict[int, _OverlayLink] = {}
         self._linked: dict[PeerId, list[int]] = {}
         self.full: dict[PeerId, None] = {}
@@ -140,7 +142,7 @@ class Overlay:
 
     def reported_records(self) -> list[MemberRecord]:
         """Return the records of the members that a neighbour says are up."""
-        found = (self._store.get(peer) for peer, _ in self._store.entries() if self.is_reported(peer))
+        found = map(self._store.get, filter(self.is_reported, self.queries.named if self.is_leaf else self._feed))
         return [sealed.record for sealed in found if sealed is not None]
 
     def has_mark(self, peer: PeerId, mark: str) -> bool:
@@ -181,7 +183,7 @@ class Overlay:
     def _may_be_spare(self, peer: PeerId) -> bool:
         sealed = self._store.get(peer)
         is_direct = sealed is not None and any("/p2p-circuit" not in each for each in sealed.record.addrs)
-        return is_direct and peer not in self.choice.core and self._is_up(peer) and self._carries(peer)
+        return is_direct and peer not in self.choice.core and self.is_up(peer) and self._carries(peer)
 
     def keeps(self, peer: PeerId) -> bool:
         """Whether a member is worth a connection although it is no hub and nothing is sent to it."""
@@ -195,13 +197,14 @@ class Overlay:
 
     def seeks(self, peer: PeerId) -> bool:
         """Whether this hub dials a full member that is down: it may be running, and know only outdated addresses."""
-        return bool(self.attached) and peer in self.full and not self._is_up(peer)
+        return bool(self.attached) and peer in self.full and not self.is_up(peer)
 
     def is_from_hub(self, link: int) -> bool:
         """Whether a link leads to one of this node's hubs."""
         return link in self._links and self._links[link].is_hub
 
-    def _is_up(self, peer: PeerId) -> bool:
+    def is_up(self, peer: PeerId) -> bool:
+        """Whether a member is linked or reported, with or without a record."""
         return peer in self._linked or self.is_reported(peer) or peer == self._store.own
 
     def _is_near(self, peer: PeerId, audience: Audience) -> bool:
@@ -261,6 +264,7 @@ class Overlay:
                 self.full[peer] = None
             addrs = sealed.record.addrs if is_own else self._table.dialable_addrs(peer)
             self.choice.offer(sealed.record, addrs, carries=self._carries(peer))
+            self.choice.note_presence(peer, is_up=self.is_up(peer))
             if self.is_small:
                 self._set_mode()  # at once, or a newcomer would dial everyone in its first list of records
         if peer in self._linked:
@@ -309,7 +313,7 @@ class Overlay:
                 if (answer := self.queries.take(message)) is not None:
                     self._change.answers.append((message.query, tuple(answer)))
                 if message.query == HUBS_QUERY:
-                    self.choice.hubs_named(self._is_up)
+                    self.choice.hubs_named(self.is_up)
                 self._touch(self.queries.named)
             case CallBack() if message.callee == self._store.own:
                 if (entry.is_hub or entry.is_attached) and not self._calls.take(now):
@@ -355,7 +359,7 @@ class Overlay:
             audience: Audience | None = "attached" if hears_all else "hubs" if entry.is_hub else None
             self._change.frames += self._feed.set_audience(link, audience)
         if is_attached and not self.attached:
-            self._touch(self.full)  # `seeks` changes
+            self._change.seeks_all = True
         if is_attached != (self.attached.pop(peer, peer) is None):
             self._change.neighbours[peer] = None
         if is_attached:
@@ -366,6 +370,8 @@ class Overlay:
 
     def settle(self, now: float) -> OverlayChange:
         """Do what is due, and return all that has followed since the last call."""
+        for peer in self._change.presence:
+            self.choice.note_presence(peer, is_up=self.is_up(peer))
         if self._review_due() <= now:
             self._review(now)
         self._untold |= dict.fromkeys(self._feed.end_holds(now))
@@ -381,7 +387,8 @@ class Overlay:
         return change
 
     def _set_mode(self) -> None:
-        mode = not self.is_leaf and len(self.full) <= SMALL_REALM_MAX, self.choice.has_carrier
+        is_small = not self.is_leaf and len(self.full) <= SMALL_REALM_MAX
+        mode = is_small, not is_small or self.choice.has_carrier
         if mode != (self.is_small, self._has_carrier):
             self.is_small, self._has_carrier = mode
             self._change.reselect += self.full
@@ -390,15 +397,16 @@ class Overlay:
     def _review(self, now: float) -> None:
         self._set_mode()
         serves = bool(self.attached)
-        chosen = self.choice.choose(self._linked, self._is_up, now, serves=serves)
+        chosen = self.choice.choose(self._linked, self.is_up, now, serves=serves)
         if self.is_leaf:
             self.choice.spares = self.queries.spares
         else:
             self._find_gaps(chosen, now)
         self._use_hubs([*chosen, *self.bridged], now)
-        serves_full = any(peer in self.attached for peer in self.full)
+        running = [peer for peer in self.choice.running if peer in self.full]
+        serves_full = any(peer in self.attached for peer in running)
         dials = self.choice.dials(
-            self._linked, self._is_up, self._table.is_real, now, serves=serves, serves_full=serves_full
+            self._linked, self.is_up, self._table.is_real, now, serves=serves, serves_full=serves_full
         )
         self._change.dials += [peer for peer in dials if not self.keeps(peer)]
         if self.is_leaf:
@@ -408,20 +416,20 @@ class Overlay:
                 self._touch(self.queries.named)
         else:
             self._change.frames += self._answers.set_hubs(self.choice.core)
-            spares = filter(self._may_be_spare, self.full if serves else ())
+            spares = filter(self._may_be_spare, running if serves else ())
             if self._spares.replace({peer: self._places(peer) for peer in spares}):
                 self._change.frames += self._answers.refresh_spares()
         if self.is_small:
             self._try_direct_paths()
         self._needs_review = False
-        self._review_at = now + (len(self.full) > SMALL_REALM_MAX) * len(self.full) * _REVIEW_S_PER_MEMBER
+        self._review_at = now + (len(self.full) > SMALL_REALM_MAX) * len(running) * _REVIEW_S_PER_MEMBER
 
     def _find_gaps(self, hubs: list[PeerId], now: float) -> None:
         """Find the members that are cut off from this node, and those that are cut off from its hubs."""
         kept = filter(self.keeps, self.full if self.is_small else ())
         unlinked = [each for each in kept if each not in self._linked]
         self._unlinked_since = {each: self._unlinked_since.get(each, now) for each in filter(self.next_hop, unlinked)}
-        linked = [each for each in self.full if each in self._linked and each in self.choice]
+        linked = [each for each in self.choice.running if each in self._linked]
         self._unreported_since = {
             each: self._unreported_since.get(each, now) for each in linked if self._needs_bridge(each, hubs)
         }

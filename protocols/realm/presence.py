@@ -58,6 +58,8 @@ class MemberPresence:
         self._flap_window_s = flap_window_s
         self._stable_s = stable_s
         self._members: dict[PeerId, _Presence] = {}
+        self.up: dict[PeerId, None] = {}
+        """The members for which `is_up` holds, in the order in which they came up."""
         self._timed: dict[PeerId, float] = {}
         self._due: list[tuple[float, PeerId]] = []
         """A heap of `_timed`, with outdated entries."""
@@ -65,8 +67,7 @@ class MemberPresence:
     def is_up(self, peer: PeerId) -> bool:
         """Whether the member is connected and verified now, or within the grace period. True also while events are
         damped."""
-        presence = self._members.get(peer)
-        return presence is not None and presence.is_up
+        return peer in self.up
 
     def connected(self, peer: PeerId, now: float) -> list[PresenceChanged]:
         """Note that the member is connected, or reported as up."""
@@ -74,6 +75,7 @@ class MemberPresence:
         if presence.is_connected:
             return []
         presence.is_connected = True
+        self.up[peer] = None
         presence.grace_until = None
         if presence.damped_until is not None:
             presence.damped_until = now + self._stable_s
@@ -99,6 +101,7 @@ class MemberPresence:
     def forget(self, peer: PeerId) -> None:
         """Forget a member that left or expired."""
         self._members.pop(peer, None)
+        self.up.pop(peer, None)
         self._timed.pop(peer, None)
 
     def next_deadline(self) -> float | None:
@@ -115,6 +118,7 @@ class MemberPresence:
             presence = self._members[peer]
             if presence.grace_until is not None and presence.grace_until <= now:
                 presence.grace_until = None
+                del self.up[peer]
             if presence.damped_until is not None and presence.damped_until <= now:
                 presence.damped_until = None
                 presence.drops = []

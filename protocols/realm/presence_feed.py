@@ -7,7 +7,7 @@ When a member goes down, hubs echo its report with ever more hops. So a distance
 withdrawn, and is reported again only if it outlasts `HOLD_DOWN_S`.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 from typing import Final, Literal
 
@@ -36,6 +36,9 @@ class PresenceFeed:
     def __contains__(self, peer: PeerId) -> bool:
         """Whether a neighbour reports the member as up."""
         return peer in self._heard
+
+    def __iter__(self) -> Iterator[PeerId]:
+        return iter(self._heard)
 
     def link_towards(self, peer: PeerId) -> int | None:
         """Return the link of the neighbour that is nearest to a member."""

@@ -3,8 +3,8 @@
 Records are ordered by their number, and age on the monotonic clock from their receipt. Their dates decide nothing.
 
 A record is *proved* when its member has proved its membership to this node. Any member can make up others and sign
-their records, so records that nothing proves are bounded for each member that brings them, and a proved one takes the
-place of one of them when there is no room.
+their records, so each member may bring only so many that nothing proves and that are down. A member that is up always
+gets in: in a full store, `RecordShares` chooses the record that gives way.
 """
 
 import hashlib
@@ -19,8 +19,16 @@ from msgspec import Struct
 from dep2p.errors import ProtocolError
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.realm.keys import RealmKeys
-from dep2p.protocols.realm.member_record import MemberRecord, SealedRecord, check_signature, open_envelope, with_mac_of
+from dep2p.protocols.realm.member_record import (
+    TRANSIENT_FEATURE,
+    MemberRecord,
+    SealedRecord,
+    check_signature,
+    open_envelope,
+    with_mac_of,
+)
 from dep2p.protocols.realm.offer_index import OfferIndex
+from dep2p.protocols.realm.record_shares import RecordShares
 from dep2p.protocols.realm.statement import MemberStatement
 from dep2p.types import PeerId, peer_id_bytes
 
@@ -34,8 +42,7 @@ CHANGES_KEPT: Final = 256
 """A neighbour that is behind by at most this many records gets a list of only those."""
 
 UNPROVED_PER_INTRODUCER_MAX: Final = 1_024
-"""Records of members that this node never met, for each member that brought them first: so a newcomer learns a realm of
-a thousand members from its first neighbour, and a tenth of the largest realm from each."""
+"""Records of members that are down and that this node never met, for each member that brought them first."""
 
 Refusal = Literal["invalid", "stale", "conflict", "owner_rate", "full", "introducer_full", "unlisted"]
 
@@ -47,11 +54,12 @@ class Applied(Struct, frozen=True):
     previous: SealedRecord | None
     life_s: float
     evicted: SealedRecord | None = None
-    """The unproved record that made room for it."""
+    """The record that made room for it."""
 
 
 class Lapsed(Struct, frozen=True):
-    """The record is genuine, but has no life left: it is only of use to the address book."""
+    """The record is genuine, but only of use to the address book: it has no life left, or is a reader's and finds no
+    room."""
 
     sealed: SealedRecord
 
@@ -63,6 +71,8 @@ class RecordSource(Struct, frozen=True):
     scope: AddressScope = AddressScope.PUBLIC
     is_stored: bool = False
     """It is from this node's disk, where records have the MAC of the realm's first key."""
+    is_answer: bool = False
+    """It comes from this leaf's hub, which sends only what the leaf has asked for, and only once."""
 
 
 class StoredRecord(Struct, frozen=True):
@@ -89,6 +99,8 @@ class Refused(Struct, frozen=True):
     """The record's owner, if this node has another record of it with the same or a higher number."""
     early: PeerId | None = None
     """The record's owner, if the record may count later: when the ledger lists it, or its rate allows."""
+    without_room: PeerId | None = None
+    """The record's owner, if the record would count once its member is up."""
 
 
 Outcome = Applied | Lapsed | OwnRecordSeen | Refused
@@ -129,7 +141,10 @@ class RecordStore:
         self.is_listed: Callable[[PeerId], bool] = lambda _: True
         self.certified: Container[PeerId] = ()
         """The peers that the ledger names. They are not invented, so they count against no introducer."""
-        self._records_max = records_max
+        self.has_readers: Callable[[PeerId], bool] = lambda _: False
+        """Whether a member has declared readers. Its record then tells whether messages are to wait for it."""
+        self.shares: RecordShares = RecordShares()
+        self.records_max: int = records_max
         self._owner_burst = owner_burst
         self._owner_records_per_s = owner_records_per_s
         self._records: dict[PeerId, SealedRecord] = {}
@@ -145,10 +160,6 @@ class RecordStore:
         """The sum before each of the last new records, and its peer; empty after a drop."""
         self._unproved_max = unproved_per_introducer_max
         self._proved: dict[PeerId, None] = {}
-        self._introducers: dict[PeerId, PeerId | None] = {}
-        """The member that brought each unproved record first."""
-        self._introduced: dict[PeerId | None, dict[PeerId, None]] = {}
-        """Peers of unproved records, by the member that brought them first."""
         self._scopes: dict[PeerId, AddressScope] = {}
 
     def __len__(self) -> int:
@@ -202,8 +213,8 @@ class RecordStore:
         return None
 
     def entries(self) -> list[tuple[PeerId, int]]:
-        """Return peers and sequence numbers, proved ones first: a node that takes only a part of them takes the real
-        ones."""
+        """Return peers and sequence numbers. A node may take only the first, so transient members come last, and the
+        real ones before the others."""
         return self._entries_of(self._records)
 
     def entries_since(self, summary: bytes) -> list[tuple[PeerId, int]] | None:
@@ -217,8 +228,9 @@ class RecordStore:
         return None
 
     def _entries_of(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, int]]:
-        entries = [(peer, self._records[peer].record.seq) for peer in peers]
-        return sorted(entries, key=lambda entry: entry[0] in self._introducers) if self._introducers else entries
+        records = [self._records[peer].record for peer in peers]
+        records.sort(key=lambda each: (TRANSIENT_FEATURE in each.features, self.shares.is_hearsay(each.peer)))
+        return [(each.peer, each.seq) for each in records]
 
     def is_proved(self, peer: PeerId) -> bool:
         """Whether the peer has proved its membership to this node since its record is known, or is about to send it."""
@@ -227,7 +239,12 @@ class RecordStore:
     def prove(self, peer: PeerId) -> None:
         """Note that the peer proved its membership to this node."""
         self._proved[peer] = None
-        self._forget_introducer(peer)
+        if peer in self._expires_at:
+            self.shares.add_real(peer)
+
+    def is_real(self, peer: PeerId) -> bool:
+        """Whether the peer is proved, or the ledger names it."""
+        return peer in self._proved or peer in self.certified
 
     def forget_proof(self, peer: PeerId) -> None:
         """Forget that a peer proved itself when no record of it is known any more."""
@@ -239,23 +256,22 @@ class RecordStore:
         return self._scopes.get(peer, AddressScope.PUBLIC)
 
     def room_for_introduced(self, introducer: PeerId) -> int:
-        """Count the records of unknown members that this node still takes from one member."""
-        return max(0, self._unproved_max - len(self._introduced.get(introducer, ())))
+        """Count the records of unknown members that are down which this node still takes from one member."""
+        return 0 if self.is_full else max(0, self._unproved_max - len(self.shares.down_from(introducer)))
 
     def full_introducers(self) -> list[PeerId]:
-        """Return the members that brought as many records as are taken from one."""
-        return [
-            introducer
-            for introducer, introduced in self._introduced.items()
-            if introducer is not None and len(introduced) >= self._unproved_max
-        ]
+        """Return the members whose quota is used up by members that are expected back. Ended runs are missed by
+        nobody."""
+        return [each for each in self.shares.introducers() if self._lasting_down_from(each) >= self._unproved_max]
 
-    def evict_unproved(self) -> SealedRecord | None:
-        """Make room: drop the oldest unproved record of the member that brought most. None when all are proved."""
-        most = max(self._introduced.values(), key=len, default=None)
-        if not most:
-            return None
-        return self.drop(next(iter(most)))
+    def _lasting_down_from(self, introducer: PeerId) -> int:
+        records = (self._records[peer].record for peer in self.shares.down_from(introducer))
+        return sum(each.state == "active" and TRANSIENT_FEATURE not in each.features for each in records)
+
+    def evict(self) -> SealedRecord | None:
+        """Make room for a member that has just proved itself. None when all members are real and up."""
+        peer = self.shares.giving_way_to_real(is_up=True)
+        return None if peer is None else self.drop(peer)
 
     def summary(self) -> bytes:
         """Return 32 bytes that are the same on every node with the same records: a sum, so that it costs one hash per
@@ -264,8 +280,8 @@ class RecordStore:
 
     @property
     def is_full(self) -> bool:
-        """Whether a record of an unknown member would be refused."""
-        return len(self._records) - (self.own in self._records) >= self._records_max
+        """Whether the record of an unknown member needs another one's place."""
+        return len(self._expires_at) >= self.records_max
 
     def put_own(self, sealed: SealedRecord) -> None:
         """Set this node's own record."""
@@ -305,7 +321,11 @@ class RecordStore:
         if life_s is None:
             return Refused("stale")
         if record.peer != self.own and life_s and (refusal := self._limit_hit(record, source, now)) is not None:
-            return Refused(refusal, early=record.peer if refusal == "owner_rate" else None)
+            if refusal == "owner_rate":
+                return Refused(refusal, early=record.peer)
+            if not self.has_readers(record.peer):
+                return Refused(refusal, without_room=record.peer)
+            life_s = 0.0
         try:
             check_signature(sealed, signature, self.keys.realm_id)
         except ProtocolError:
@@ -314,39 +334,45 @@ class RecordStore:
             return OwnRecordSeen(sealed)
         if not life_s:
             return Lapsed(sealed)
+        return self._apply(sealed, source, life_s, now)
+
+    def _apply(self, sealed: SealedRecord, source: RecordSource, life_s: float, now: float) -> Applied:
+        record, current = sealed.record, self._records.get(sealed.record.peer)
         self._take_token(record.peer, now)
-        evicted = self.evict_unproved() if current is None and self.is_full else None
+        giving_way = self._giving_way(record.peer, source) if current is None and self.is_full else None
+        evicted = None if giving_way is None else self.drop(giving_way)
         self._put(sealed)
         self._expire_at(record, now + life_s)
         self._note_scope(record.peer, source.scope)
-        if record.peer not in self._proved and current is None and record.peer not in self.certified:
-            self._introducers[record.peer] = source.introducer
-            self._introduced.setdefault(source.introducer, {})[record.peer] = None
+        if current is None and self.is_real(record.peer):
+            self.shares.add_real(record.peer)
+        elif current is None:
+            self.shares.add_introduced(record.peer, source.introducer)
         return Applied(sealed, current, life_s, evicted)
 
     def _limit_hit(self, record: MemberRecord, source: RecordSource, now: float) -> Refusal | None:
         current = self._records.get(record.peer)
-        if current is None and (refusal := self._no_room(record.peer, source.introducer)) is not None:
+        if current is None and (refusal := self._no_room(record.peer, source)) is not None:
             return refusal
         leaves = record.state == "left" and current is not None and current.record.state != "left"
         return None if leaves or self._has_token(record.peer, now) else "owner_rate"
 
-    def _no_room(self, peer: PeerId, introducer: PeerId | None) -> Literal["full", "introducer_full"] | None:
-        if peer in self._proved or peer in self.certified:
-            return "full" if self.is_full and not self._introducers else None
-        if introducer is not None and self.room_for_introduced(introducer) == 0:
-            return "introducer_full"
-        return "full" if self.is_full else None
+    def _no_room(self, peer: PeerId, source: RecordSource) -> Literal["full", "introducer_full"] | None:
+        if self.is_full:
+            return None if self._giving_way(peer, source) else "full"
+        if self.is_real(peer) or self.shares.is_up(peer) or source.is_answer:
+            return None
+        return None if source.introducer is None or self.room_for_introduced(source.introducer) else "introducer_full"
+
+    def _giving_way(self, peer: PeerId, source: RecordSource) -> PeerId | None:
+        is_up = self.shares.is_up(peer)
+        if self.is_real(peer):
+            return self.shares.giving_way_to_real(is_up=is_up)
+        return self.shares.giving_way_to_reported(source.introducer) if is_up else None
 
     def _note_scope(self, peer: PeerId, scope: AddressScope) -> None:
         if peer != self.own:
             self._scopes[peer] = min(scope, self._scopes.get(peer, scope))
-
-    def _forget_introducer(self, peer: PeerId) -> None:
-        introducer = self._introducers.pop(peer, None)
-        introduced = self._introduced.get(introducer)
-        if introduced is not None and introduced.pop(peer, peer) is None and not introduced:
-            del self._introduced[introducer]
 
     def drop(self, peer: PeerId) -> SealedRecord:
         """Remove and return a foreign record."""
@@ -357,7 +383,7 @@ class RecordStore:
         self._buckets.pop(peer, None)
         self._scopes.pop(peer, None)
         self._proved.pop(peer, None)
-        self._forget_introducer(peer)
+        self.shares.remove(peer)
         self._sum = (self._sum - _weight(sealed)) % (1 << 256)
         self._changes.clear()  # a peer with an earlier sum has this record, and its list may bring it back
         return sealed

@@ -173,10 +173,10 @@ def forget(
             report = await client.governance(name).ledger()
             found = [await ledger.find_member(client, report, text) for text in peers or ()]
             for peer in found:
-                if peer not in listed:
-                    raise CliError(f"unknown member {peer}", "D4001", tries=("dep2p realm members",))
-                if listed[peer].state == "up":
+                if peer in listed and listed[peer].state == "up":
                     raise CliError(f"{peer} is up, so it cannot be forgotten", "D1001", tries=("dep2p realm remove",))
+            # Only the node knows whether messages wait for a peer that it does not list. Its refusal comes first.
+            found.sort(key=listed.__contains__)
         else:
             down = [each for each in listed.values() if each.state == "down"]
             found = [each.peer for each in down if each.last_seen_s is not None and each.last_seen_s < seen_before_s]

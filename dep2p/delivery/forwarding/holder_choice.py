@@ -90,7 +90,7 @@ class Handover:
         topology = self._gate.topology
         if (present := self.holder()) is not None:
             yield present.peer
-        for peer in (*topology.hubs(), *topology.dialable()):
+        for peer in (*topology.hubs(), *topology.running_dialable()):
             if topology.is_expected_back(peer) and self._connection_to(peer) is not None:
                 yield peer
 

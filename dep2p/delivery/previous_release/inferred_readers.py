@@ -48,10 +48,8 @@ class InferredReaders:
         No signed table would replace them, because a member without readers declares none. A leaf leaves this to its
         hub.
         """
-        if self._is_loaded and not self._hubs.is_leaf:
-            listings = self._known.directory.members.items()
-            if unsigned := [peer for peer, each in listings if each.table.rows and not each.table.signature]:
-                self._infer(unsigned)
+        if self._is_loaded and not self._hubs.is_leaf and (unsigned := list(self._known.directory.unsigned)):
+            self._infer(unsigned)
 
     def _infer(self, members: list[PeerId]) -> None:
         captures, sites = self._captures.announced(), set(self._seen.sites)

@@ -2,9 +2,14 @@
 
 Invariant: a change of a member's readers is never on disk without the backfill plans that it has caused. The callbacks
 in ``subscribers`` write their plans synchronously with the change, so both share a commit.
+
+Invariant: a member with readers counts as gone only on evidence, such as a record that says so. A missing record is
+none: it may have found no room, or not have been saved before a crash. Taking that member for gone would make a receipt
+good although its readers never get the message.
 """
 
 from collections.abc import Callable
+from itertools import takewhile
 from typing import Final
 
 import trio
@@ -25,6 +30,7 @@ from dep2p.protocols.delivery.readers.rows import (
     ReaderTable,
 )
 from dep2p.protocols.delivery.readers.wire import TableNews
+from dep2p.protocols.realm.address_book import LONG_ABSENCE_S
 from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.realm.membership import Membership
@@ -32,13 +38,16 @@ from dep2p.types import PeerId
 
 _NOTE: Final = "readers "
 _BYTES_MAX: Final = 256 << 20
-"""The memory limit for all tables of readers. The table of a member without a known record is refused above a sixteenth
-of it."""
+"""The memory limit for all tables of readers. The table of a peer that is not known as a member is refused above a
+sixteenth of it."""
+_TABLES_PER_MEMBER: Final = 2
+"""Tables are kept for as many members as are listed, and for as many absent ones again."""
 _RECORD_S: Final = 600.0
-"""How long a table of readers is kept while its member's record has not arrived, and after that member has gone."""
+"""How long a neighbour's word stands for a member whose record has not arrived, and how long the table of a member that
+has gone is kept. All members are reviewed this often."""
 _PAUSE_S: Final = 0.25
 _MEMBERS_PER_S: Final = 500
-"""The pause between reviews of all members grows by a second for this many members."""
+"""The pause after a review grows by a second for this many members in it."""
 
 ListingChanged = Callable[[PeerId, MemberReaders, MemberReaders], None]
 
@@ -76,7 +85,12 @@ class KnownReaders:
         self._hubs = hubs
         self._hearsay: dict[PeerId, _Hearsay] = {}
         self._gone_since_s: dict[PeerId, float] = {}
+        """Both are in the order of their times."""
         self._needs_review = trio.Event()
+        self._all_due_s = 0.0
+        self._rights_version = -1
+        self._tables_max = _TABLES_PER_MEMBER * context.limits.members_per_realm_max
+        self._topology.note_readers(lambda member: bool(self.directory.get(member).table.rows))
 
     # Life
 
@@ -85,6 +99,8 @@ class KnownReaders:
         for key, value in self._context.notes.items():
             if key.startswith(_NOTE):
                 self.directory.set(PeerId(key.removeprefix(_NOTE)), msgpack.decode(value, type=MemberReaders))
+        gone = (member for member, each in self.directory.members.items() if each.is_gone)
+        self._gone_since_s = dict.fromkeys(gone, trio.current_time())
         self.directory.on_change = self._on_change
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -96,11 +112,11 @@ class KnownReaders:
         try:
             task_status.started()
             while True:
-                with trio.move_on_after(_RECORD_S):
+                with trio.move_on_at(self._all_due_s):
                     await self._needs_review.wait()
                 self._needs_review = trio.Event()
-                self.review_all()
-                await trio.sleep(_PAUSE_S + len(self.directory.members) / _MEMBERS_PER_S)
+                count = self._review_due()
+                await trio.sleep(_PAUSE_S + count / _MEMBERS_PER_S)
         finally:
             for end in ends:
                 end()
@@ -120,10 +136,15 @@ class KnownReaders:
                 self.directory.set(member, structs.replace(listing, away_since_s=since_s))
 
     def review_soon(self) -> None:
-        """Schedule `review_all`, because any member may have come or gone."""
+        """Schedule a review, because any member may have come or gone."""
         self._needs_review.set()
 
     def _on_rights(self) -> None:
+        if self._rights_version == self._membership.roster_version:  # members have only joined
+            for member in list(self.directory.restricted):
+                self.review(member)
+            return
+        self._rights_version, self._all_due_s = self._membership.roster_version, 0.0
         for member, listing in list(self.directory.members.items()):
             # No message may fall between a reader and its vacancy.
             if listing.captures or (listing.rows and self._membership.is_replaced(member)):
@@ -132,9 +153,13 @@ class KnownReaders:
 
     def _on_change(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         self._context.note(_NOTE + member, None if new == UNLISTED else msgpack.encode(new))
-        has_first_readers = new.rows and not old.rows
+        if new.is_gone:
+            self._gone_since_s.setdefault(member, trio.current_time())
+        else:
+            self._gone_since_s.pop(member, None)
+        has_first_readers = new.rows and not old.rows and not new.is_transient
         if has_first_readers and member != self.own and not self._topology.is_leaf:
-            self._membership.save_soon()  # after a restart, messages are kept only for known members
+            self._membership.save_soon()  # after a restart, this node may have to dial it
         for each in self.subscribers:
             each(member, old, new)
 
@@ -160,7 +185,12 @@ class KnownReaders:
             return self.directory.get(member).is_gone
         if self._topology.is_reachable(member) or self._topology.is_expected_back(member):
             return False
-        return self._topology.has_heard_of(member) or member not in self._hearsay
+        if self._topology.has_ended(member):
+            return True
+        if member in self._hearsay:
+            return False
+        listing = self.directory.get(member)
+        return listing.is_transient or not listing.rows or (self.away_s(member) or 0) > LONG_ABSENCE_S
 
     def lineage(self, member: PeerId) -> Lineage:
         """Return whether a member was replaced, and whom it has replaced."""
@@ -220,6 +250,7 @@ class KnownReaders:
             self.declare(held.rows, above=table.version)
         elif self._has_room(member, table):
             if not self._topology.has_heard_of(member):
+                self._hearsay.pop(member, None)
                 self._hearsay[member] = _Hearsay(news.away_s is None, trio.current_time() + _RECORD_S)
             is_up = self.is_up(member)
             away_s = None if is_up else news.away_s or 0
@@ -242,11 +273,14 @@ class KnownReaders:
             self.directory.set(member, UNLISTED)
 
     def _has_room(self, member: PeerId, table: ReaderTable) -> bool:
-        is_known = self._hubs.is_leaf or self._topology.has_heard_of(member)
-        if member not in self.directory.members and not is_known:
-            has_place = len(self._hearsay) < self._context.limits.members_per_realm_max
-        else:
-            has_place = True
+        has_record = self._hubs.is_leaf or self._topology.has_heard_of(member)
+        is_known = has_record or self._membership.rights_of(member) is not None
+        has_place = (
+            len(self.directory.members) < self._tables_max
+            or member in self.directory.members
+            or has_record
+            or self._topology.is_reachable(member)
+        )
         size_bytes = self.directory.size_bytes + table.size_bytes - self.directory.get(member).table.size_bytes
         if has_place and size_bytes <= (_BYTES_MAX if is_known else _BYTES_MAX // 16):
             return True
@@ -263,15 +297,38 @@ class KnownReaders:
 
     def review_all(self) -> None:
         """Update every member's entry, and remove the members that have been gone for `_RECORD_S`."""
-        now = trio.current_time()
-        self._hearsay = {member: each for member, each in self._hearsay.items() if now < each.until_s}
-        for member in list(self.directory.members):
+        self._all_due_s = 0.0
+        self._review_due()
+
+    def _review_due(self) -> int:
+        """Review the members that are or were online, or all of them if that is due. Return their number."""
+        now, directory = trio.current_time(), self.directory
+        unconfirmed = list(takewhile(lambda each: self._hearsay[each].until_s <= now, self._hearsay))
+        for member in unconfirmed:
+            del self._hearsay[member]
+        if now >= self._all_due_s or self._topology.is_leaf:  # a leaf has few, and its role may have changed
+            self._all_due_s, due = now + _RECORD_S, list(directory.members)
+            self._drop_surplus()
+        else:
+            due = list(dict.fromkeys((*directory.online, *self._topology.members_up(), *unconfirmed)))
+        for member in due:
             self.review(member)
-        gone = [member for member, each in self.directory.members.items() if each.is_gone]
-        self._gone_since_s = {member: self._gone_since_s.get(member, now) for member in gone}
-        for member, since_s in self._gone_since_s.items():
-            if now >= since_s + _RECORD_S:
-                self.directory.set(member, UNLISTED)
+        for member in list(takewhile(lambda each: self._gone_since_s[each] + _RECORD_S <= now, self._gone_since_s)):
+            directory.set(member, UNLISTED)
+        return len(due)
+
+    def _drop_surplus(self) -> None:
+        """Drop the tables beyond the limit whose members have no record and have been away longest; captures last."""
+        directory = self.directory
+        surplus = len(directory.members) - len(self._gone_since_s) - self._tables_max
+        if surplus <= 0 or self._hubs.is_leaf or not self._membership.is_loaded:
+            return
+        away = (each for each in directory.members if each not in directory.online and each not in self._gone_since_s)
+        unknown = [each for each in away if not self._topology.has_heard_of(each)]
+        unknown.sort(key=lambda each: (each in directory.capturing, directory.get(each).away_since_s))
+        for member in unknown[:surplus]:
+            self._context.counts["reader_tables_refused"] += bool(directory.get(member).rows)
+            directory.set(member, UNLISTED)
 
     def _list(
         self, member: PeerId, table: ReaderTable, *, away_s: float | None, is_gone: bool, lineage: Lineage | None = None
@@ -282,7 +339,13 @@ class KnownReaders:
         elif since_s is None:
             since_s = self._context.ages.now_s() - away_s
         rows = () if is_gone else self._allowed(member, table.rows)
-        self.directory.set(member, MemberReaders(table, rows, since_s, is_gone, lineage or self.lineage(member)))
+        lineage = lineage or self.lineage(member)
+        self.directory.set(member, MemberReaders(table, rows, since_s, is_gone, lineage, self._is_transient(member)))
+
+    def _is_transient(self, member: PeerId) -> bool:
+        if self._topology.has_heard_of(member):
+            return not self._topology.is_expected_back(member)
+        return self.directory.get(member).is_transient
 
     def _allowed(self, member: PeerId, rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
         rights = self._membership.rights_of(member) or self._membership.lapsed_rights_of(member)

@@ -14,6 +14,7 @@ from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.host.interface import Connection
+from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders
 from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.interface import MemberEvent
@@ -25,7 +26,7 @@ SITE_KIND: Final = "$dep2p/mqtt"
 _NOTE: Final = "reader "
 _PAUSE_S: Final = 0.5
 _NAMES_PER_S: Final = 2_000
-"""The pause between saves grows by a second for this many subscriptions."""
+"""The pause between saves grows by a second for this many subscriptions in the last one."""
 
 
 class SeenSubscriber(Struct, array_like=True):
@@ -53,7 +54,11 @@ class SeenSubscribers:
         self._links = links
         self._reached: set[PeerId] = {membership.rights.own}
         self._noted: set[PeerId] = set()
+        self._due: dict[PeerId, None] = {}
+        """The members that the next save looks at: those that have changed, and those that were present at the last."""
         self._changed = trio.Event()
+        self._interest.follow_absent(self._due.setdefault)
+        known.subscribers.append(self._on_listing)
 
     def was_reached(self, peer: PeerId) -> bool:
         """Whether the outbox has been able to reach a member, which then needs no gossiped copy."""
@@ -64,6 +69,7 @@ class SeenSubscribers:
         self._noted.add(peer)
         if peer not in self._reached:
             self._reached.add(peer)
+            self._due[peer] = None
             self.note_change()
 
     @property
@@ -85,6 +91,7 @@ class SeenSubscribers:
             if key.startswith(_NOTE):
                 peer = PeerId(key.removeprefix(_NOTE))
                 reader = self.stored[peer] = msgpack.decode(value, type=SeenSubscriber)
+                self._due[peer] = None
                 self._interest.restore(peer, reader.names, now - self.away_s(reader))
                 if self._membership.topology.is_reachable(peer):
                     self._interest.peer_up(peer, now)
@@ -102,9 +109,9 @@ class SeenSubscribers:
             task_status.started()
             while True:
                 self._changed = trio.Event()
-                self.save()
+                names = self.save()
                 on_saved()
-                await trio.sleep(_PAUSE_S + sum(len(each.names) for each in self.stored.values()) / _NAMES_PER_S)
+                await trio.sleep(_PAUSE_S + names / _NAMES_PER_S)
                 with trio.move_on_at(self._interest.next_end_s()):
                     await self._changed.wait()
         finally:
@@ -120,7 +127,12 @@ class SeenSubscribers:
 
     def _on_verified(self, connection: Connection) -> None:
         self._reached.add(connection.peer)
+        self._due[connection.peer] = None
         self.note_change()
+
+    def _on_listing(self, member: PeerId, _old: MemberReaders, new: MemberReaders) -> None:
+        if new == UNLISTED:
+            self._due[member] = None
 
     def _on_member(self, event: MemberEvent) -> None:
         """Start or cancel a member's deadline for subscribing again, even if it has no direct connection to this
@@ -129,23 +141,41 @@ class SeenSubscribers:
             self._interest.peer_up(event.peer, trio.current_time())
         elif event.kind == "down":
             self._interest.left_again(event.peer, trio.current_time())
+        elif event.kind in ("left", "removed", "expired") and self._membership.topology.has_ended(event.peer):
+            self._noted.discard(event.peer)
+        self._due[event.peer] = None
         self.note_change()
 
-    def save(self) -> None:
-        """Store the subscribers that have changed since the last save, and delete those that pub/sub has dropped."""
+    def save(self) -> int:
+        """Store the subscribers that have changed since the last save, and delete those that pub/sub has dropped.
+
+        Returns the number of subscriptions that it has looked at.
+        """
         if not self._membership.is_loaded:
-            return
-        now, before = trio.current_time(), self.stored
-        self.stored = {}
-        for peer, (names, since_s) in self._interest.everyone(now).items():
-            stored = before.pop(peer, None)
+            return 0
+        now = trio.current_time()
+        self._interest.expire(now)
+        due, subscribers = list(self._due), self._interest.present_and(self._due)
+        self._due.clear()
+        for peer, (names, since_s) in subscribers.items():
+            stored = self.stored.get(peer)
             reader = self.stored[peer] = SeenSubscriber(names, self.was_reached(peer))
-            if since_s is not None:
+            if since_s is None:
+                self._due[peer] = None
+            else:
                 reader.left_at_s = (stored and stored.left_at_s) or round(self._unix_s(now) - now + since_s)
             if reader != stored:
                 self._context.note(_NOTE + peer, msgpack.encode(reader))
             if reader.was_reached:
                 self._reached.add(peer)
-        for peer in before:
+        for peer in due:
+            if peer not in subscribers:
+                self._forget(peer)
+        return sum(len(names) for names, _ in subscribers.values())
+
+    def _forget(self, peer: PeerId) -> None:
+        if self.stored.pop(peer, None) is not None:
             self._context.note(_NOTE + peer, None)
-        self._reached &= {self._known.own, *self.stored, *self._known.directory.members, *self.sites, *self._noted}
+        is_reader = peer in self._known.directory.members or self._membership.announces(peer, SITE_KIND)
+        if not (is_reader or peer in self._noted or peer == self._known.own):
+            self._reached.discard(peer)

@@ -39,5 +39,5 @@ class RealmClock:
         membership = self._membership
         if offsets_ms := membership.clock_offsets_ms():
             return [time.time_ns() // 1_000 + each * 1_000 for each in offsets_ms]
-        connected = [each for each in membership.members() if membership.verified_connection(each.peer)]
-        return [int(each.issued_s * 1e6) for each in connected]
+        connected = filter(membership.verified_connection, membership.topology.members_up())
+        return [int(each.issued_s * 1e6) for each in map(membership.member, connected) if each is not None]

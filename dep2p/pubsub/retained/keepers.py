@@ -104,7 +104,7 @@ class Keepers:
             await self.pubsub.hubs.wait_while_starting()
         if self._met.is_set() or not (self.has_bootstrap or self.membership.introducers):
             return
-        if any(self.membership.is_up(each.peer) for each in self.membership.members()):
+        if self.membership.topology.members_up():
             self._met.set()
         with trio.move_on_at(self._meet_by_s):
             await self._met.wait()
@@ -127,7 +127,7 @@ class Keepers:
                 return hubs[:1]
             await self.membership.look_up(KEEPERS_QUERY)
         keeping = dict.fromkeys(sorted([*self.announced(), *[self.own] * (self.includes_own and not topology.is_leaf)]))
-        known = [*(hubs if topology.is_leaf else ()), *topology.dialable(), *keeping, *hubs]
+        known = [*(hubs if topology.is_leaf else ()), *topology.running_dialable(), *keeping, *hubs]
         able = [each for each in dict.fromkeys(known) if rights.allows(each, RightKind.SUBSCRIBE, topic)]
         if not able and not topology.is_leaf:
             return [self.own]

@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import cached_property
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -139,7 +140,8 @@ class RetainedValues:
             return False
         if self._must_keep:
             return True
-        is_dialable = topology.is_hub or own in topology.dialable()[: None if self._store.is_durable else COPIES]
+        is_ranked = topology.is_dialable(own) if self._store.is_durable else own in islice(topology.dialable(), COPIES)
+        is_dialable = topology.is_hub or is_ranked
         return self._is_able and is_dialable and self._membership.rights.allows(own, RightKind.SUBSCRIBE)
 
     async def _open(self) -> "tuple[ValueCopy, ValueExchange]":

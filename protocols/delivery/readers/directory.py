@@ -38,6 +38,11 @@ class MemberReaders(Struct, array_like=True, frozen=True, dict=True):
     is_gone: bool = False
     """Whether the member is not expected back: it has left, was removed or forgotten, or has no lasting identity."""
     lineage: Lineage = NO_LINEAGE
+    is_transient: bool = False
+    """Whether the member's record has shown that it will not be back once it is offline.
+
+    The records are saved apart from the outbox, and a full table drops some, so the listing must know this by itself.
+    """
 
     @cached_property
     def by_filter(self) -> dict[str, list[ReaderRow]]:
@@ -101,6 +106,11 @@ class ReaderDirectory:
         self.members: dict[PeerId, MemberReaders] = {}
         self.capturing: dict[PeerId, None] = {}
         self.viewing: dict[PeerId, None] = {}
+        self.online: dict[PeerId, None] = {}
+        self.restricted: dict[PeerId, None] = {}
+        """The members that have declared readers which their rights do not allow."""
+        self.unsigned: dict[PeerId, None] = {}
+        """The members whose readers come from an excerpt, or are inferred."""
         self.size_bytes: int = 0
         self.version: int = 0
         """A counter that grows with each change of the directory, so that a caller can tell when its cache is stale."""
@@ -120,14 +130,17 @@ class ReaderDirectory:
             del self.members[member]
         else:
             self.members[member] = new
-        if new.captures:
-            self.capturing[member] = None
-        else:
-            self.capturing.pop(member, None)
-        if any(each.kind is ReaderKind.VIEWER for each in new.rows):
-            self.viewing[member] = None
-        else:
-            self.viewing.pop(member, None)
+        for index, belongs in (
+            (self.capturing, bool(new.captures)),
+            (self.viewing, any(each.kind is ReaderKind.VIEWER for each in new.rows)),
+            (self.online, member in self.members and new.away_since_s is None),
+            (self.restricted, not new.is_gone and len(new.rows) < len(new.table.rows)),
+            (self.unsigned, bool(new.table.rows) and not new.table.signature),
+        ):
+            if belongs:
+                index[member] = None
+            else:
+                index.pop(member, None)
         self._index.set(member, new.by_filter)
         self.size_bytes += new.table.size_bytes - old.table.size_bytes
         self.version += 1

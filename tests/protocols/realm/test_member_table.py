@@ -14,6 +14,7 @@ from dep2p.protocols.realm.anti_entropy import (
     NEXT_CLAIMANT_S,
     PASSED_ON_BURST,
     SUMMARY_DELAY_S,
+    WANTED_PER_LINK_MAX,
     SendFrames,
 )
 from dep2p.protocols.realm.hub_messages import HubMessage
@@ -595,7 +596,7 @@ def test_endless_lists_of_invented_members_leave_bounded_state() -> None:
     named = [Identity(n.to_bytes(32, "big")).peer_id for n in range(5_000)]
     for at in range(0, 5_000, 500):
         own.handle(MessageReceived(1, Digest(tuple((peer, 1) for peer in named[at : at + 500]))), 0.0)
-    assert own.counts["want_full"] == 2
+    assert own.counts["want_full"] == 5_000 - WANTED_PER_LINK_MAX - 100, "as many as the table holds wait their turn"
     assert messages(own.handle(MessageReceived(1, Digest(((named[-1], 1),))), 11.0)) == [(1, Want((named[-1],)))]
     own.on_deadline(20.0)
     assert not own._sync._claims and not own._sync._claims_due  # pyright: ignore[reportPrivateUsage]
@@ -783,8 +784,8 @@ def test_no_order_of_short_lived_records_proofs_losses_and_clock_jumps_fails_or_
     assert own.members() == []
     store, keep = own._store, own._keep  # pyright: ignore[reportPrivateUsage]
     assert not own._presence._members and not store._buckets  # pyright: ignore[reportPrivateUsage]
-    assert not store._proved and not store._introducers  # pyright: ignore[reportPrivateUsage]
-    assert not store._introduced and not store._scopes  # pyright: ignore[reportPrivateUsage]
+    assert not store._proved and not store.shares._share_of  # pyright: ignore[reportPrivateUsage]
+    assert not store.shares._introduced and not store._scopes  # pyright: ignore[reportPrivateUsage]
     assert not keep._candidates and not keep._kept and not keep._probes  # pyright: ignore[reportPrivateUsage]
 
 

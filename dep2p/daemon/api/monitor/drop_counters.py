@@ -316,8 +316,10 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "delivery_reader_tables_refused", "drops", "topics",
-        "The subscriptions of some members were not stored, so they may miss reliable messages",
-        "The members subscribe to about a million topics together. Have their programs use patterns.",
+        "The subscriptions of some members are not stored, so while those are down they miss reliable messages "
+        "without a gap, although the receipts are good",
+        "Raise limits.members_per_realm_max, or drop members that will not return with `dep2p realm forget "
+        "--unseen-for 30d`. If the members subscribe to about a million topics together, have them use patterns.",
     ),
     ShownCounters(
         "delivery_messages_lost_forgotten", "drops", "failed",
@@ -415,8 +417,10 @@ SHOWN: Final = (
     ),
     ShownCounters(
         "realm_member_full realm_record_full realm_book_full", "refusals", "members",
-        "Members are not listed because the member table is full",
-        "Raise limits.members_per_realm_max.",
+        "The member table or the address book is full, so some members are not listed. This node does not dial the "
+        "absent ones, and does not know which queues they own",
+        "Raise limits.members_per_realm_max, or drop members that will not return with `dep2p realm forget "
+        "--unseen-for 30d`.",
     ),
     ShownCounters(
         "realm_record_refused_by_neighbour", "refusals", "members",
