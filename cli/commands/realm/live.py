@@ -20,7 +20,7 @@ from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import address, duration, short_peer, short_realm, table
 from dep2p.cli.framework.resolve import member_names
 from dep2p.cli.framework.value_completion import BY_PARAMETER
-from dep2p.errors import GovernanceError
+from dep2p.errors import GovernanceError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line, printable
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, widest_scope
 
@@ -181,7 +181,10 @@ def forget(
             down = [each for each in listed.values() if each.state == "down"]
             found = [each.peer for each in down if each.last_seen_s is not None and each.last_seen_s < seen_before_s]
         for peer in dict.fromkeys(found):
-            await client.forget_member(peer, realm=name)
+            try:
+                await client.forget_member(peer, realm=name)
+            except PeerNotFoundError:
+                raise CliError(f"unknown member {peer}", "D4001", tries=("dep2p realm members",)) from None
             if not run.json:
                 run.print(f"forgot {peer}")
         return list(dict.fromkeys(found))
