@@ -13,6 +13,7 @@ from dep2p.protocols.queues.names import check_name
 MAGIC: Final = b"  V2"
 _SIZE: Final = struct.Struct(">i")
 _DIGITS_MAX: Final = 19
+PUBLISH_VERBS: Final = (b"PUB", b"MPUB", b"DPUB")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,35 +98,73 @@ Command = (
 )
 
 
-def split_mpub(body: bytes, limits: NsqLimits) -> tuple[bytes, ...]:
-    """Return the messages in the body of an MPUB: their count, and each with its size before it. Raises NsqError."""
-    if len(body) < 4:
-        raise NsqError("E_BAD_BODY", "MPUB failed to read message count")
-    (count,) = _SIZE.unpack_from(body)
-    if count <= 0:
-        raise NsqError("E_BAD_BODY", f"MPUB invalid message count {count}")
-    if count > limits.mpub_items_max:
-        raise NsqError(
-            "E_BAD_BODY", f"MPUB of {count} messages: {limits.mpub_items_max} may come at once, send several"
-        )
-    at = 4
-    found: list[bytes] = []
-    for index in range(count):
-        if len(body) - at < 4:
-            raise NsqError("E_BAD_MESSAGE", f"MPUB failed to read message({index}) body size")
-        (size,) = _SIZE.unpack_from(body, at)
-        at += 4
+class _BatchReader:
+    """Reads the body of an MPUB as it arrives: a count, and each message with its size before it.
+
+    As in nsqd, these numbers decide where the body ends, and the size that precedes the body does not. Clients rely on
+    that: Ruby's leaves the count's four bytes out of it.
+    """
+
+    def __init__(self, limits: NsqLimits) -> None:
+        self._limits = limits
+        self._count = 0
+        self.bodies: list[bytes] = []
+        self.size_bytes: int = 0
+        """Of the messages so far, with their sizes."""
+
+    @property
+    def is_complete(self) -> bool:
+        return 0 < self._count == len(self.bodies)
+
+    def read(self, data: bytes | bytearray, at: int) -> int:
+        """Take the whole messages from ``at`` on, and return where they end. Raises NsqError."""
+        while not self.is_complete and len(data) - at >= _SIZE.size:
+            (number,) = _SIZE.unpack_from(data, at)
+            if not self._count:
+                self._count, at = self._checked_count(number), at + _SIZE.size
+                continue
+            self._check_size(number)
+            end = at + _SIZE.size + number
+            if end > len(data):
+                break
+            self.bodies.append(bytes(data[at + _SIZE.size : end]))
+            self.size_bytes += end - at
+            at = end
+        return at
+
+    def cut_off(self, left_bytes: int) -> NsqError:
+        """Return the error for a body that has ended this many bytes after what `read` took."""
+        if not self._count:
+            return NsqError("E_BAD_BODY", "MPUB failed to read message count")
+        if left_bytes < _SIZE.size:
+            return NsqError("E_BAD_MESSAGE", f"MPUB failed to read message({len(self.bodies)}) body size")
+        return NsqError("E_BAD_MESSAGE", "MPUB failed to read message body")
+
+    def _checked_count(self, count: int) -> int:
+        most = self._limits.mpub_items_max
+        if count <= 0:
+            raise NsqError("E_BAD_BODY", f"MPUB invalid message count {count}")
+        if count > most:
+            raise NsqError("E_BAD_BODY", f"MPUB of {count} messages: {most} may come at once, send several")
+        return count
+
+    def _check_size(self, size: int) -> None:
+        limits = self._limits
         if size <= 0:
-            raise NsqError("E_BAD_MESSAGE", f"MPUB invalid message({index}) body size {size}")
+            raise NsqError("E_BAD_MESSAGE", f"MPUB invalid message({len(self.bodies)}) body size {size}")
         if size > limits.message_bytes_max:
             raise NsqError("E_BAD_MESSAGE", f"MPUB message too big {size} > {limits.message_bytes_max}")
-        if len(body) - at < size:
-            raise NsqError("E_BAD_MESSAGE", "MPUB failed to read message body")
-        found.append(body[at : at + size])
-        at += size
-    if at != len(body):
-        raise NsqError("E_BAD_BODY", f"MPUB has {len(body) - at} extra bytes after its {count} messages")
-    return tuple(found)
+        if (total := self.size_bytes + _SIZE.size + size) > limits.body_bytes_max:
+            raise NsqError("E_BAD_BODY", f"MPUB body too big {total} > {limits.body_bytes_max}")
+
+
+def split_mpub(body: bytes, limits: NsqLimits) -> tuple[tuple[bytes, ...], int]:
+    """Return the messages in the whole body of an MPUB, and the number of bytes that follow them. Raises NsqError."""
+    reader = _BatchReader(limits)
+    left_bytes = len(body) - reader.read(body, 0)
+    if not reader.is_complete:
+        raise reader.cut_off(left_bytes)
+    return tuple(reader.bodies), left_bytes
 
 
 class CommandParser:
@@ -140,6 +179,8 @@ class CommandParser:
         """A command line whose body is awaited, and the size of the body."""
         self._line: list[bytes] | None = None
         """A command line whose body's size is awaited."""
+        self._batch: tuple[str, _BatchReader] | None = None
+        """The topic of an MPUB whose messages are awaited, and those that have come."""
         self._has_closed = False
         self.verb: bytes = b""
         """The verb of the command that is not complete yet, or has failed; empty between two commands."""
@@ -149,7 +190,7 @@ class CommandParser:
     @property
     def buffered_bytes(self) -> int:
         """Count the bytes that wait for the rest of their command."""
-        return len(self._buffer)
+        return len(self._buffer) + (0 if self._batch is None else self._batch[1].size_bytes)
 
     def feed(self, data: bytes) -> list[Command]:
         """Return the commands that are complete now. Look at `failure` after them."""
@@ -162,17 +203,21 @@ class CommandParser:
         except NsqError as error:
             self.failure = error
             self._buffer.clear()
+            self._batch = None
         return found
 
-    def _parse(self, found: list[Command]) -> None:
-        if not self._has_magic:
-            head = bytes(self._buffer[:4])
-            if not MAGIC.startswith(head):
-                raise NsqError("E_BAD_PROTOCOL", "")
-            if len(head) < 4:
-                return
+    def _take_magic(self) -> bool:
+        head = bytes(self._buffer[:4])
+        if not MAGIC.startswith(head):
+            raise NsqError("E_BAD_PROTOCOL", "")
+        if len(head) == 4:
             del self._buffer[:4]
             self._has_magic = True
+        return self._has_magic
+
+    def _parse(self, found: list[Command]) -> None:
+        if not (self._has_magic or self._take_magic()):
+            return
         buffer = self._buffer
         at: int = 0
         try:
@@ -186,13 +231,19 @@ class CommandParser:
                     at += size
                     found.append(self._with_body(line, body))
                     self.verb = b""
+                elif self._batch is not None:
+                    topic, reader = self._batch
+                    at = reader.read(buffer, at)
+                    if not reader.is_complete:
+                        return
+                    found.append(PublishCommand("MPUB", topic, tuple(reader.bodies)))
+                    self._batch, self.verb = None, b""
                 elif self._line is not None:
                     if len(buffer) - at < 4:
                         return
                     (size,) = _SIZE.unpack_from(buffer, at)
                     at += 4
-                    self._check_size(self._line[0], size)
-                    self._pending, self._line = (self._line, size), None
+                    self._await_body(self._line, size)
                 else:
                     end = buffer.find(b"\n", max(at, self._scanned))
                     if end < 0:
@@ -223,7 +274,7 @@ class CommandParser:
             return
         if verb not in _WITH_BODY:
             raise NsqError("E_INVALID", f"invalid command {_shown(verb)}")
-        if verb in (b"PUB", b"MPUB", b"DPUB"):
+        if verb in PUBLISH_VERBS:
             _need(line, 3 if verb == b"DPUB" else 2, "parameters")
             _topic(line)
             if verb == b"DPUB":
@@ -231,6 +282,14 @@ class CommandParser:
         elif verb == b"AUTH" and len(line) != 1:
             raise NsqError("E_INVALID", "AUTH invalid number of parameters")
         self._line = line
+
+    def _await_body(self, line: list[bytes], size: int) -> None:
+        self._check_size(line[0], size)
+        self._line = None
+        if line[0] == b"MPUB":
+            self._batch = _topic(line), _BatchReader(self._limits)
+        else:
+            self._pending = line, size
 
     def _check_size(self, verb: bytes, size: int) -> None:
         name, limits = verb.decode("ascii"), self._limits
@@ -251,8 +310,6 @@ class CommandParser:
             return PublishCommand("PUB", _topic(line), (body,))
         if verb == b"DPUB":
             return PublishCommand("DPUB", _topic(line), (body,), self._delay_ms(line))
-        if verb == b"MPUB":
-            return PublishCommand("MPUB", _topic(line), split_mpub(body, self._limits))
         return IdentifyCommand(body) if verb == b"IDENTIFY" else Authenticate(body)
 
     def _delay_ms(self, line: list[bytes]) -> int:
@@ -262,7 +319,7 @@ class CommandParser:
         return delay_ms
 
 
-_WITH_BODY: Final = (b"PUB", b"MPUB", b"DPUB", b"IDENTIFY", b"AUTH")
+_WITH_BODY: Final = (*PUBLISH_VERBS, b"IDENTIFY", b"AUTH")
 
 
 def _shown(raw: bytes) -> str:
@@ -275,9 +332,10 @@ def _need(line: list[bytes], count: int, what: str = "params") -> None:
 
 
 def _number(raw: bytes, failure: str) -> int:
-    if not raw.isdigit() or len(raw) > _DIGITS_MAX:
+    """Parse as nsqd does, for which no digits are 0. A huge number is cut, where nsqd's overflows."""
+    if raw and not raw.isdigit():
         raise NsqError("E_INVALID", f"{failure} {_shown(raw)}")
-    return int(raw)
+    return int(raw.lstrip(b"0")[:_DIGITS_MAX] or b"0")
 
 
 def _name(raw: bytes, verb: str, what: str, code: str) -> str:

@@ -62,13 +62,7 @@ def default_settings(limits: NsqLimits) -> ClientSettings:
 def parse_identify(body: bytes, limits: NsqLimits, before: ClientSettings | None = None) -> ClientSettings:
     """Parse the body of an IDENTIFY. Times and sizes that it leaves out stay as ``before``. Raises NsqError."""
     before = before or default_settings(limits)
-    try:
-        decoded = decode_json(body)
-    except ValueError:
-        raise NsqError("E_BAD_BODY", "IDENTIFY failed to decode JSON body") from None
-    if not is_text_map(decoded):
-        raise NsqError("E_BAD_BODY", "IDENTIFY failed to decode JSON body")
-    given = decoded
+    given = _fields(body)
     sample_rate = _integer(given, "sample_rate")
     if not 0 <= sample_rate <= 99:
         raise NsqError("E_BAD_BODY", f"IDENTIFY sample rate ({sample_rate}) is invalid")
@@ -81,10 +75,9 @@ def parse_identify(body: bytes, limits: NsqLimits, before: ClientSettings | None
         raise NsqError("E_IDENTIFY_FAILED", "cannot enable both deflate and snappy compression")
     level = _integer(given, "deflate_level")
     level = level if 0 < level < limits.deflate_level_max else limits.deflate_level_max
-    # "short_id" and "long_id" are how clients of before 2013 name themselves.
     return ClientSettings(
-        client_id=_text(given, "client_id") or _text(given, "short_id"),
-        hostname=_text(given, "hostname") or _text(given, "long_id"),
+        client_id=_text(given, "client_id") or _old_name(given, "short_id"),
+        hostname=_text(given, "hostname") or _old_name(given, "long_id"),
         user_agent=_text(given, "user_agent"),
         heartbeat_ms=_chosen(
             given,
@@ -141,6 +134,24 @@ def identify_answer(settings: ClientSettings, limits: NsqLimits, security: NsqSe
         "topology_zone": "",
     }
     return json.dumps(answer, separators=(",", ":")).encode()
+
+
+def _fields(body: bytes) -> dict[str, object]:
+    """Decode as Go does for nsqd: ``null`` has no fields, names ignore case, and invalid UTF-8 is replaced."""
+    try:
+        decoded = decode_json(body.decode("utf-8", "replace").encode())
+    except ValueError:
+        raise NsqError("E_BAD_BODY", "IDENTIFY failed to decode JSON body") from None
+    if decoded is None:
+        return {}
+    if not is_text_map(decoded):
+        raise NsqError("E_BAD_BODY", "IDENTIFY failed to decode JSON body")
+    return {name.lower(): value for name, value in decoded.items()}
+
+
+def _old_name(given: dict[str, object], name: str) -> str:
+    """Return a name that clients of before 2013 give themselves. nsqd ignores it, so any type is allowed."""
+    return _text(given, name) if isinstance(given.get(name), str) else ""
 
 
 def _integer(given: dict[str, object], name: str) -> int:

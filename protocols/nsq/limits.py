@@ -7,8 +7,8 @@ from dataclasses import dataclass
 class NsqLimits:
     """Times in milliseconds, as the protocol has them; sizes in bytes."""
 
-    line_bytes_max: int = 4_096
-    """Bytes of a command before its line feed (nsqd: its read buffer, 16 KiB)."""
+    line_bytes_max: int = 16_384
+    """Bytes of a command before its line feed (nsqd: its read buffer)."""
     message_bytes_max: int = 1_048_576
     body_bytes_max: int = 5_242_880
     """Bytes of the body of an IDENTIFY or MPUB."""

@@ -3,6 +3,7 @@
 import json
 import logging
 import math
+import re
 from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Final, Protocol
@@ -26,6 +27,7 @@ from dep2p.errors import (
 from dep2p.errors.outside_text import one_line
 from dep2p.host.server_tls import ServerTls
 from dep2p.protocols.nsq.commands import (
+    PUBLISH_VERBS,
     Authenticate,
     Close,
     Command,
@@ -161,6 +163,8 @@ class NsqConnection:
         self._topics_rate = queues.quotas.topics_rate()
         self._messages_rate = queues.quotas.messages_rate()
         self._has_begun = False
+        self._is_at_publish = False
+        """Whether the command that is being parsed or carried out is a publish."""
         self._stranger_bytes = 0
         self._is_upgrading = False
         self._beating = trio.CancelScope()
@@ -217,7 +221,7 @@ class NsqConnection:
         try:
             await self._read()
         except NsqError as error:
-            self._fail(error)
+            self._answer(self._failed(error, is_publish=self._is_at_publish))
         self._ending = True
         if self.consumer is not None:
             await self.consumer.aclose()  # its messages go to others now, even with open answers
@@ -259,6 +263,7 @@ class NsqConnection:
             self._account()
             await self._do(commands)
             self._account()
+            self._is_at_publish = parser.verb in PUBLISH_VERBS
             self.session.require_state(parser.verb.decode("latin-1"))
             if parser.failure is not None:
                 raise parser.failure
@@ -280,13 +285,15 @@ class NsqConnection:
     def _fail(self, error: NsqError) -> None:
         self._answer(self._failed(error))
 
-    def _log(self, text: str) -> None:
+    def _log(self, text: str, level: int = logging.INFO) -> None:
         if not self._is_stranger or not self._queues.unproven_log.take(trio.current_time()):
-            logger.info("client %s: %s", self.remote, one_line(text))
+            logger.log(level, "client %s: %s", self.remote, one_line(text))
 
-    def _failed(self, error: NsqError) -> bytes:
+    def _failed(self, error: NsqError, *, is_publish: bool = False) -> bytes:
         """Count an error, log it, and send it as a frame."""
-        if error.fatal or not self.counts["errors"]:  # a client can repeat non-fatal errors without limit
+        if is_publish and not self._ending:  # some clients read no answers, so only this line shows the loss
+            self._log(f"a publish was refused: {error}{_size_advice(error)}", logging.WARNING)
+        elif error.fatal or not self.counts["errors"]:  # a client can repeat non-fatal errors without limit
             self._log(str(error))
         self.counts["errors"] += 1
         self._queues.counts[f"errors_{error.nsq_code[2:].lower()}"] += 1
@@ -297,6 +304,7 @@ class NsqConnection:
         for command in commands:
             if self._ending and not isinstance(command, Finish):
                 break
+            self._is_at_publish = isinstance(command, PublishCommand)
             if isinstance(command, Finish):
                 self.session.accept(command)
                 finished.append(command.message_id)
@@ -422,7 +430,7 @@ class NsqConnection:
                 answer.data = OK
                 self._published(command)
             else:
-                answer.data = self._failed(_refusal(verb, error))
+                answer.data = self._failed(_refusal(verb, error), is_publish=True)
                 self.end()
             self._flush()
 
@@ -661,6 +669,12 @@ def _key(raw: bytes) -> tuple[int, int] | None:
         return parse_message_id(raw.decode("ascii"))
     except ValueError:
         return None
+
+
+def _size_advice(error: NsqError) -> str:
+    """Return what the log adds to nsqd's own words for a message above the node's limit."""
+    is_too_big = re.search(r"message too big \d", str(error))
+    return ". Raise [limits] message_bytes_max, and restart the daemon" if is_too_big else ""
 
 
 def _refusal(verb: str, error: Exception) -> NsqError:

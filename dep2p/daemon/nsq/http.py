@@ -1,8 +1,10 @@
 """The HTTP APIs of nsqd and nsqlookupd: paths, parameters, texts and statuses as their http.go."""
 
 import logging
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 from urllib.parse import parse_qs
 
@@ -10,6 +12,7 @@ import msgspec
 import trio
 
 from dep2p.base.seams import time
+from dep2p.base.token_bucket import TokenBucket
 from dep2p.config.validation import check_lookupds
 from dep2p.daemon.asgi import ClientDisconnect, HttpRequest, HttpResponse, Receive, Scope, Send
 from dep2p.daemon.bounds import BODY_BYTES_PER_S_MIN
@@ -29,6 +32,7 @@ from dep2p.errors import (
     QueueFullError,
     QueueNotFoundError,
 )
+from dep2p.errors.outside_text import one_line
 from dep2p.errors.pickling import reduce_error
 from dep2p.protocols.nsq.commands import split_mpub
 from dep2p.protocols.nsq.errors import NsqError
@@ -45,6 +49,11 @@ _BODY_TIMEOUT_S: Final = 30.0
 _SPACE_TIMEOUT_S: Final = 30.0
 _FIELDS_MAX: Final = 32
 _WRONG_TOKEN_S: Final = 1.0
+_PUBLISH_PATHS: Final = ("/pub", "/mpub")
+_LINE: Final = re.compile(rb"[^\n]+")
+_WARNINGS_PER_S: Final = 1 / 60
+_DEFER: Final = re.compile(r"\+?0*([0-9]{1,19})|-0+")
+"""The numbers from 0 up, in each form that nsqd reads."""
 _CONFIG: Final = "/config/"
 _CONFIG_BYTES_MAX: Final = 8_192
 _LOG_LEVELS: Final = ("debug", "info", "warn", "error", "fatal")
@@ -89,6 +98,7 @@ class NsqHttp:
     def __init__(self, server: NsqContext) -> None:
         self._server = server
         self._topics_rate = server.quotas.topics_rate()
+        self._warnings = TokenBucket(_WARNINGS_PER_S, burst=10)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send, caller: HttpCaller = _LOCAL) -> None:
         """Answer one request."""
@@ -100,11 +110,17 @@ class NsqHttp:
             return
         except Exception as error:
             answer = self._refusal(error, path)
+            if path in _PUBLISH_PATHS:
+                self._warn(f"a publish to {path} was refused with status {answer.status}: {error}")
         finally:
             self._server.quotas.memory.hold(request, 0)
         self._server.counts[f"http_{answer.status}"] += 1
         _logger.debug("answered", extra={"path": path[:200], "status": answer.status})
         await answer(scope, receive, send)
+
+    def _warn(self, text: str) -> None:
+        if not self._warnings.take(trio.current_time()):
+            _logger.warning("nsqd's HTTP API: %s", one_line(text))
 
     async def _answer(self, request: HttpRequest, path: str, caller: HttpCaller) -> HttpResponse:
         _check_sender(request, caller.demands)
@@ -179,10 +195,9 @@ class NsqHttp:
         topic = _topic(query)
         delay_ms = 0
         if "defer" in query:
-            text = query["defer"][0]
-            if not text.isdecimal() or len(text) > 19 or int(text) > limits.defer_max_ms:
+            number = _DEFER.fullmatch(query["defer"][0])
+            if number is None or (delay_ms := int(number[1] or 0)) > limits.defer_max_ms:
                 raise _Refused(400, "INVALID_DEFER")
-            delay_ms = int(text)
         return await self._publish(topic, [NewMessage(body, delay_s=delay_ms / 1000)])
 
     async def mpub(self, request: HttpRequest, query: Query) -> HttpResponse:
@@ -193,13 +208,15 @@ class NsqHttp:
         body = await self._body(request, limits.body_bytes_max, "BODY_TOO_BIG")
         if is_binary:
             try:
-                bodies = split_mpub(body, limits)
+                bodies, left_bytes = split_mpub(body, limits)
             except NsqError as error:
                 raise _Refused(413, error.nsq_code[2:]) from None
+            if left_bytes:
+                self._warn(f"a batch for {topic!r} has {left_bytes} bytes after its last message, which were ignored")
         else:
-            if body.count(b"\n") >= limits.mpub_items_max:
+            bodies = tuple(line[0] for line in islice(_LINE.finditer(body), limits.mpub_items_max + 1))
+            if len(bodies) > limits.mpub_items_max:
                 raise _Refused(413, "TOO_MANY_MESSAGES")
-            bodies = tuple(line for line in body.split(b"\n") if line)
             if any(len(line) > limits.message_bytes_max for line in bodies):
                 raise _Refused(413, "MSG_TOO_BIG")
         if not bodies:
@@ -440,8 +457,8 @@ def _check_sender(request: HttpRequest, demands: ListenerDemands) -> None:
 
 def _query(request: HttpRequest) -> Query:
     try:
-        raw = bytes(request.scope["query_string"]).decode("ascii")
-        return parse_qs(raw, keep_blank_values=True, max_num_fields=_FIELDS_MAX, errors="strict")
+        raw = bytes(request.scope["query_string"]).decode("utf-8", "replace")
+        return parse_qs(raw, keep_blank_values=True, max_num_fields=_FIELDS_MAX)
     except ValueError:
         raise _Refused(400, "INVALID_REQUEST") from None
 

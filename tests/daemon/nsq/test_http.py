@@ -56,6 +56,19 @@ async def test_ping_and_info() -> None:
         assert (info["version"], info["tcp_port"]) == ("1.3.0+dep2p", -1)
 
 
+async def test_what_nsqd_tolerates_is_published_and_a_refusal_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async with serving() as http:
+        assert await http.post("/pub?topic=t&defer=%2B0&other=%ff", b"one") == (200, "OK")
+        assert await http.post("/mpub?topic=t", b"two" + b"\n" * 20_000) == (200, "OK")
+        assert not caplog.records
+        assert await http.post("/mpub?topic=t&binary=true", b"\0\0\0\1\0\0\0\5three\r\n") == (200, "OK")
+        assert await bodies(http.world) == [b"one", b"two", b"three"]
+        assert "2 bytes after its last message" in caplog.text
+        for _ in range(30):
+            assert await http.post("/pub?topic=!", b"lost") == (400, "INVALID_TOPIC")
+        assert caplog.text.count("a publish to /pub was refused with status 400: INVALID_TOPIC") == 9
+
+
 async def test_pub_and_mpub() -> None:
     async with serving() as http:
         assert await http.post("/pub?topic=t", b"one") == (200, "OK")
@@ -94,7 +107,7 @@ async def test_pub_and_mpub() -> None:
         ("/channel/pause?topic=here&channel=c", b"", (404, "CHANNEL_NOT_FOUND")),
         ("/channel/delete?topic=here&channel=c", b"", (404, "CHANNEL_NOT_FOUND")),
         ("/channel/empty?topic=here&channel=c", b"", (404, "CHANNEL_NOT_FOUND")),
-        ("/pub?topic=%ff", b"x", (400, "INVALID_REQUEST")),
+        ("/pub?topic=%ff", b"x", (400, "INVALID_TOPIC")),
         ("/nowhere", b"", (404, "NOT_FOUND")),
         ("/ping", b"", (405, "METHOD_NOT_ALLOWED")),
     ],

@@ -1,9 +1,11 @@
 """NSQ's V2 protocol on the queues of a node: what clients rely on, and what was reported against nsqd."""
 
+import pytest
 import trio
 import trio.testing
 
 from dep2p.protocols.nsq.limits import NsqLimits
+from dep2p.protocols.queues.options import QueueOptions
 from dep2p.storage.memory import MemoryStore
 from tests.daemon.nsq.world import NsqWorld, nsq_world
 
@@ -377,3 +379,24 @@ async def test_nsq_1389_equal_times_keep_the_order_of_publishing(autojump_clock:
         assert [await client.response() for _ in range(50)] == ["OK"] * 50
         await client.subscribe(ready=100)
         assert [(await client.message()).body for _ in range(50)] == [b"%02d" % number for number in range(50)]
+
+
+@pytest.mark.parametrize(
+    ("line", "body", "logged"),
+    [
+        ("PUB !", b"x", "E_BAD_TOPIC"),
+        ("PUB t", bytes(101), "too big 101 > 100. Raise [limits] message_bytes_max"),
+        ("PUB small", bytes(11), "dep2p queue message-size small"),
+        ("MPUB t", bytes(4), "invalid message count 0"),
+        ("RDY 1", None, None),
+    ],
+    ids=["topic", "node", "queue", "batch", "other"],
+)
+async def test_only_a_refused_publish_is_a_warning(autojump_clock, caplog, line, body, logged):
+    async with nsq_world(message_bytes_max=100) as world:
+        await world.engine.create_queue("", "small", QueueOptions(message_bytes_max=10))
+        client = await world.client()
+        assert await client.ask("PUB t", b"fine") == "OK"
+        assert (await client.ask(line, body)).startswith("E_")
+    warnings = [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    assert [logged in each and "a publish was refused" in each for each in warnings] == [True] * bool(logged)

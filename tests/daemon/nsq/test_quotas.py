@@ -104,7 +104,7 @@ async def test_incomplete_commands_of_one_client_leave_memory_for_others(autojum
     async with nsq_world(config=NsqConfig(memory_bytes_max=800_000)) as world:
         for size in (1_000_000, 1_000_000):
             greedy = await world.client(magic=b"", is_lockstep=True)
-            await greedy.stream.send_all(b"  V2MPUB t\n" + struct.pack(">i", size))
+            await greedy.stream.send_all(b"  V2MPUB t\n" + struct.pack(">iii", size + 8, 1, size))
             with trio.move_on_after(5):
                 while True:
                     await greedy.stream.send_all(bytes(50_000))
@@ -119,7 +119,7 @@ async def test_incomplete_commands_of_one_client_leave_memory_for_others(autojum
 async def test_memory_comes_back_when_a_client_leaves(autojump_clock: Clock) -> None:
     async with nsq_world() as world:
         client = await world.client()
-        await client.stream.send_all(b"MPUB t\n" + struct.pack(">i", 1_000_000) + bytes(300_000))
+        await client.stream.send_all(b"MPUB t\n" + struct.pack(">iii", 1_000_000, 2, 299_996) + bytes(299_996))
         await trio.testing.wait_all_tasks_blocked()
         assert world.server.values()["memory_bytes_largest_connection"] == 300_000
         await client.stream.aclose()

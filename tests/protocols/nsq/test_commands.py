@@ -92,7 +92,7 @@ def test_in_pieces_of_any_size(step: int) -> None:
         (b"HELLO\n", "E_INVALID invalid command HELLO"),
         (b"\n", "E_INVALID invalid command "),
         (b"pub t\n", "E_INVALID invalid command pub"),
-        (b"x" * 5000, "E_INVALID the command is too long"),
+        (b"x" * 17_000, "E_INVALID the command is too long"),
         (b"PUB\n", "E_INVALID PUB insufficient number of parameters"),
         (b"PUB sp\xc3\xa4t\n", 'E_BAD_TOPIC PUB topic name "sp\\xc3\\xa4t" is not valid'),
         (b"PUB " + b"t" * 65 + b"\n", f'E_BAD_TOPIC PUB topic name "{"t" * 64}" is not valid'),
@@ -109,8 +109,7 @@ def test_in_pieces_of_any_size(step: int) -> None:
         (b"MPUB t\n" + sized(mpub()), "E_BAD_BODY MPUB invalid message count 0"),
         (b"MPUB t\n" + sized(mpub(b"a", b"")), "E_BAD_MESSAGE MPUB invalid message(1) body size 0"),
         (b"MPUB t\n" + sized(mpub(b"a", b"x" * 101)), "E_BAD_MESSAGE MPUB message too big 101 > 100"),
-        (b"MPUB t\n" + sized(mpub(b"a", b"bcd")[:-1]), "E_BAD_MESSAGE MPUB failed to read message body"),
-        (b"MPUB t\n" + sized(mpub(b"a") + b"!"), "E_BAD_BODY MPUB has 1 extra bytes after its 1 messages"),
+        (b"MPUB t\n\0\0\0\1" + mpub(*[b"x" * 99] * 3)[:-99], "E_BAD_BODY MPUB body too big 309 > 300"),
         (b"RDY x\n", "E_INVALID RDY could not parse count x"),
         (b"RDY 2501\n", "E_INVALID RDY count 2501 out of range 0-2500"),
         (b"FIN\n", "E_INVALID FIN insufficient number of params"),
@@ -140,10 +139,10 @@ def test_another_protocol_is_refused_at_its_first_bytes() -> None:
 
 def test_what_waits_for_its_end_is_bounded() -> None:
     parser = CommandParser(LIMITS)
-    parser.feed(b"  V2MPUB t\n" + struct.pack(">i", 300))
-    for _ in range(299):
-        parser.feed(b"x")
-    assert parser.buffered_bytes == 299
+    parser.feed(b"  V2MPUB t\n")
+    for byte in sized(mpub(*[b"x" * 94] * 3))[:-1]:
+        parser.feed(bytes([byte]))
+    assert parser.buffered_bytes == 3 * 98 - 1
     assert parser.failure is None
 
 
@@ -152,9 +151,45 @@ def test_a_bad_topic_is_reported_before_its_body_comes() -> None:
 
 
 def test_split_mpub_gives_the_bodies() -> None:
-    assert split_mpub(mpub(b"a", b"bc"), LIMITS) == (b"a", b"bc")
+    assert split_mpub(mpub(b"a", b"bc"), LIMITS) == ((b"a", b"bc"), 0)
+    assert split_mpub(mpub(b"a") + b"\r\n", LIMITS) == ((b"a",), 2)
+    with pytest.raises(NsqError, match=r"failed to read message\(1\) body size"):
+        split_mpub(mpub(b"a", b"bc")[:-3], LIMITS)
+    with pytest.raises(NsqError, match="failed to read message body"):
+        split_mpub(mpub(b"a", b"bc")[:-1], LIMITS)
     with pytest.raises(NsqError, match="failed to read message count"):
         split_mpub(b"\0\0", LIMITS)
+
+
+@pytest.mark.parametrize("error_bytes", [-4, -13, 50])
+@pytest.mark.parametrize("step", [1, 5, 100])
+def test_a_batch_ends_by_its_count_whatever_size_it_states(error_bytes: int, step: int) -> None:
+    body, parser = mpub(b"a", b"x"), CommandParser(LIMITS)
+    data = b"  V2MPUB t\n" + struct.pack(">i", len(body) + error_bytes) + body + b"NOP\n"
+    found = [each for at in range(0, len(data), step) for each in parser.feed(data[at : at + step])]
+    assert found == [PublishCommand("MPUB", "t", (b"a", b"x")), Nothing()]
+    assert (parser.failure, parser.buffered_bytes) == (None, 0)
+
+
+@pytest.mark.parametrize(
+    ("data", "command"),
+    [
+        (b"RDY \n", Ready(0)),
+        (b"RDY " + b"0" * 9_000 + b"7\n", Ready(7)),
+        (b"REQ " + ID + b" \n", Requeue(ID, 0)),
+        (b"REQ " + ID + b" " + b"9" * 9_000 + b"\n", Requeue(ID, 10**19 - 1)),
+        (b"DPUB t \n" + sized(b"a"), PublishCommand("DPUB", "t", (b"a",))),
+    ],
+    ids=range(5),
+)
+def test_numbers_are_read_as_nsqd_reads_them(data: bytes, command: Command) -> None:
+    assert parsed(data) == ([command], "")
+
+
+def test_identify_is_read_as_nsqd_reads_it() -> None:
+    assert parse_identify(b"null", LIMITS) == parse_identify(b"{}", LIMITS)
+    settings = parse_identify(b'{"short_id": 7, "hostname": "caf\xe9", "Heartbeat_Interval": 5000}', LIMITS)
+    assert (settings.client_id, settings.hostname, settings.heartbeat_ms) == ("", "caf\ufffd", 5_000)
 
 
 def test_frames() -> None:
@@ -262,7 +297,7 @@ def test_closing_still_settles_and_ignores_rdy() -> None:
     assert session.ready == 0
 
 
-@pytest.mark.parametrize(("length", "text"), [(4_095, "invalid command x"), (4_096, "the command is too long")])
+@pytest.mark.parametrize(("length", "text"), [(16_383, "invalid command x"), (16_384, "the command is too long")])
 def test_the_longest_line_counts_its_carriage_return_in_whatever_pieces(length: int, text: str) -> None:
     data = b"  V2" + b"x" * length + b"\r\n"
     for pieces in ([data], [data[:-1], data[-1:]], [data[:-2], data[-2:]]):
