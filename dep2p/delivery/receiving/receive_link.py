@@ -384,7 +384,8 @@ class ReceiveLink:
         self._is_idle = True
         await self._sleeper.wait()
         self._is_idle = False
-        self._reported_s = self._looked_s = trio.current_time()
+        if self.window is None or not self.window.has_working:  # else each arrival would put the keepalive off
+            self._reported_s = self._looked_s = trio.current_time()
         if self.armed_at == _NEVER:
             self._context.due.schedule(self)
 
