@@ -106,6 +106,8 @@ class Opened(Struct, frozen=True):
     """The last offset that the log has kept of each of its latest runs."""
     other_topics: list[str] = []
     """For a durable name without a position: some other topics or patterns for which its owner has that name."""
+    restarted_s_ago: float | None = None
+    """The age of this run in seconds. None in the log's first run, and from releases before 0.10."""
 
 
 class ReadLog(HistoryRequest, frozen=True, kw_only=True, tag="read"):

@@ -278,6 +278,8 @@ class History:
         kept_until = ends.get(request.runs[self._id], 0) if self._id in request.runs else None
         times_us = int(since_s * 1e6), engine.wall_us()
         opened = Opened(self._id, start, log.visible, age_s, not log.trimmed, saved, run, kept_until, *times_us, ends)
+        if len(ends) > 1:
+            opened = replace(opened, restarted_s_ago=trio.current_time() - self.copy.started_s)
         if request.durable and saved is None:
             return replace(opened, other_topics=self.positions.other_topics(owner, request))
         return opened

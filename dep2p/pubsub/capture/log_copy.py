@@ -102,6 +102,7 @@ class LogCopy:
             removals.trimmed = log.trimmed
             self._note_unknown_removals()
         self.run: int = 1 + entropy.randbits(47)
+        self.started_s: float = trio.current_time()
         self._starts = [*self._note(_RUNS_NOTE, _Runs()).starts[-_RUNS_MAX:], (self.run, log.visible)]
         queue.set_note(_RUNS_NOTE, encode(_Runs(self._starts)))
         engine.changed()

@@ -175,6 +175,8 @@ class Reader:
         self._owes_caught_up = catch_up.reports_caught_up
         self._unanswered: set[CaptureSource] = set()
         """The copies that have failed since the reader last opened any copy."""
+        self._answered_s = trio.current_time()
+        """When a copy last answered, and so was still capturing."""
         self._marks_each = catch_up.resume is not None and not catch_up.starts_over
         self._repairing: set[CaptureSource] = set()
         self._filled_at_s = -math.inf
@@ -513,7 +515,7 @@ class Reader:
         is_restored = opened.kept_until is not None and after > opened.kept_until
         if is_restored:
             after = opened.kept_until or opened.start
-        self._report_downtime(opened)
+        await self._report_downtime(source, opened)
         self._take(Step(log, after, run=opened.run, is_restored=is_restored))
         self._note_coverage(opened)
         first = ReadLog(
@@ -537,7 +539,7 @@ class Reader:
                 self._take(position.skipping_step(log, after, unread_after))
                 after, ahead = unread_after, None
             request = replace(first, after=after, last_until=last_until)
-            page = ahead or await read_page(self._context.sources, source, replace(request, wait_s=wait_s))
+            page = ahead or await self._next_page(source, replace(request, wait_s=wait_s))
             self._failing_since.pop(source, None)
             if page.removed:
                 self._cut_cause = ReaderLoss.REMOVED
@@ -569,6 +571,11 @@ class Reader:
                 self._is_caught_up = source.capture.is_last_only
                 return
 
+    async def _next_page(self, source: CaptureSource, request: ReadLog) -> Page:
+        page = await read_page(self._context.sources, source, request)
+        self._answered_s = trio.current_time()
+        return page
+
     def _report_caught_up(self, *, is_at_end: bool) -> None:
         """Tell the subscription once, if it has asked, that it has caught up with the history.
 
@@ -582,14 +589,38 @@ class Reader:
             self._owes_caught_up = False
             self.subscription.put_caught_up()
 
-    def _report_downtime(self, opened: Opened) -> None:
-        """Report a gap if this copy has restarted while no other was up, since plain publishes were lost then. A reader
-        that has had only reliable messages, or a durable one that has had none, gets no gap."""
+    async def _report_downtime(self, source: CaptureSource, opened: Opened) -> None:
+        """Report a gap if all copies may have been down at once, since plain publishes were lost then. A reader that
+        has had only reliable messages, or a durable one that has had none, gets no gap."""
         position = self._position
-        if position.runs.get(opened.log, opened.run) != opened.run and self._unanswered.issuperset(self._sources):
-            if any(each.endswith(b"p") for each in position.marks) or not (position.marks or self._name):
-                self._gap(_UNCAPTURED)
+        reads_plain = any(each.endswith(b"p") for each in position.marks) or not (position.marks or self._name)
+        if reads_plain and await self._lacks_lasting_copy(source, opened):
+            self._gap(_UNCAPTURED)
         self._unanswered.clear()
+        self._answered_s = trio.current_time()
+
+    async def _lacks_lasting_copy(self, source: CaptureSource, opened: Opened) -> bool:
+        """Return whether this copy has restarted since the reader last heard from any, and no other has run throughout.
+
+        Failed requests do not show that: a dial to a copy that is down may succeed when it is back.
+        """
+        if opened.restarted_s_ago is None:  # an earlier release tells only that the run is another
+            is_other_run = self._position.runs.get(opened.log, opened.run) != opened.run
+            return is_other_run and self._unanswered.issuperset(self._sources)
+        if not self._has_restarted(opened):
+            return False
+
+        async def has_restarted(other: CaptureSource) -> bool:
+            return other == source or self._has_restarted(await self._open(other))
+
+        # With this copy's reply among them, a dead one gets only a short timeout.
+        replies, _errors = await ask_all(self._sources, has_restarted)
+        return all(replies.values())
+
+    def _has_restarted(self, opened: Opened) -> bool:
+        if opened.restarted_s_ago is None or self._position.runs.get(opened.log) == opened.run:
+            return False
+        return opened.restarted_s_ago < trio.current_time() - self._answered_s
 
     def _hole_pause_s(self) -> float:
         """Return the pause before asking the next copy for a missing message. It grows, because each attempt reads and
