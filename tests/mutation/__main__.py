@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.mutation.deletions import deletions_of
 from tests.mutation.forked_runs import ForkedRuns
 from tests.mutation.loaded_code import LoadedCode, module_of
 from tests.mutation.mutants import Mutant, shuffled_mutants
@@ -77,6 +78,13 @@ def mirror_of(path):
     return next(str(each) for each in Path("tests", path.removeprefix("dep2p/")).parents if each.is_dir())
 
 
+def drawn(options):
+    possible = shuffled_mutants(options.files, options.seed)
+    mutants = list(islice(filter(Mutant.is_valid, possible), options.skip, options.skip + options.mutants))
+    print(f"Seed {options.seed} draws {len(mutants)} of {len(possible)} mutants.", flush=True)
+    return mutants
+
+
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     parser.add_argument("files", nargs="*", default=CORE, help="source files; by default the protocols' core")
@@ -85,14 +93,13 @@ def main():
     parser.add_argument("--mutants", type=int, default=300, help="how many to draw (300)")
     parser.add_argument("--skip", type=int, default=0, help="leave out the seed's first mutants, to get fresh ones")
     parser.add_argument("--seconds", type=float, default=3, help="CPU seconds of tests for each mutant (3)")
+    parser.add_argument("--delete", action="store_true", help="delete each statement in turn, instead of drawing")
     parser.add_argument("--only", nargs="+", metavar="FILE[:LINE]", help="run only these of the drawn mutants")
     options = parser.parse_args()
     for each in options.files:
         if Path(each).is_absolute() or Path(each).suffix != ".py" or not Path(each).is_file():
             parser.error(f"{each} is not the path of a Python file from the project's root")
-    possible = shuffled_mutants(options.files, options.seed)
-    mutants = list(islice(filter(Mutant.is_valid, possible), options.skip, options.skip + options.mutants))
-    print(f"Seed {options.seed} draws {len(mutants)} of {len(possible)} mutants.", flush=True)
+    mutants = [each for path in options.files for each in deletions_of(path)] if options.delete else drawn(options)
     if options.only:
         mutants = [each for each in mutants if {each.path, f"{each.path}:{each.line}"} & {*options.only}]
     if not mutants:

@@ -22,6 +22,7 @@ class Scene:
     def __init__(self, unknown_share=0.0):
         self.index, self.links, self.got = LogIndex(Removals(Floors())), {}, []
         self.missing, self.late, self.lookups = GapState.AWAITED, 0, 0
+        self.gaps, self.vanished, self.removed = [], [], set()
         self._rng, self._unknown_share = Random(0), unknown_share
         log = PartitionLog(1, PartitionRecord(), LogCache(1 << 20), is_pinned=False)
         self.position = PartitionCursor(log, Cursor(0, 0))
@@ -41,7 +42,8 @@ class Scene:
         while True:
             try:
                 if seq := order.next_due():
-                    is_taken = order.release(self._message(seq))
+                    is_taken = order.release(None if seq in self.removed else self._message(seq))
+                    is_taken &= seq not in self.removed
                 elif (seq := position.read) <= position.log.visible:
                     is_taken = not order.holds(self._message(seq))
                     position.read += 1
@@ -76,7 +78,10 @@ class Scene:
         pass
 
     def note_gap(self, gap):
-        pass
+        self.gaps.append(gap)
+
+    def note_vanished(self, count):
+        self.vanished.append(count)
 
     def note_late(self):
         self.late += 1
@@ -143,3 +148,121 @@ def test_the_backlog_of_mqtt_clients_is_not_late_behind_a_message_of_a_program(i
     scene.read()
     scene.store(ANN, 2, is_from_client=is_from_client)
     assert (scene.read(), scene.late) == ([1, 3, 2], 0 if is_from_client else 1)
+
+
+def test_the_cursor_is_holding_until_the_last_hold_has_ended_and_the_held_messages_are_counted():
+    scene = Scene()
+    order = scene.order
+    for stream, seqno in ((ANN, 2), (BOB, 2), (ANN, 3)):
+        scene.store(stream, seqno)
+    for stream, got, held in ((None, [], 3), (ANN, [1, 2, 3], 1), (BOB, [1, 2, 3, 1, 2], 0)):
+        if stream is not None:
+            scene.store(stream, 1, is_repaired=True)
+        assert scene.read() == got
+        assert (scene.position.is_holding, order.held_items, order.held_bytes) == (held > 0, held, held * len(b"body"))
+    assert (scene.late, scene.gaps, scene.vanished, order.record.gaps) == (0, [], [], {})
+
+
+def test_a_release_uncounts_its_message_while_the_rest_of_its_stream_stays_held():
+    scene = Scene()
+    for seqno in (2, 4, 5):
+        scene.store(ANN, seqno)
+    assert scene.read() == []
+    scene.store(ANN, 1, is_repaired=True)
+    assert scene.read() == [1, 2]
+    assert (scene.order.held_items, scene.order.held_bytes) == (2, 2 * len(b"body"))
+
+
+def test_streams_whose_gaps_are_given_up_together_are_released_by_offset():
+    scene = Scene()
+    for stream, seqno in ((ANN, 2), (BOB, 12), (b"c" * 16, 22), (BOB, 13), (ANN, 3)):
+        scene.store(stream, seqno)
+    assert scene.read() == []
+    scene.missing = GapState.MISSING
+    assert scene.read() == [2, 12, 22, 13, 3]
+
+
+def test_a_review_looks_once_at_each_waiting_stream_also_behind_one_that_is_due():
+    scene = Scene()
+    scene.store(ANN, 2)
+    scene.store(BOB, 2)
+    scene.read()
+    lookups = scene.lookups
+    assert scene.order.next_due() == 0 and scene.lookups == lookups
+    scene.store(ANN, 1, is_repaired=True)
+    assert not scene.order.holds(scene._message(3))
+    scene.position.read += 1
+    scene.missing = GapState.MISSING
+    assert scene.read() == [2, 2]
+
+
+def test_a_message_without_an_order_is_never_held():
+    scene = Scene()
+    scene.links[1] = None
+    assert not scene.order.holds(scene._message(1))
+
+
+def test_a_repeat_of_the_last_message_is_neither_held_nor_late():
+    scene = Scene()
+    scene.store(ANN, 5, 0)
+    assert scene.read() == [5]
+    scene.store(ANN, 5, 4)
+    scene.store(ANN, 3, 2, is_repaired=True)
+    assert scene.read() == [5, 5, 3] and scene.late == 1
+
+
+@pytest.mark.parametrize("cause", ["removed", "finished"])
+def test_a_hold_ends_with_its_only_message_which_has_vanished_if_it_was_removed(monkeypatch, cause):
+    scene = Scene()
+    scene.store(ANN, 2)
+    assert scene.read() == []
+    scene.removed.add(1)
+    if cause == "removed":
+        scene.position.log.removed = scene.position.log.trimmed = 1
+    else:
+        monkeypatch.setattr(PartitionCursor, "is_done", lambda _cursor, seq: seq == 1)
+    assert scene.read() == [] and not scene.position.is_holding
+    assert scene.vanished == [1] * (cause == "removed") and (scene.order.held_items, scene.order.held_bytes) == (0, 0)
+
+
+def test_a_hold_whose_messages_were_all_taken_reports_none_as_vanished():
+    scene = Scene()
+    for seqno in (2, 3):
+        scene.store(ANN, seqno)
+    scene.read()
+    scene.store(ANN, 1, is_repaired=True)
+    scene.position.log.removed = 3
+    assert scene.read() == [1, 2, 3] and scene.vanished == []
+
+
+@pytest.mark.parametrize("gap", [GapState.MISSING, GapState.UNCHECKED])
+@pytest.mark.parametrize("is_from_client", [False, True])
+def test_a_passed_gap_is_recorded_so_that_its_message_is_late_also_after_a_restart(gap, is_from_client):
+    scene = Scene()
+    scene.missing = gap
+    scene.store(ANN, 3, is_from_client=is_from_client)
+    assert scene.read() == [3] and scene.gaps == [gap]
+    record = scene.order.record
+    assert record.gaps == {ANN + (b"c" if is_from_client else b"p"): (3, 1)}
+    assert record.unchecked_until == (gap is GapState.UNCHECKED)
+    scene.order = AuthorOrder(scene, scene.position, record)
+    scene.store(ANN, 2, is_repaired=True, is_from_client=is_from_client)
+    assert scene.read() == [3, 2] and scene.late == 1
+
+
+def test_a_message_that_was_stored_before_the_gap_was_passed_is_not_late_after_a_restart():
+    scene = Scene()
+    scene.order.record.gaps[ANN + b"p"] = 3, 1
+    scene.store(ANN, 1, is_repaired=True)
+    assert scene.read() == [1] and scene.late == 0
+
+
+def test_only_the_latest_gaps_and_streams_are_remembered(monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.queues.ordering.author_order._GAPS_MAX", 2)
+    monkeypatch.setattr("dep2p.protocols.queues.ordering.author_order._STREAMS_MAX", 2)
+    scene = Scene()
+    scene.missing = GapState.MISSING
+    for stream in (b"c" * 16, ANN, BOB):
+        scene.store(stream, 2)
+    scene.read()
+    assert list(scene.order.record.gaps) == [ANN + b"p", BOB + b"p"] and list(scene.order._taken) == [ANN, BOB]
