@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextvars import ContextVar
 from functools import cached_property, partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
@@ -41,8 +40,10 @@ from dep2p.protocols.rights.right_set import RightKind, denial_text
 from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import VIEWER_NAME, TopicReaders
+from dep2p.pubsub.validation import IN_VALIDATOR
 from dep2p.realm.membership import Membership
 from dep2p.storage.delivery_store import OVERHEAD_BYTES
+from dep2p.tracing.event_log import PROGRAM
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
@@ -58,8 +59,6 @@ _ASK_S: Final = 4.0
 _CLIENT_ASK_S: Final = 1.0
 """How long a publish waits for a running lookup of its readers."""
 _RECENT_S: Final = 0.25
-_IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
-"""Whether a validator is running. A publish that it makes must not queue behind the one that it is validating."""
 
 
 def _checked_options(by: Acknowledgement) -> float:
@@ -245,13 +244,14 @@ class DeliveryTopics:
             audience = self._recent.get(publish) or self._recent_audience(publish)
             self._check(audience, publish)
             entry = await self._entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s, wait)
-            while self._calls[0] is not turn and not _IN_VALIDATOR.get():
+            while self._calls[0] is not turn and not IN_VALIDATOR.get():
                 await turn.wait()
         finally:
             self._calls.remove(turn)
             if self._calls:
                 self._calls[0].wake()
         entry.origin, entry.readdress = origin, partial(self._readdressed, publish, audience)
+        entry.sequence = PROGRAM.get(), topic
         self._make_room(audience, entry.size_bytes)
         await self._log.append(entry, wait=wait)
         (published,) = entry.published(self._awaited)
@@ -270,8 +270,12 @@ class DeliveryTopics:
         if self._calls or by.critical_peers is not None or not self.discovery.is_complete:
             return appended
         self._review_recent()
+        admission = self._log.context.admission
+        admission.admit()
 
         def audience_of(draft: TopicDraft) -> Audience | None:
+            if admission.lines and admission.lane_ahead((PROGRAM.get(), draft.topic)) is not None:
+                return None
             publish = ProgramPublish(draft.topic, ttl_s, by.wait_for, self._is_read_here(draft.topic, origin))
             return self._ready_audience(publish, draft.headers)
 
@@ -407,11 +411,7 @@ class DeliveryTopics:
         """Validate, seal and rate-limit a message like a plain publish, and return its log entry."""
         pubsub = self._pubsub
         if topic in pubsub.validators.by_topic:
-            outside = _IN_VALIDATOR.set(True)
-            try:
-                await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
-            finally:
-                _IN_VALIDATOR.reset(outside)
+            await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
         data = pubsub.outgoing(topic, body)
         pubsub.logged.check(topic, len(data) + headers.size_bytes)
         entry = TopicEntry(self.parts, audience, [TopicDraft(topic, body, headers, data)], ttl_s)

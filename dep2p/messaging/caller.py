@@ -10,6 +10,7 @@ from msgspec import Struct
 from outcome import Error, Value
 
 from dep2p.base.arguments import WrongTypeError, as_bytes, check_number, check_text
+from dep2p.base.concurrency.call_lines import CallLines
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.errors import Dep2pError, NotMemberError, RequestTimeoutError, StreamClosedError
 from dep2p.host.interface import ByteStream
@@ -213,6 +214,8 @@ class Caller:
         self._is_verified = context.gate.is_verified
         self._open: dict[str, _OpenNotifies] = {}
         """By peer."""
+        self._waiting = CallLines[OutboundLink](trio.Event)
+        """The notifies that wait for a link or for room on it, by peer."""
         self._plain_bytes_max = plain_bytes_max(self._limits)
         self._joined_bytes_max = min(_JOINED_BYTES_MAX, self._plain_bytes_max)
         self._timeout_ms = _timeout_ms(self._limits.request_timeout_s)
@@ -313,7 +316,7 @@ class Caller:
     def append_notify(self, peer: str, name: str, data: bytes) -> bool:
         """Add a notify without headers to the peer's open frame. Returns False, with nothing done, if it cannot."""
         frame = self._open.get(peer) if type(peer) is str else None
-        if frame is None or name != frame.name or type(data) is not bytes:
+        if frame is None or name != frame.name or type(data) is not bytes or peer in self._waiting.lines:
             return False
         size, link = len(data), frame.link
         room_bytes = frame.room_bytes - (size if size > _JOINED_BYTES_MIN else _JOINED_BYTES_MIN)
@@ -344,11 +347,8 @@ class Caller:
             check_text(peer, "the peer")
         if type(data) is not bytes:
             data = as_bytes(data, "the message")
-        body: bytes | memoryview = data
-        limits = self._limits
-        size = len(data)
-        if size > limits.message_bytes_max:
-            check_body(data, limits.message_bytes_max)
+        if len(data) > self._limits.message_bytes_max:
+            check_body(data, self._limits.message_bytes_max)
         head = self._encoder.encode(name, 0, False, headers)
         rights = self._rights
         version = rights.version
@@ -356,26 +356,50 @@ class Caller:
             rights.require_own(RightKind.REQUEST, name)
             self._allowed_name, self._allowed_version = name, rights.version
         link = self._pool.ready(peer)
-        if link is None or link.out.is_full:
-            deadline = trio.current_time() + self._pool.default_timeout_s(peer)
-            link = await self._link_with_room(peer, size + len(head), deadline)
-        flags = HEADERS
-        if limits.compress_bytes_min and size >= limits.compress_bytes_min:
-            compressed, body = compressed_body(link.compression, data)
-            flags |= compressed
-        size = len(head) + len(body)
-        out = link.out
-        link.was_used = True
-        out.put((HEADER.pack(VERSION, _NOTIFY, flags, 0, size), head, body), HEADER_BYTES + size)
-        self._counters["notifies_sent"] += 1
-        if head is not link.last_notify_head:  # the encoder gives the same object for a name without headers
-            link.last_notify_head = head
-        elif out.items > 1 and may_join and not headers and len(data) <= self._joined_bytes_max:
-            self._open_notifies(link, name, head, version)
+        if link is None or link.out.is_full or peer in self._waiting.lines:
+            out = (await self._notify_in_turn(peer, head, data)).out
+        else:
+            self._put_notify(link, head, data)
+            out = link.out
+            if head is not link.last_notify_head:  # the encoder gives the same object for a name without headers
+                link.last_notify_head = head
+            elif out.items > 1 and may_join and not headers and len(data) <= self._joined_bytes_max:
+                self._open_notifies(link, name, head, version)
         if out.waiting_bytes >= YIELD_BYTES:
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.checkpoint_if_cancelled()
+
+    def _put_notify(self, link: OutboundLink, head: bytes, data: bytes) -> None:
+        body: bytes | memoryview = data
+        flags = HEADERS
+        if 0 < self._limits.compress_bytes_min <= len(data):
+            compressed, body = compressed_body(link.compression, data)
+            flags |= compressed
+        size = len(head) + len(body)
+        link.was_used = True
+        link.out.put((HEADER.pack(VERSION, _NOTIFY, flags, 0, size), head, body), HEADER_BYTES + size)
+        self._counters["notifies_sent"] += 1
+
+    async def _notify_in_turn(self, peer: PeerId, head: bytes, data: bytes) -> OutboundLink:
+        """Send a notify after those that wait already, and return the link that has taken it."""
+        deadline = trio.current_time() + self._pool.default_timeout_s(peer)
+        granted: OutboundLink | None = None
+
+        def attempt() -> OutboundLink | None:
+            link = granted or self._pool.ready(peer)
+            if link is None or (link.out.is_full and link is not granted):
+                return None
+            self._put_notify(link, head, data)
+            return link
+
+        async def wait_for_room() -> None:
+            nonlocal granted
+            granted = await self._link_with_room(peer, len(head) + len(data), deadline)
+
+        with self._waiting.join(peer) as place:
+            await self._pool.get(peer, deadline)  # not in turn, so that all calls share one dial and its failure
+            return await place.perform(attempt, wait_for_room)
 
     async def _link_with_room(self, peer: PeerId, size: int, deadline: float) -> OutboundLink:
         # A link that dies while a caller waits for room has not accepted the message: another try is safe.

@@ -84,6 +84,10 @@ class Backpressure:
                 return False
         return True
 
+    def blocks(self, topic: str, size: int) -> bool:
+        """Whether `wait_for_space` would wait."""
+        return self._links.is_running and not self.fits_all(size) and bool(self._blocking(topic, size, None))
+
     def space_found(self) -> None:
         """Wake those that wait: a queue has shrunk."""
         self._room.set()

@@ -45,6 +45,13 @@ _IF_NO_PEERS: Final[dict[str, Literal["error", "queue", "ignore"]]] = {
 }
 
 
+def _checked(on_no_peers: OnNoPeers) -> Literal["error", "queue", "ignore"]:
+    try:
+        return _IF_NO_PEERS[on_no_peers]
+    except (KeyError, TypeError):
+        raise ValueError(f'on_no_peers is {on_no_peers!r}: it must be "error", "queue" or "ok"') from None
+
+
 class Performer(Protocol):
     """The pub/sub that publishes."""
 
@@ -113,10 +120,7 @@ class Publishing:
         """
         if type(body) is not bytes:
             body = as_bytes(body, "the message")
-        try:
-            if_no_peers = _IF_NO_PEERS[on_no_peers]
-        except (KeyError, TypeError):
-            raise ValueError(f'on_no_peers is {on_no_peers!r}: it must be "error", "queue" or "ok"') from None
+        if_no_peers = _checked(on_no_peers)
         if wait and self._links.pressed and not self.backpressure.fits_all(len(body) + headers.size_bytes):
             await self.backpressure.wait_for_space(topic, len(body) + headers.size_bytes)
         while True:
@@ -164,16 +168,13 @@ class Publishing:
         dropped = self._sender.put_message(made.peers, made.message) if made.peers else ()
         return made.message, tuple(filterfalse(dropped.__contains__, made.peers)), dropped
 
-    def try_publish(
+    def publish_now(
         self, topic: str, body: bytes, on_no_peers: OnNoPeers, origin: object | None, headers: MessageHeaders
-    ) -> PublishResult | None:
-        """Do `publish` while no queue is pressed. Returns None, with nothing done, at the rate limit."""
-        if (result := self.publish_at_once(topic, body, origin, headers)) is not None:
-            return result
-        try:
-            return self._route(Publish(topic, body, 0, _IF_NO_PEERS[on_no_peers], headers), origin)
-        except RateLimitedError:
-            return None
+    ) -> PublishResult:
+        """Do `publish` without waiting for any queue. Raises RateLimitedError, with nothing done, at the rate limit."""
+        if_no_peers = _checked(on_no_peers)
+        result = self.publish_at_once(topic, body, origin, headers)
+        return result or self._route(Publish(topic, body, 0, if_no_peers, headers), origin)
 
     def _route(self, event: Publish, origin: object | None) -> PublishResult:
         self._performer.wake()

@@ -1,6 +1,7 @@
 """Pub/sub of one network, as programs and the other services of a node call it."""
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -11,11 +12,13 @@ from trio.lowlevel import checkpoint_if_cancelled
 
 from dep2p.base.aliases.hooks import OldKeywords, given_body, has_old_names, reads_old_keywords
 from dep2p.base.arguments import as_bytes, check_text
+from dep2p.base.concurrency.call_lines import CallLines, PlaceInLine
 from dep2p.base.limits import Limits
 from dep2p.base.loading.loggers import RenamedLogger
 from dep2p.base.topic_patterns import pattern_tokens
 from dep2p.errors import (
     Dep2pError,
+    RateLimitedError,
 )
 from dep2p.gossipsub.events import (
     Event,
@@ -51,13 +54,15 @@ from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import PatternOwner, SharedTopic, Topic, group_of
 from dep2p.pubsub.trace_sink import RouterTrace, depths_of
 from dep2p.pubsub.types import DistantReaders, GroupReaders, ReliableTopics, TopicStatus
-from dep2p.pubsub.validation import Validation
+from dep2p.pubsub.validation import IN_VALIDATOR, Validation
 from dep2p.traces.schema import Depth
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
 
 logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
+_SEAL_BYTES: Final = 256
+"""More than sealing adds to a message."""
 _AUTHORS_OWN: Final = frozenset({OwnHeader.CAPTURED_BY, OwnHeader.LOGGED_FOR, OwnHeader.PUBLISHED_US})
 
 
@@ -85,6 +90,9 @@ class PubSub:
         self._own, self._limits, self._wire = identity.peer_id, limits, network.wire
         self._router, self._links, self._access = shell.router, shell.links, shell.access
         self._publishing, self._matching, self._holds = shell.publishing, shell.joined.matching, shell.joined.holds.by
+        self._waiting = CallLines[PublishResult](trio.Event)
+        """The publishes that wait, by topic and origin. A handle's own full subscription holds up only the others, so
+        its reader must not queue behind them."""
         self.realm_id: RealmId | None = network.realm_id
         self.params: GossipParams = shell.params
         self.joined: JoinedTopics = shell.joined
@@ -287,24 +295,71 @@ class PubSub:
         if type(topic) is not str:
             check_text(topic, "a topic name")
         checked = NO_HEADERS if headers is None else self.checked_headers(headers)
-        if topic in self.validators.by_topic:
-            author = self._own if self._wire.has_signatures else None
-            await self.validators.judge_own(topic, body, author, checked)
-        if self._holds or self.hubs.is_leaf or ((readers := self._shell.readers) is not None and readers.must_connect):
-            await self._prepare(topic, wait, on_no_peers, origin)
-        if self._access is not None:
-            body = self._access.outgoing(topic, body)
-        if self._shell.rests:
-            self.wake()
-        publishing = self._publishing
-        if on_no_peers in ("error", "queue", "ok"):
-            if (result := publishing.publish_at_once(topic, body, origin, checked)) is not None:
-                if publishing.bytes_to_yield > 0:
-                    await checkpoint_if_cancelled()
+        publishing, result = self._publishing, None
+        if (
+            self._waiting.lines
+            or self._holds
+            or topic in self.validators.by_topic
+            or (self.hubs.is_leaf and (self.hubs.is_starting or self.hubs.watch(topic)))
+            or ((readers := self._shell.readers) is not None and readers.must_connect)
+            or (
+                self._links.pressed
+                and not publishing.backpressure.fits_all(len(body) + checked.size_bytes + _SEAL_BYTES)
+            )
+        ):
+            with self._waiting.join((topic, id(origin))) as place:
+                if topic in self.validators.by_topic:
+                    author = self._own if self._wire.has_signatures else None
+                    await self.validators.judge_own(topic, body, author, checked)
+                if wait and not IN_VALIDATOR.get() and ROOM_DEADLINE.get() == math.inf:
+                    await self.find_subscribers(topic, on_no_peers)
+                    body = self.outgoing(topic, body)
+                    with suppress(RateLimitedError):  # that wait is below, and keeps no order
+                        result = await self._publish_in_turn(place, topic, body, on_no_peers, origin, checked)
                 else:
-                    await publishing.let_writers_run()
-                return result
-        return await publishing.publish(topic, body, wait=wait, on_no_peers=on_no_peers, origin=origin, headers=checked)
+                    await self._prepare(topic, wait, on_no_peers, origin)
+                    body = self.outgoing(topic, body)
+        else:
+            if self._access is not None:
+                body = self._access.outgoing(topic, body)
+            if self._shell.rests:
+                self.wake()
+            if on_no_peers in ("error", "queue", "ok"):
+                result = publishing.publish_at_once(topic, body, origin, checked)
+        if result is None:
+            return await publishing.publish(
+                topic, body, wait=wait, on_no_peers=on_no_peers, origin=origin, headers=checked
+            )
+        if publishing.bytes_to_yield > 0:
+            await checkpoint_if_cancelled()
+        else:
+            await publishing.let_writers_run()
+        return result
+
+    async def _publish_in_turn(
+        self,
+        place: PlaceInLine[PublishResult],
+        topic: str,
+        data: bytes,
+        on_no_peers: OnNoPeers,
+        origin: object | None,
+        headers: MessageHeaders,
+    ) -> PublishResult:
+        """Publish after the earlier calls, once local subscriptions and the neighbours' queues have room."""
+        backpressure, size = self._publishing.backpressure, len(data) + headers.size_bytes
+
+        def attempt() -> PublishResult | None:
+            if self._is_paused(topic, origin) or backpressure.blocks(topic, size):
+                return None
+            if self._shell.rests:
+                self.wake()
+            return self._publishing.publish_now(topic, data, on_no_peers, origin, headers)
+
+        async def wait_for_room() -> None:
+            await self._wait_for_local_readers(topic, origin)
+            await backpressure.wait_for_space(topic, size)
+
+        return await place.perform(attempt, wait_for_room)
 
     def try_publish(
         self, topic: str, body: bytes, on_no_peers: OnNoPeers, origin: object | None, headers: MessageHeaders
@@ -317,6 +372,8 @@ class PubSub:
             return None
         if self._links.pressed or self._publishing.bytes_to_yield <= 0 or topic in self.validators.by_topic:
             return None
+        if self._waiting.lines:
+            return None
         for state in self._matching(topic):
             if any(map(len, state.subscriptions)):  # its reader needs a turn, or a small buffer would overflow
                 return None
@@ -324,7 +381,10 @@ class PubSub:
             body = self._access.outgoing(topic, body)
         if self._shell.rests:
             self.wake()
-        return self._publishing.try_publish(topic, body, on_no_peers, origin, headers)
+        try:
+            return self._publishing.publish_now(topic, body, on_no_peers, origin, headers)
+        except RateLimitedError:
+            return None
 
     async def _prepare(self, topic: str, wait: bool, on_no_peers: OnNoPeers, origin: object | None) -> None:
         """Find the subscribers of a topic, and wait for those of this node that pause publishers."""
@@ -393,6 +453,8 @@ class PubSub:
         """Publish messages with the same routes. Returns False, with nothing done, if they must go one by one."""
         if self._access is None or topics[0] in self.validators.by_topic or not all([one.is_plain for one in headers]):
             return False
+        if self._waiting.lines and any((topic, id(origin)) in self._waiting.lines for topic in topics):
+            return False
         readers = self.joined.local_readers(topics[0], origin)
         size_bytes = sum(map(len, bodies)) + sum([each.size_bytes for each in headers]) if readers else 0
         if not all(one.has_ample_room(len(bodies), size_bytes) for one in readers):
@@ -423,11 +485,15 @@ class PubSub:
         """Give a publish of ``origin`` to the other subscriptions of this node; return their number."""
         return self.local.deliver_local(message, origin)
 
+    def _is_paused(self, topic: str, origin: object | None) -> bool:
+        if not self._holds:
+            return False
+        has_full_reader = any(one.holds_publishers for one in self.joined.local_readers(topic, origin))
+        return has_full_reader or any(recorder in self._holds for recorder in self.joined.recorders_of(topic))
+
     async def _wait_for_local_readers(self, topic: str, origin: object | None) -> None:
         """Until no subscription with the policy "pause" is full. One that is full holds this network: see `hold`."""
-        while any(one.holds_publishers for one in self.joined.local_readers(topic, origin)) or any(
-            recorder in self._holds for recorder in self.joined.recorders_of(topic)
-        ):
+        while self._is_paused(topic, origin):
             self.counters_by_name["publishes_delayed_local_reader"] += 1
             await self.joined.holds.released.park()
 

@@ -4,6 +4,7 @@ import inspect
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Final, Protocol
 
 import trio
@@ -22,6 +23,9 @@ from dep2p.pubsub.types import TopicValidator, ValidatorVerdict
 from dep2p.types import PeerId
 
 logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
+
+IN_VALIDATOR: Final = ContextVar("in_validator", default=False)
+"""Whether a validator is running. A publish that it makes must not queue behind the one that it is validating."""
 
 _BATCH_COST: Final = 32
 """The work, counted in signatures, after which other tasks get a turn: some 2 ms."""
@@ -267,12 +271,15 @@ class Validation:
         """
         message = TopicMessage(topic, body, sender, None, b"", None, headers)
         for validator in list(self.by_topic.get(topic, ())):
+            outside = IN_VALIDATOR.set(True)
             try:
                 verdict = await self._call(message, validator)
             except Exception as error:
                 logger.exception("a validator of topic %r failed: the publish is refused", topic)
                 self._counters["validators_failed"] += 1
                 raise PublishRefusedError(f"a validator of topic {topic!r} failed: nothing was sent") from error
+            finally:
+                IN_VALIDATOR.reset(outside)
             if verdict is not Verdict.ACCEPT:
                 self._counters["publishes_refused_validator"] += 1
                 raise PublishRefusedError(

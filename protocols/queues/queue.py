@@ -347,18 +347,20 @@ class Queue:
         publisher: tuple[bytes, int] | None = None,
         author: bytes = b"",
         is_joined: bool = False,
+        is_behind: bool = False,
     ) -> PendingPublish:
         """Take all of the messages, or raise: QueueFullError, MessageTooLargeError, ``ValueError`` (a delay).
 
         They are delivered when they are committed. ``publisher``: who publishes, and its number of the first message;
         a publish that was taken before is not taken again, and is done with the same points as the first time:
         ``on_done`` is called with the first one then. ``is_joined``: each message is of another caller.
+        ``is_behind``: an earlier message of one of the keys waits for room, so the queue counts as full.
         """
         if publisher is not None:
             known = self.producers.known(publisher, on_done)
             if known is not None:
                 return known
-        given, messages = messages, self._admit(messages, wall_us)
+        given, messages = messages, self._admit(messages, wall_us, is_behind)
         publish = PendingPublish(on_done)
         if not self.channels and not self.options.hold_without_channel:
             self.counts["dropped_no_channel"] += len(messages)
@@ -416,7 +418,7 @@ class Queue:
                 registry.skipped[log] = None
         return log.reserve(count)
 
-    def _admit(self, given: Sequence[NewMessage], wall_us: int) -> Sequence[NewMessage]:
+    def _admit(self, given: Sequence[NewMessage], wall_us: int, is_behind: bool) -> Sequence[NewMessage]:
         """Return the messages to store: ``given`` itself unless some have dedup ids. Raises as `publish`."""
         if self.locations:
             raise QueueIsDistributedError(
@@ -433,6 +435,10 @@ class Queue:
             self._require_served(messages)
         if messages or not given:  # duplicates are answered even when the queue is full
             self._check(messages)
+            if is_behind:
+                raise QueueFullError(
+                    f"the queue {self.name!r} is full: earlier messages with the same key wait for room. Consume some"
+                )
             if self.pace.limits.publish_per_s:
                 self.pace.admit(self.name, len(messages), wall_us / 1e6)
         return messages

@@ -9,11 +9,13 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, ClassVar, Self, Unpack
 
 from dep2p.api.queues.async_library import AsyncLibrary, Signal, TaskGroup, Timer
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
+from dep2p.base.concurrency.call_lines import CallLines
 from dep2p.base.encoding.bodies import Payload, encode_with_options
 from dep2p.errors import Dep2pError, RequestTimeoutError, StreamClosedError
 from dep2p.protocols.queues.admin import QueueInfo
@@ -106,6 +108,7 @@ class BaseProducer(ABC):
         )
         self._version = 0
         self._group: TaskGroup | None = None
+        self._calls = CallLines[PendingSend](library.event)
         self._room = self._library.waiting_tasks()
         self._empty = self._library.waiting_tasks()
         self._timer = Timer(library)
@@ -186,11 +189,6 @@ class BaseProducer(ABC):
         if delay_s and key and self.settings.order == "strict":
             raise ValueError("a message with an order key cannot be delayed in strict order: later messages would wait")
         message, size = self._message(encode_with_options(body, options), options)
-        await self._library.checkpoint()
-        while not self._core.has_room and self._group is not None:
-            await self._room.park()
-        if self._group is None:
-            raise StreamClosedError("the producer is closed")
         kind = Kind.NORMAL
         if transactional:
             kind = Kind.TRANSACTIONAL
@@ -199,7 +197,21 @@ class BaseProducer(ABC):
         send = PendingMessage(key, kind, size, None)
         sending = PendingSend(message, send, self._library.event())
         send.item = sending
-        self._do(self._core.submit(send, self._library.now()))
+        with self._calls.join() as place:
+            try:
+                await self._library.checkpoint()
+                return await place.perform(partial(self._submit, sending), self._room.park)
+            except BaseException:
+                if place.result is not None:  # an earlier call has submitted it just now
+                    self.withdraw(sending)
+                raise
+
+    def _submit(self, sending: PendingSend) -> PendingSend | None:
+        if self._group is None:
+            raise StreamClosedError("the producer is closed")
+        if not self._core.has_room:
+            return None
+        self._do(self._core.submit(sending.send, self._library.now()))
         return sending
 
     def withdraw(self, sending: PendingSend) -> None:

@@ -1,7 +1,7 @@
 """Describes a new message to the log, so that it is appended for all its readers in one commit or for none."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from types import MappingProxyType
 
 from msgspec import Struct
@@ -32,6 +32,8 @@ class LogEntry(ABC):
 
     Such a message is written to disk only if its lane has a backlog.
     """
+    sequence: Hashable | None = None
+    """Messages of one sequence keep their order while they wait for room, even if they need different lanes."""
     notes: Mapping[tuple[str, str], bytes] = MappingProxyType({})
     may_spend: bool = False
     refusals: list[Exception] | None = None

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 import trio
 from msgspec import structs
@@ -113,7 +113,9 @@ class MessageLog:
 
     def __init__(self, context: DeliveryContext, host: Host) -> None:
         limits = context.limits
-        self.bounds: LogBounds = LogBounds(context, self.is_connected)
+        self.lanes: dict[str, PeerSender] = {}
+        """All lanes, by `lane_key`."""
+        self.bounds: LogBounds = LogBounds(context, self.is_connected, self.lanes)
         self.context = context
         self.uploads: LaneUploads | None = None
         self.parcels: Callable[[], HeldParcels]
@@ -128,8 +130,6 @@ class MessageLog:
         self.moving_receipts: MovingReceipts = MovingReceipts()
         self.short_of_space: WaitQueue = WaitQueue()
         """Wakes the eviction task when the outbox is nearly full, and a reader that must not lose messages gets one."""
-        self.lanes: dict[str, PeerSender] = {}
-        """All lanes, by `lane_key`."""
         self.older_publishes: dict[PeerId, trio.Event] = {}
         """For each member, an event that is set once no publish stored by release 0.4.0 is pending for it."""
         self.lost: LostList = LostList(context.journal, context.realm_id, limits, context.drops)
@@ -313,11 +313,17 @@ class MessageLog:
                 "delivery_queue_bytes_max and delivery_disk_bytes_max above that, and restart the node"
             )
         self.forget_idle()
-        if (full := self.attempt(entry, None)) is not None:
+        admission = self.context.admission
+        # A reader ends, or comes to count as absent, without an event that retries the waiting messages. They must get
+        # that verdict first, or the new message would pass them on its way to the other readers.
+        admission.admit()
+        if (
+            full := cast(PeerSender | None, admission.lane_ahead(entry.sequence)) or self.attempt(entry, None)
+        ) is not None:
             full.writer.write_now()
             if not wait:
                 raise self._refusal(full)
-            await self.context.admission.wait(full, partial(self.attempt, entry))
+            await admission.wait(full, partial(self.attempt, entry), entry.sequence)
         if entry.error is not None and not entry.receipts:
             raise entry.error
         return full is not None

@@ -13,12 +13,14 @@ import trio
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.errors import Dep2pError, NotOwnerError, ProtocolError, StoreError, StreamClosedError
 from dep2p.protocols.queues.partition_log import Read
+from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.protocols.queues.registry.changes import Plan
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.queues.access import Rights
 from dep2p.queues.broker.awaited_repairs import AwaitedRepairs
 from dep2p.queues.broker.pending_changes import PendingChange, PendingChanges
+from dep2p.queues.broker.waiting_publishes import WaitingPublishes
 from dep2p.queues.trace_events import TracedQueues
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.queue_store import QueueStore, open_and_load
@@ -35,6 +37,8 @@ _RETRY_S: Final = 0.5
 """The pause after a store has failed to read."""
 _STILL_DUE_S: Final = 0.005
 """A delayed message stays due until the running commit ends. Meanwhile the timer pauses for this long."""
+_PACE_S: Final = 0.05
+"""The minimum pause of a publisher that hits its queue's rate limit."""
 _SWEEP_S: Final = 1.0
 _LOOK_AT_DEADLINES_S: Final = 0.02
 
@@ -82,8 +86,7 @@ class CommitLoop:
         """The nursery of its tasks, while it runs."""
         self.is_closing: bool = False
         self.repairs: AwaitedRepairs = AwaitedRepairs()
-        self.room: trio.lowlevel.ParkingLot = trio.lowlevel.ParkingLot()
-        """Publishers that wait for room."""
+        self.room: WaitingPublishes = WaitingPublishes(self._paced_until)
         self._durable: list[Callable[[], None]] = []
         """Callbacks to run when all changes so far are durable."""
         self._flushes: list[_Flush] = []
@@ -158,6 +161,7 @@ class CommitLoop:
     async def aclose(self) -> None:
         """Write the pending changes after `run`, and close the store. Idempotent."""
         self.is_closing = True
+        self.room.admit_all()
         await self.commits.aclose()
         self._changes.refuse(StreamClosedError("the queues are closed"))
 
@@ -178,7 +182,7 @@ class CommitLoop:
         self._changes.refuse(error)
         if self._rights is not None:
             self._rights.save = lambda _key, _value: None
-        self.room.unpark_all()
+        self.room.admit_all()
         self._on_lost(error)
 
     def require_open(self) -> None:
@@ -208,18 +212,28 @@ class CommitLoop:
             deadline = self.registry.next_deadline()
             if deadline is not None and now is not None and deadline <= now:
                 deadline = now + _STILL_DUE_S
+            deadline = min(math.inf if deadline is None else deadline, self.room.retry_at_s)
             if self.registry.aging:
-                deadline = min(float("inf") if deadline is None else deadline, self._sweep_s)
-            with trio.CancelScope(deadline=float("inf") if deadline is None else deadline) as self._timer:
+                deadline = min(deadline, self._sweep_s)
+            with trio.CancelScope(deadline=deadline) as self._timer:
                 await trio.sleep_forever()
             now = trio.current_time()
             self.registry.on_deadline(now, self.wall_us())
+            if now >= self.room.retry_at_s:
+                self.room.admit_all()
             if now >= self._sweep_s:
                 self._sweep_s = now + _SWEEP_S
                 self._read_soon(self.registry.sweep(self.wall_us()))
             if self.registry.has_changes or self.registry.awake:
                 self.commits.kick()
             await trio.lowlevel.checkpoint()
+
+    def _paced_until(self, queue: Queue) -> float:
+        """Return when to retry the publishes that wait for a queue's rate limit, and wake the timer by then."""
+        if not queue.pace.limits.publish_per_s:
+            return math.inf
+        self._look_at_deadlines()
+        return trio.current_time() + max(_PACE_S, queue.pace.wait_s(self.wall_us() / 1e6))
 
     def changed(self) -> None:
         """Wake the loop: there may be changes to commit or messages to deliver."""
@@ -245,7 +259,7 @@ class CommitLoop:
         self._look_at_deadlines()
         self.registry.freed.clear()
         if self.room:
-            self.room.unpark_all()
+            self.room.admit_all()
 
     @property
     def has_changes(self) -> bool:

@@ -7,6 +7,7 @@ reach.
 import contextlib
 import copy
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -53,8 +54,9 @@ from dep2p.queues.broker.local_consumer import LocalConsumer
 from dep2p.queues.broker.operations.moves import MovingShards
 from dep2p.queues.broker.operations.schedules import QueueSchedules
 from dep2p.queues.broker.operations.stats import ChannelFigures
-from dep2p.queues.broker.pending_publish import OnPublished, Pending, WaitedPublish
+from dep2p.queues.broker.pending_publish import JoinedPublish, OnPublished, Pending, WaitedPublish
 from dep2p.queues.broker.receive import SimpleReceivers
+from dep2p.queues.broker.waiting_publishes import WaitingPublish
 from dep2p.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.queues.own_consumers import OwnConsumers
 from dep2p.queues.types import SubscribeOptions
@@ -69,8 +71,6 @@ T = TypeVar("T")
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
 _DEFAULTS: Final = SubscribeOptions()
-_PACE_S: Final = 0.05
-"""The minimum pause of a publisher that hits its queue's rate limit."""
 _BYTES_MAX: Final = 67_108_864
 _JOINED_ITEMS: Final = 256
 _JOINED_BODY_BYTES: Final = 16_384
@@ -123,7 +123,7 @@ class QueueEngine:
         self._loading: dict[Queue, trio.Event] = {}
         self._before_load: dict[tuple[str, str], list[tuple[Callable[[], None], OnPublished]]] = {}
         """Publishes that wait for their queue to load, in order: a publisher's numbers must rise."""
-        self._joined: dict[Queue, WaitedPublish] = {}
+        self._joined: dict[Queue, JoinedPublish] = {}
         """Single messages from this scheduler step, which are batched into one publish."""
         loop = self._loop = CommitLoop(store, self.registry, rights, self._stop_consumers, self._take_joined)
         self.commits: QueueCommit = loop.commits
@@ -408,6 +408,7 @@ class QueueEngine:
         """Publish all messages or none. Return the ids, as (partition, seq), when all are durable.
 
         Waits for room, at most ``timeout_s`` seconds (forever when None; 0 does not wait), then raises QueueFullError.
+        Calls that share a key keep their order while they wait.
         Cancelled, it may or may not have been taken: with a ``publisher`` it can be repeated without harm.
         """
         queue = self.registry.queues.get((namespace, name))
@@ -416,25 +417,32 @@ class QueueEngine:
         message = messages[0] if len(messages) == 1 and publisher is None and not author else None
         if message is not None and not message.dedup_id and len(message.body) <= _JOINED_BODY_BYTES:
             joined = self._joined.get(queue)
-            if joined is None and queue.joins_publishes and not self._loop.room:
-                joined = self._joined[queue] = WaitedPublish()
+            if joined is None and queue.joins_publishes and queue not in self._loop.room:
+                joined = self._joined[queue] = JoinedPublish()
             if joined is not None:
                 at = len(joined.messages)
                 joined.messages.append(message)
-                if at == _JOINED_ITEMS - 1:
-                    self._take_joined()
-                elif not at:
-                    await self._take_joined_soon()
-                await joined.done.wait()
+                try:
+                    if at == _JOINED_ITEMS - 1:
+                        self._take_joined()
+                    elif not at:
+                        await self._take_joined_soon()
+                    await joined.done.wait()
+                except BaseException:
+                    joined.left.add(at)
+                    if at in joined.alone:
+                        self._loop.room.leave(joined.alone[at][0])
+                    raise
                 if joined.points is not None:
                     return [joined.points[at]]
-                if at in joined.alone:
-                    return await joined.alone[at].wait()
-                # If another task's message may have caused the error, each task publishes again on its own.
-                error = joined.error
-                if error is not None and not (isinstance(error, StoreError) and error.is_about_batch):
-                    raise copy.copy(error)
-        return await self._publish_alone(queue, messages, timeout_s, publisher, author)
+                if not joined.alone:
+                    error = joined.error
+                    if error is not None and not (isinstance(error, StoreError) and error.is_about_batch):
+                        raise copy.copy(error)
+                    self._offer_each(queue, joined)  # another task's message may have caused the error
+                return await self._outcome(*joined.alone[at], timeout_s)
+        self._take_joined()  # they came first
+        return await self._outcome(*self._offer(queue, messages, publisher, author), timeout_s)
 
     async def _take_joined_soon(self) -> None:
         """Let other tasks join the batch during this scheduler step. A refusal must not wait for a disk."""
@@ -450,17 +458,16 @@ class QueueEngine:
             return
         waiting, self._joined = self._joined, {}
         for queue, joined in waiting.items():
-            messages, joined.messages = joined.messages, []
-            if self._take_whole(queue, messages, joined):
-                continue
-            # Now, not when the tasks wake: they wake in any order, and later calls would overtake them.
-            for at, message in enumerate(messages):
-                if not queue.is_deleted and not queue.is_full(1, len(message.body)):
-                    alone = WaitedPublish()
-                    with contextlib.suppress(Exception):
-                        self._take(queue, (message,), alone.finish)
-                        joined.alone[at] = alone
-            joined.done.set()
+            if not self._take_whole(queue, joined.messages, joined):
+                self._offer_each(queue, joined)
+                joined.done.set()
+
+    def _offer_each(self, queue: Queue, joined: JoinedPublish) -> None:
+        """Offer the messages of a refused batch one by one. Their tasks cannot, because they wake in any order."""
+        for at, message in enumerate(joined.messages):
+            joined.alone[at] = self._offer(queue, (message,))
+            if at in joined.left:
+                self._loop.room.leave(joined.alone[at][0])
 
     def _take_whole(self, queue: Queue, messages: Sequence[NewMessage], joined: WaitedPublish) -> bool:
         """Pass the messages of several callers to their queue as one publish, and return whether it took them."""
@@ -480,10 +487,11 @@ class QueueEngine:
     async def publish_joined(self, namespace: str, name: str, messages: Sequence[NewMessage]) -> list[tuple[int, int]]:
         """Publish one message for each of several callers. Returns no ids if each must `publish` its own."""
         queue, joined = self.registry.queues.get((namespace, name)), WaitedPublish()
-        if queue is None or not queue.is_loaded or not queue.joins_publishes or self._loop.room:
+        if queue is None or not queue.is_loaded or not queue.joins_publishes or queue in self._loop.room:
             return []
         if queue in self._load_turns:
             return []
+        self._take_joined()  # they came first
         try:
             return await joined.wait() if self._take_whole(queue, messages, joined) else []
         except StoreError as error:
@@ -491,35 +499,41 @@ class QueueEngine:
                 return []
             raise
 
-    async def _publish_alone(
+    def _offer(
         self,
         queue: Queue,
         messages: Sequence[NewMessage],
-        timeout_s: float | None,
-        publisher: tuple[bytes, int] | None,
-        author: bytes,
-    ) -> list[tuple[int, int]]:
+        publisher: tuple[bytes, int] | None = None,
+        author: bytes = b"",
+    ) -> tuple[WaitingPublish, WaitedPublish]:
+        """Give a publish to its queue, or put it in line for room. Returns the two stages for `_outcome`."""
         publish = WaitedPublish()
-        deadline: float | None = None
-        while True:
-            if queue.is_deleted:
-                queue = await self.loaded(queue.namespace, queue.name)
+
+        def take(is_behind: bool) -> None:
+            # A queue that was deleted and made again in one commit still takes the messages.
+            present = self.registry.find(queue.namespace, queue.name) if queue.is_deleted else queue
             try:
-                self._take(queue, messages, publish.finish, publisher, author)
-                break
-            except QueueFullError:
-                items, size = len(messages), sum([len(message.body) for message in messages])
-                if deadline is None:
-                    deadline = float("inf") if timeout_s is None else trio.current_time() + timeout_s
-                if trio.current_time() >= deadline or (
-                    items > queue.options.items_max or size > queue.options.bytes_max
-                ):
-                    raise
-                # A commit wakes a publisher that waits for room; one that is rate limited needs a timer.
-                is_paced = queue.pace.limits.publish_per_s
-                wait_s = max(_PACE_S, queue.pace.wait_s(self.wall_us() / 1e6)) if is_paced else float("inf")
-                with trio.move_on_at(min(deadline, trio.current_time() + wait_s)):
-                    await self._loop.room.park()
+                self._take(present, messages, publish.finish, publisher, author, is_behind=is_behind)
+            except QueueFullError as error:
+                size, options = sum([len(message.body) for message in messages]), present.options
+                error.is_about_batch |= len(messages) > options.items_max or size > options.bytes_max
+                raise
+
+        self._loop.room.enter(waiting := WaitingPublish(queue, messages, take))
+        return waiting, publish
+
+    async def _outcome(
+        self, waiting: WaitingPublish, publish: WaitedPublish, timeout_s: float | None
+    ) -> list[tuple[int, int]]:
+        if not waiting.decided.is_set:
+            try:
+                if timeout_s is None or timeout_s > 0:
+                    with trio.move_on_after(math.inf if timeout_s is None else timeout_s):
+                        await waiting.decided.wait()
+            finally:
+                self._loop.room.leave(waiting)
+        if waiting.error is not None:
+            raise waiting.error
         return await publish.wait()
 
     def _take(
@@ -530,8 +544,8 @@ class QueueEngine:
         publisher: tuple[bytes, int] | None = None,
         author: bytes = b"",
         is_joined: bool = False,
+        is_behind: bool = False,
     ) -> None:
-        self._take_joined()  # they came first
         if self._loop.is_closing:
             self._loop.require_open()
         bounds, pending = self._bounds, self._pending
@@ -543,7 +557,13 @@ class QueueEngine:
         done = pending.add(len(messages), size, on_done)
         try:
             queue.publish(
-                messages, done, wall_us=self.wall_us(), publisher=publisher, author=author, is_joined=is_joined
+                messages,
+                done,
+                wall_us=self.wall_us(),
+                publisher=publisher,
+                author=author,
+                is_joined=is_joined,
+                is_behind=is_behind,
             )
         except BaseException:
             pending.remove(len(messages), size)
@@ -573,6 +593,7 @@ class QueueEngine:
                 nursery.start_soon(self._load_and_publish, namespace, name)
             line.append((partial(self.publish_soon, namespace, name, messages, publisher, on_done, author), on_done))
             return
+        self._take_joined()  # they came first
         self._take(queue, messages, on_done, publisher, author)
 
     async def _load_and_publish(self, namespace: str, name: str) -> None:

@@ -7,6 +7,7 @@ from dep2p.base.concurrency.latch import Latch
 from dep2p.errors import Dep2pError, StoreError
 from dep2p.protocols.queues.deduplication import OnDone, PendingPublish
 from dep2p.protocols.queues.message import NewMessage
+from dep2p.queues.broker.waiting_publishes import WaitingPublish
 
 OnPublished = Callable[[Sequence[tuple[int, int]], Dep2pError | None], None]
 
@@ -48,13 +49,9 @@ class WaitedPublish:
     """Messages that go to a queue as one publish, and the tasks that wait for its outcome. When a wait is cancelled,
     the publish goes on."""
 
-    __slots__ = ("alone", "done", "error", "messages", "points")
+    __slots__ = ("done", "error", "points")
 
     def __init__(self) -> None:
-        self.messages: list[NewMessage] = []
-        """One message of each task, while tasks may join."""
-        self.alone: dict[int, WaitedPublish] = {}
-        """By their indices in `messages`, those that the queue took one by one after it had refused the whole."""
         self.done: Latch = Latch()
         self.points: Sequence[tuple[int, int]] | None = None
         """The ids, when the messages are durable."""
@@ -71,3 +68,17 @@ class WaitedPublish:
         if self.error is not None:
             raise copy.copy(self.error)
         return list(self.points or ())
+
+
+class JoinedPublish(WaitedPublish):
+    """A publish that has one message of each of several tasks."""
+
+    __slots__ = ("alone", "left", "messages")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.messages: list[NewMessage] = []
+        self.alone: dict[int, tuple[WaitingPublish, WaitedPublish]] = {}
+        """By their indices in `messages`, the publishes that replace this one after the queue has refused it."""
+        self.left: set[int] = set()
+        """The indices of the messages whose tasks were cancelled. These do not wait for room."""

@@ -6,6 +6,7 @@ that a key has moved. So the controller may be away while messages are published
 
 import contextlib
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -32,6 +33,7 @@ from dep2p.protocols.timing.backoff import Backoff
 from dep2p.queues.consumer import Consumer
 from dep2p.queues.distributed.consumer import DistributedConsumer, ShardAccess
 from dep2p.queues.distributed.interfaces import MemberQueues
+from dep2p.queues.distributed.key_order import OrderedPublish
 from dep2p.queues.distributed.shard_client import STORE_IS_OLDER, away, lost
 from dep2p.queues.distributed.simple_consumer import DistributedSimpleConsumer
 from dep2p.queues.remote.abandoned_receives import Receivings, Start
@@ -74,6 +76,9 @@ class _PublishRound:
     points: list[tuple[int, int]]
     """For each message its partition and its place there, or `_NOWHERE`; shared by all rounds."""
     deadline: float
+    order: OrderedPublish
+    unstarted: int
+    """How many of its groups have yet to be passed to their nodes."""
     moved: list[int] = field(default_factory=list[int])
     """Indices of messages whose keys have moved to another partition."""
     refusing: list[int] = field(default_factory=list[int])
@@ -156,7 +161,9 @@ class DistributedQueue:
 
     # Publishing
 
-    async def publish_batch(self, messages: Sequence[WireMessage], timeout_s: float | None) -> list[tuple[int, int]]:
+    async def publish_batch(
+        self, messages: Sequence[WireMessage], timeout_s: float | None, order: OrderedPublish
+    ) -> list[tuple[int, int]]:
         """Publish messages; return the ids when all are durable. All messages without a key go to one partition, and so
         do those of one key: each group is taken as a whole or not at all.
 
@@ -164,7 +171,7 @@ class DistributedQueue:
         """
         points: list[tuple[int, int]] = [_NOWHERE] * len(messages)
         try:
-            await self._publish_all(messages, timeout_s, points)
+            await self._publish_all(messages, timeout_s, points, order)
         except Dep2pError as error:
             taken = {index: message_id(*point) for index, point in enumerate(points) if point is not _NOWHERE}
             if not taken:
@@ -176,16 +183,24 @@ class DistributedQueue:
         return points
 
     async def _publish_all(
-        self, messages: Sequence[WireMessage], timeout_s: float | None, points: list[tuple[int, int]]
+        self,
+        messages: Sequence[WireMessage],
+        timeout_s: float | None,
+        points: list[tuple[int, int]],
+        order: OrderedPublish,
     ) -> None:
-        deadline = float("inf") if timeout_s is None else trio.current_time() + timeout_s
+        deadline = math.inf if timeout_s is None else trio.current_time() + timeout_s
         todo = list(range(len(messages)))
         used = await self._current()
         tries = 0
         while True:
-            publish_round = _PublishRound(used, messages, points, deadline)
+            while not order.may_go(used.version):
+                await order.wait_for_turn(used.version, deadline)
+                used = await self.placement()  # an earlier call may have fetched a newer table
+            groups = self._groups(used, messages, todo)
+            publish_round = _PublishRound(used, messages, points, deadline, order, len(groups))
             async with trio.open_nursery() as nursery:
-                for candidates, group in self._groups(used, messages, todo).items():
+                for candidates, group in groups.items():
                     nursery.start_soon(self._publish_group, publish_round, candidates, group)
             if publish_round.errors:
                 raise publish_round.errors[0]
@@ -235,6 +250,9 @@ class DistributedQueue:
     ) -> None:
         used, messages, deadline = publish_round.used, publish_round.messages, publish_round.deadline
         bodies = [messages[index] for index in group]
+        publish_round.unstarted -= 1
+        if not publish_round.unstarted:
+            publish_round.order.sent(used.version)
         for tried, partition in enumerate(candidates, 1):
             location = used.locations[partition]
             left_s = deadline - trio.current_time()
@@ -249,6 +267,7 @@ class DistributedQueue:
                 else:
                     found = await self._publish_late(location, partition, bodies, patience_s, is_strict=used.is_strict)
             except PartitionMovedError:
+                publish_round.order.refused()
                 publish_round.moved.extend(group)
                 publish_round.refusing.append(partition)
                 return

@@ -3,11 +3,13 @@
 import contextlib
 from collections import Counter, deque
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import trio
 from msgspec import Struct
 
+from dep2p.base.concurrency.call_lines import CallLines
 from dep2p.base.concurrency.deadlines import DeadlineTimer
 from dep2p.base.concurrency.exception_groups import open_nursery_unwrapped
 from dep2p.base.concurrency.latch import Latch
@@ -138,6 +140,8 @@ class PeerPublisher:
         """By queue: the last batch of ``_waiting``, which may still grow."""
         self._in_flight: dict[_PublishBatch, QueueLink] = {}
         self._bytes = 0
+        self._calls = CallLines[_PublishBatch](trio.Event)
+        """The calls that wait until fewer bytes are pending."""
         self._room = trio.lowlevel.ParkingLot()
         self._wake = trio.Event()
         self._paused_until_s = 0.0
@@ -176,22 +180,23 @@ class PeerPublisher:
                 f"{4 * _BATCH_BYTES} bytes are allowed in one batch"
             )
         deadline_s = trio.current_time() + timeout_s
-        batch: _PublishBatch | None = None
+        batch: _PublishBatch | None
         part = _Part(wire.encode_publish_items(messages), len(messages), size, deadline_s, has_keys, is_joined)
-        if self._timer is not None and self._bytes < _PENDING_BYTES_MAX and timeout_s > 0:
+        if self._timer is not None and self._bytes < _PENDING_BYTES_MAX and timeout_s > 0 and not self._calls.lines:
             batch = self._add(queue, part)
             self._timer.schedule(deadline_s)
             if (is_joined or len(batch.parts) == _EARLY_CALLS) and not batch.has_keys:
                 self._send_early(batch)
             await batch.done.wait()
-        if batch is None or not batch.done.is_set or batch.halves:
+        else:
+            with self._calls.join() as place, trio.move_on_at(deadline_s):
+                await place.perform(partial(self._add_if_room, queue, part), self._room.park)
+            batch = place.result
+        if batch is not None and (not batch.done.is_set or batch.halves):
             with trio.move_on_at(deadline_s):
-                while batch is None and self._bytes >= _PENDING_BYTES_MAX:
-                    await self._room.park()
-                batch = batch or self._add(queue, part)
                 while not (batch := batch.holder_of(part)).done.is_set:
                     await batch.done.wait()
-            batch = batch and batch.holder_of(part)
+            batch = batch.holder_of(part)
         if batch is not None and batch.done.is_set:
             if batch.error is not None:
                 raise batch.error.with_traceback(None)
@@ -215,6 +220,9 @@ class PeerPublisher:
         self._bytes -= part.size_bytes
         if not batch.parts:
             self._drop(batch, OverloadedError("withdrawn"))
+
+    def _add_if_room(self, queue: str, part: _Part) -> _PublishBatch | None:
+        return self._add(queue, part) if self._bytes < _PENDING_BYTES_MAX else None
 
     def _add(self, queue: str, part: _Part) -> _PublishBatch:
         batch = self._open.get(queue)

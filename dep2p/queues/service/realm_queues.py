@@ -1,10 +1,12 @@
 """The queues of the members of a realm: this node's own and another's, each also with partitions on several nodes."""
 
+import math
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Protocol, cast
+from typing import Final, Protocol, cast
 
+import trio
 from msgspec.structs import replace
 
 from dep2p.base.aliases.hooks import has_old_names
@@ -33,6 +35,7 @@ from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.client_metrics import FlowCounts
 from dep2p.queues.consumer import Consumer
 from dep2p.queues.distributed.consumer import DistributedConsumer
+from dep2p.queues.distributed.key_order import OrderedPublish
 from dep2p.queues.distributed.queue import DistributedQueue
 from dep2p.queues.distributed.simple_consumer import SIMPLE_REQUESTS, SimpleRequest
 from dep2p.queues.following.follower import ChannelFollower
@@ -41,6 +44,9 @@ from dep2p.queues.remote.abandoned_receives import Receivings
 from dep2p.queues.sealing import QueueSealing
 from dep2p.queues.types import SubscribeOptions, check_messages, new_messages
 from dep2p.types import PeerId, RealmId
+
+_TO_BROKER: Final = "broker"
+"""The route of a publish to a queue that is not known to be distributed. Other routes are versions of its table."""
 
 
 class MemberQueueService(Protocol):
@@ -62,6 +68,7 @@ class MemberQueueService(Protocol):
         """Return such a queue if it was used here before."""
         ...
 
+    def ordered(self, peer: PeerId | None, name: str, messages: Sequence[WireMessage]) -> OrderedPublish: ...
     def forget_distributed(self, peer: PeerId | None, name: str) -> None:
         """Forget a queue that is not distributed any more."""
         ...
@@ -164,21 +171,38 @@ class RealmQueues(Queues):
     ) -> list[tuple[int, int]]:
         check_name(name)
         check_messages(messages)
-        if self._service is not None:
-            messages = self._service.sealing.outgoing(name, messages)
-        service = self._service
-        distributed = None if service is None else service.known_distributed(self.peer, name)
-        if service is not None and distributed is not None:
+        if (service := self._service) is None:
+            return await self.publish_to_broker(name, messages, timeout_s)
+        messages = service.sealing.outgoing(name, messages)
+        if service.known_distributed(self.peer, name) is None and not any([each.attributes for each in messages]):
+            try:  # without a key, it needs no place in line
+                return await self.publish_to_broker(name, messages, timeout_s)
+            except QueueIsDistributedError:
+                service.distributed(self.peer, name)
+        with service.ordered(self.peer, name, messages) as order:
+            return await self._publish_in_order(service, name, messages, timeout_s, order)
+
+    async def _publish_in_order(
+        self,
+        service: MemberQueueService,
+        name: str,
+        messages: Sequence[WireMessage],
+        timeout_s: float | None,
+        order: OrderedPublish,
+    ) -> list[tuple[int, int]]:
+        if (distributed := service.known_distributed(self.peer, name)) is not None:
             try:
-                return await distributed.publish_batch(messages, timeout_s)
+                return await distributed.publish_batch(messages, timeout_s, order)
             except QueueNotFoundError:
+                order.refused()
                 service.forget_distributed(self.peer, name)  # it was deleted, and may be there anew
+        await order.wait_for_turn(_TO_BROKER, math.inf if timeout_s is None else trio.current_time() + timeout_s)
+        order.sent(_TO_BROKER)
         try:
             return await self.publish_to_broker(name, messages, timeout_s)
         except QueueIsDistributedError:
-            if service is None:
-                raise
-        return await service.distributed(self.peer, name).publish_batch(messages, timeout_s)
+            order.refused()
+        return await service.distributed(self.peer, name).publish_batch(messages, timeout_s, order)
 
     @abstractmethod
     async def _publish_joined(

@@ -43,6 +43,7 @@ from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.operations.consumers import CheckConsumers, GoneConsumers
 from dep2p.protocols.queues.operations.moves import ReadShard
 from dep2p.protocols.queues.operations.schedules import SetSchedule
+from dep2p.protocols.queues.ordering.key_queues import key_of
 from dep2p.protocols.queues.rights import Right
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.admin import encode_admin
@@ -61,6 +62,7 @@ from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.client_metrics import FlowCounts
 from dep2p.queues.consumer import Consumer
 from dep2p.queues.distributed.controller import QueueController
+from dep2p.queues.distributed.key_order import KeyLines, OrderedPublish
 from dep2p.queues.distributed.queue import DistributedQueue, QueueNodes
 from dep2p.queues.following.locator import ChannelLocator, CopyDirectory
 from dep2p.queues.remote.abandoned_receives import Receivings
@@ -117,6 +119,7 @@ class QueueService:
         """The links of members, and the rights that each member had when its link began."""
         self.sealing: QueueSealing = QueueSealing(gate.sealer, self._counters)
         self._quotas = QueueQuotas(limits, ownership)
+        self._key_lines: KeyLines = {}
         self._publishers: dict[PeerId, PeerPublisher] = {}
         self._publisher_scopes: dict[PeerId, trio.CancelScope] = {}
         self._consumers: dict[RemoteConsumer, None] = {}
@@ -281,7 +284,8 @@ class QueueService:
         try:
             await engine.publish(self._realm_id, name, new_messages(messages), timeout_s=0.0, author=author)
         except QueueIsDistributedError:
-            await self.distributed(None, name).publish_batch(messages, None)
+            with self.ordered(None, name, messages) as order:
+                await self.distributed(None, name).publish_batch(messages, None, order)
 
     def _admit_publish(
         self, peer: PeerId, name: str, messages: Sequence[WireMessage], publisher: tuple[bytes, int] | None
@@ -492,6 +496,11 @@ class QueueService:
     def known_distributed(self, peer: PeerId | None, name: str) -> DistributedQueue | None:
         """Return such a queue if it was used here before."""
         return self._distributed.get((peer or self._host.peer_id, name))
+
+    def ordered(self, peer: PeerId | None, name: str, messages: Sequence[WireMessage]) -> OrderedPublish:
+        """Return a publish's places in the order of its keys."""
+        broker, keys = peer or self._host.peer_id, [key_of(each.attributes) for each in messages]
+        return OrderedPublish(self._key_lines, [(broker, name, key) for key in keys if key])
 
     def forget_distributed(self, peer: PeerId | None, name: str) -> None:
         """Forget a queue that is not distributed any more."""
