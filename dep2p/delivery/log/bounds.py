@@ -6,7 +6,8 @@ present, so an absent reader cannot block them.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 from typing import Final, Literal
 
 import trio
@@ -19,6 +20,7 @@ from dep2p.protocols.delivery.lanes import (
     CLIENT_LANE,
     PRECAUTION_LANE,
     is_of_author,
+    is_of_subscribers,
 )
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.types import PeerId
@@ -30,6 +32,8 @@ _SKIPPED_FROM: Final = 1 / 2
 _EVICTED_FROM: Final = 3 / 4
 _ABSENT_UNTIL: Final = 7 / 8
 """Above this fill level, the remaining space is reserved for readers that are present."""
+_NOTABLE_SHARE: Final = 1 / 16
+"""A smaller backlog is not what has filled the log."""
 _RECHECK_S: Final = 0.25
 """How often a waiting message checks for disk space, which any later commit may free, even another realm's."""
 _LAGGING_BYTES: Final = 8 << 20
@@ -39,12 +43,15 @@ _LAGGING_BYTES: Final = 8 << 20
 class LogBounds:
     """Decides whether the log has room for a message. It changes no message."""
 
-    def __init__(self, context: DeliveryContext, is_connected: Callable[[PeerId], bool]) -> None:
+    def __init__(
+        self, context: DeliveryContext, is_connected: Callable[[PeerId], bool], lanes: Mapping[str, PeerSender]
+    ) -> None:
         limits, usual = context.limits, Limits()
         self._context = context
         self._journal = context.journal
         self._is_durable = context.journal.is_durable
         self._is_connected = is_connected
+        self._lanes = lanes
         self.captures_of: Callable[[PeerId], int] = lambda _peer: 0
         """How many captures a member has."""
         self._bytes_max = limits.delivery_disk_bytes_max if self._is_durable else 2 * limits.delivery_queue_bytes_max
@@ -105,7 +112,7 @@ class LogBounds:
         if entry.is_expendable:
             is_lagging = lane.size_bytes + lane.tail.size_bytes > _LAGGING_BYTES
             return "skip" if is_full or is_lagging or part > _ABSENT_UNTIL else "take"
-        is_tight = (pressure if is_dispensable else part) > _SKIPPED_FROM
+        is_tight = part > _SKIPPED_FROM or (is_dispensable and pressure > _SKIPPED_FROM and self._have_subscribers_much)
         if (is_full or is_tight) and entry.may_skip(lane):
             return "skip"
         if is_dispensable and not is_awaited:
@@ -118,13 +125,20 @@ class LogBounds:
             return "wait"
         return "take"
 
+    @property
+    def _have_subscribers_much(self) -> bool:
+        """Whether their backlogs have a part in a shortage of disk space. If not, skipping one would save nothing."""
+        lanes = (each for each in self._lanes.values() if is_of_subscribers(each.lane))
+        sizes = accumulate(each.size_bytes + each.tail.size_bytes for each in lanes)
+        return any(size > self._capacity_bytes * _NOTABLE_SHARE for size in sizes)
+
     def _has_had_its_share(self, lane: PeerSender, pressure: float) -> bool:
         """Whether a reader that exerts no backpressure has used up its share of the log, and so loses new messages."""
         if lane.lane == PRECAUTION_LANE:
             return pressure > _SPARE_UNTIL
         if pressure > 1:
             return lane.backlog > 0
-        is_behind = lane.size_bytes + lane.tail.size_bytes > self._capacity_bytes / 16
+        is_behind = lane.size_bytes + lane.tail.size_bytes > self._capacity_bytes * _NOTABLE_SHARE
         return pressure > _SKIPPED_FROM and is_behind
 
     def _may_use_reserve(self, lane: PeerSender, name: str, part: float) -> bool:
