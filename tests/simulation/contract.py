@@ -30,11 +30,10 @@ from typing import NamedTuple
 
 from tests.simulation.costs import large_stores, wasted_traffic
 from tests.simulation.excuses import Excuses
-from tests.simulation.features import rules_of
 from tests.simulation.loss_reports import EXPIRY, REJECTION, RETENTION, LossReports, cause_in
 from tests.simulation.moving_channel import channel_breaches, skipped_jobs
 from tests.simulation.paths import HEALING_S
-from tests.simulation.plan import ACTOR_FAULTS, COMPETING, DAEMON_STEPS, ROLLBACKS
+from tests.simulation.plan import ACTOR_FAULTS, COMPETING, DAEMON_STEPS
 from tests.simulation.scripts import stale_values
 
 PROMPT_S = 10.0
@@ -94,10 +93,10 @@ class _Judge:
         self._promised = {each.message: each.detail for each in self._events["receipts"]}
         self._acknowledged = dict(self._acknowledgements())
         self._receipts = {(each.message, each.detail[0]): each.detail[1:] for each in self._events["receipt"]}
-        self._rules = rules_of(history.plan)
-        self._reports = LossReports(self._events["losses"], self._rules)
         self._deadline_s = min((each.at_s for each in self._events["deadline"]), default=math.inf)
         self._excuses = Excuses(history, self._events, self._tried, self._accepted)
+        self._rules_for = self._excuses.rules_for
+        self._reports = LossReports(self._events["losses"], self._rules_for)
         groups = defaultdict(list)
         for each in self._plan.readers:
             if not each.is_retained and not each.kind.endswith(("spy", "follower")) and not each.retention_s:
@@ -122,15 +121,8 @@ class _Judge:
         yield from self._last_values()
         yield from self._recovery()
         yield from starmap(Breach, channel_breaches(self._plan, self._events, self._excuses.paths))
-        named = {
-            "no-false-gap": self._false_gaps,
-            "no-false-loss": self._false_losses,
-            "prompt-acceptance": self._waits,
-            "true-failures": self._false_failures,
-        }
-        for name, rule in named.items():
-            if name in self._rules:
-                yield from rule()
+        for rule in (self._false_gaps, self._false_losses, self._waits, self._false_failures):
+            yield from rule()
         yield from starmap(Breach, large_stores(self._plan, self._events["stored"]))
         yield from starmap(Breach, wasted_traffic(self._plan, self._events["traffic"]))
 
@@ -198,7 +190,7 @@ class _Judge:
                 yield "silent loss", message, f"`check` keeps no report that fits; permitted causes: {causes}"
         if reader.kind in ("program", "durable") and self._sees_gaps(reader):
             gaps = self._events[reader.name, "gap"]
-            is_exact = reader.kind == "program" or "exact-gaps" in self._rules
+            is_exact = reader.kind == "program" or "exact-gaps" in self._rules_for(reader)
             followed = [each for each in lost if not self._excuses.is_disowned(each)]  # a later message brings the gap
             followed = [each for each in followed if not self._excuses.is_uncounted(each, reader)]
             for count, message in enumerate(sorted(followed, key=lambda each: -self._tried[each].at_s), 1):
@@ -223,7 +215,7 @@ class _Judge:
 
     def _false_gaps(self):
         """The gaps of one subscription never count more than it lacked at the time, or its author had given up."""
-        for group in self.groups:
+        for group in (each for each in self.groups if "no-false-gap" in self._rules_for(each[0])):
             reader, arrivals = group[0], self._arrivals(group)
             sent = [each for each in self._tried.values() if self._actors[each.who].channel == reader.channel]
             sent += [each for each in self._events["resent"] if self._actors[each.who].channel == reader.channel]
@@ -238,7 +230,7 @@ class _Judge:
                 for twin, back_s in self._excuses.gap_sharers(gap):
                     its = self._arrivals((twin,))
                     lacked.update(each for each in sent if self._may_lack(each, back_s, its, (twin,)))
-                if told > len(lacked) and not self._excuses.paths.during(0, gap.at_s, ROLLBACKS):
+                if told > len(lacked) and not self._excuses.may_repeat_gap(gap):
                     yield Breach(f"false gap: {reader.kind}", f"{gap}, but it lacked {len(lacked)} and was told {told}")
 
     def _may_lack(self, sending, at_s, arrivals, group):
@@ -255,8 +247,11 @@ class _Judge:
                 return True
         return arrivals[message] >= at_s and excuses.may_be_mended(message, group)
 
+    def _senders_under(self, rule):
+        return [each for each in self._plan.senders if rule in self._rules_for(each)]
+
     def _false_losses(self):
-        for sender in self._plan.senders:
+        for sender in self._senders_under("no-false-loss"):
             groups = [each for each in self.groups if each[0].channel == sender.channel]
             if not groups or sender.channel.startswith("queue"):  # all queues share one name in the outbox
                 continue
@@ -280,6 +275,7 @@ class _Judge:
             groups = [each for each in self.groups if each[0].channel == sender.channel]
             if (
                 state == "acknowledged"
+                or "true-failures" not in self._rules_for(sender)
                 or not groups
                 or message in rejected
                 or event.detail[0] not in self._plan.members
@@ -311,7 +307,7 @@ class _Judge:
 
     def _waits(self):
         """A call may queue behind the sender's earlier ones, so only a pause in which none returns counts."""
-        for sender in self._plan.senders:
+        for sender in self._senders_under("prompt-acceptance"):
             if not sender.channel.startswith("topic"):
                 continue
             before_s = -math.inf
@@ -347,7 +343,7 @@ class _Judge:
         for message in self._arrivals(group):
             sender, number = message
             key = sender if group[0].concurrency == 1 else (sender, self._actors[sender].topic_of(number))
-            is_ordered = self._actors[sender].kind == "mqtt0" or self._is_owed(message, group)
+            is_ordered = self._actors[sender].kind == "mqtt0" or message in self._accepted
             if number < latest[key] and self._excuses.may_change_route(message, group):
                 continue
             if number < latest[key] and self._excuses.may_reach_new_copy_late(message, group[0]):

@@ -132,6 +132,18 @@ def hung_program(draft):
     draft.step(at_s + 25, "stop", target, 4)
 
 
+def slow_handler(draft):
+    """A handler needs longer for one message than all retries take, while more messages come than keepalives."""
+    rng, (source, target), at_s = draft.rng, draft.machines(2), draft.moment_s()
+    if rng.random() < 0.7:
+        sender = draft.sender("publish", source, draft.channel(), awaits_many=True)
+    else:
+        sender = draft.sender("send", source, draft.channel("direct"), peer=target, awaits_many=True)
+    reader = draft.reader("listener" if sender.has_peer else "program", target, sender)
+    draft.step(at_s, "stuck", reader, 70)
+    _keep_sending(draft, sender, at_s + 0.1, 70, 1)
+
+
 def reboots(draft):
     """A power cut ends the programs of its machine, and so does every second stop. They start after their node."""
     rng = draft.rng

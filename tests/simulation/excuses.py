@@ -20,7 +20,7 @@ from tests.simulation.loss_reports import (
     Report,
     cause_in,
 )
-from tests.simulation.moving_channel import LATE_FINDING
+from tests.simulation.moving_channel import LATE_FINDING, late_jobs
 from tests.simulation.paths import HEALING_S, NEWS_S, Paths
 from tests.simulation.plan import (
     DAEMON_STEPS,
@@ -67,10 +67,10 @@ class Excuses:
             each.step.machine: each.began_s for each in history.faults[::-1] if each.step.kind in DEPARTURES
         }
         """When the removal of each machine began."""
-        self._rules = rules_of(history.plan)
         self._resent = {each.message for each in events["resent"]}
         self._refused = {each.message: each.at_s for each in events["refused"]}
-        for method in (self.receivers, self.absences, self._waits, self.is_void, self._skips, self._first_capture_s):
+        cached = self.receivers, self.absences, self._waits, self.is_void, self._skips, self._first_capture_s
+        for method in (*cached, self.rules_for):
             setattr(self, method.__name__, cache(method))
 
     # Places and times
@@ -93,6 +93,21 @@ class Excuses:
 
     def machines(self, sender, group):
         return {sender.machine, *self.receivers(group), *(number for each in group for number in each.machines)}
+
+    def _concerned(self, actor):
+        """Return the machines between a sender and its readers, or between a reader and its senders."""
+        senders = [each for each in self._plan.senders if each.channel == actor.channel]
+        readers = [each for each in self._plan.readers if each.channel == actor.channel]
+        if actor in senders:
+            senders = [actor]
+        else:
+            readers = [each for each in readers if each == actor or each.competes_with(actor)]
+        ways = (self.machines(sender, (reader,)) for sender in senders for reader in readers)
+        return self.paths.with_relays({actor.machine}.union(*ways))
+
+    def rules_for(self, actor):
+        """Return the named rules that hold for an actor. An old member suspends them only where it takes part."""
+        return rules_of(self._plan, self._concerned(actor))
 
     def _path(self, sender, group):
         ahead = ((each.name, "stuck") for each in self._other_handlers(sender))
@@ -157,7 +172,7 @@ class Excuses:
         """Whether its sender, its reader or a machine that held it was removed while it may have been on its way."""
         sender, reader = self._actors[message[0]], group[0]
         removed = self.machines(sender, group) & set(self.removed)
-        if not removed or "exact-removal" not in self._rules:
+        if not removed or "exact-removal" not in self.rules_for(reader):
             return bool(removed)
         if sender.machine not in removed and reader.kind != "worker" and not reader.is_roaming:
             has_reader = any(each.machine not in removed for each in group)
@@ -258,7 +273,7 @@ class Excuses:
 
     def _keeps_seat(self, reader, left_s):
         """Whether a program was back within a minute of its end, or of the return of a node that went down by then."""
-        if reader.kind != "program" or "seats" not in self._rules:
+        if reader.kind != "program" or "seats" not in self.rules_for(reader):
             return False
         due_s = left_s + _RETURN_S
         for outage in self._during(left_s, kinds=["stop", "kill", "power-cut"]):
@@ -377,11 +392,11 @@ class Excuses:
         if sender.kind in ("put", "push"):
             return []
         path, handled_s = self._path(sender, group), self._handled_s(message, group)
-        age_s = handled_s - tried_s
+        age_s, rules = handled_s - tried_s, self.rules_for(group[0])
         for fault in self._during(tried_s, handled_s, ["clock"]):
-            if fault.step.machine in path and ("true-age" not in self._rules or self._passes_for_downtime(fault)):
+            if fault.step.machine in path and ("true-age" not in rules or self._passes_for_downtime(fault)):
                 age_s += abs(fault.step.amount)
-        sharers = [group] if "independent-readers" in self._rules else map(self._readers_at, self.receivers(group))
+        sharers = [group] if "independent-readers" in rules else map(self._readers_at, self.receivers(group))
         retentions_s = [each.retention_s for each in self._plan.readers if each.channel == sender.channel]
         denials = self._during(-math.inf, handled_s, ["rights"])
         is_skipped = sender.channel.startswith("topic") and self.paths.is_broken(path, tried_s, accepted_s)
@@ -635,7 +650,7 @@ class Excuses:
         if reader.kind != "program" or not any(0 <= gap.at_s - each.at_s < 1 for each in returns):
             return
         twins = [each for each in self._plan.neighbours_of(reader) if each.only_topic == reader.only_topic]
-        if "seats" in self._rules:
+        if "seats" in self.rules_for(reader):
             twins = [each for each in twins if each.script_name == reader.script_name]
         for outage in self._during(gap.at_s - _RETURN_S, gap.at_s, set(DAEMON_STEPS) - {"freeze"}):
             if outage.step.machine == reader.machine:
@@ -669,7 +684,7 @@ class Excuses:
             if self._has_outlived_daemon(got):
                 return False
             return not self.paths.is_broken(machines, got.at_s, interruption.at_s + NEWS_S)
-        if "clean-restart" not in self._rules or reader.kind == "session" or len(faults) != 1:
+        if "clean-restart" not in self.rules_for(reader) or reader.kind == "session" or len(faults) != 1:
             return False
         return faults[0].step.kind == "stop" and got.at_s < faults[0].began_s
 
@@ -687,9 +702,10 @@ class Excuses:
 
     def _holders(self, sender, group):
         """Return the machines to which a sender may give a message for an absent reader."""
-        if self._plan.is_leaf(sender.machine) or ("any-holder" in self._rules and self._plan.is_hidden(sender.machine)):
+        takes_any = "any-holder" in self.rules_for(group[0])
+        if self._plan.is_leaf(sender.machine) or (takes_any and self._plan.is_hidden(sender.machine)):
             return set(range(self._plan.hubs))
-        if "any-holder" in self._rules and self._plan.topology == "equals":
+        if takes_any and self._plan.topology == "equals":
             return set(range(self._plan.machines)) - {self._plan.outsider} - self.machines(sender, group)
         return set()
 
@@ -713,7 +729,7 @@ class Excuses:
         path = self._path(sender, group)
         if self._is_handed_on(message, group):
             path = path - {sender.machine, sender.name} | self._holders(sender, group)
-        if "independent-readers" in self._rules:
+        if "independent-readers" in self.rules_for(group[0]):
             since_s = max(since_s, self._accepted.get(message, self._refused.get(message, since_s)))
         else:
             path |= self._at_bounds(message)
@@ -785,6 +801,11 @@ class Excuses:
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
         return bool(self._during(at_s, kinds=ROLLBACKS))
 
+    def may_repeat_gap(self, gap):
+        """Whether the disk of its reader, of one of its authors, or of a member between them was restored before."""
+        concerned = self._concerned(self._actors[gap.who])
+        return any(each.step.machine in concerned for each in self._during(0, gap.at_s, ROLLBACKS))
+
     def was_resent(self, event):
         """Whether its own client has sent a message again by then, which a broker must take for a new one."""
         return any(each.message == event.message and each.at_s <= event.at_s for each in self._events["resent"])
@@ -842,7 +863,7 @@ class Excuses:
         readers = [each for each in self._plan.readers if each.channel == sender.channel and "spy" not in each.kind]
         machines = {sender.machine, *[sender.peer] * sender.has_peer, *(each.machine for each in readers)}
         is_read = any(each in self._plan.lasting_readers for each in readers)
-        if sender.channel.startswith("topic") and "exact-removal" in self._rules:
+        if sender.channel.startswith("topic") and "exact-removal" in self.rules_for(sender):
             is_read = any(each in self._plan.lasting_readers and each.kind != "durable" for each in readers)
             machines = {sender.machine}
         return is_read and not machines & set(self.removed)
@@ -860,8 +881,8 @@ class Excuses:
         if "deleted to make room" in text:  # `check` still shows a message that has expired after healing
             deadline_s = self._events["operator", "deadline"][0].at_s
             return any(each.detail[1] == "expired" and each.at_s > deadline_s for each in self._events["receipt"])
-        if LATE_FINDING in text:  # it stays for an hour, and the rule for FIFO workers judges the disorder itself
-            return any(each.is_fifo for each in self._plan.readers)
+        if LATE_FINDING in text:  # it stays for an hour, and the rule for FIFO workers judges whether it was allowed
+            return any(late_jobs(self._plan, self._events))
         if "cannot read its history" in text:
             durables = (each for each in self._plan.lasting_readers if each.kind == "durable")
             return any(set(self._captures(each)) <= set(self.removed) for each in durables)

@@ -85,6 +85,7 @@ FEATURES = {
     "overlapping-deploy": Feature(days.overlapping_deploy, share=0.1),
     "added-worker": Feature(days.added_worker, share=0.1),
     "hung-program": Feature(days.hung_program, rules=("seats",), share=0.05),
+    "slow-handler": Feature(days.slow_handler, rules=("true-failures",), share=0.1),
     "concurrent-handler": Feature(days.concurrent_handler, share=0.15),
     "scripts": Feature(scripts, rules=("seats",), share=0.08),
     # These three change the steps of all the others.
@@ -97,8 +98,9 @@ PASSED = tuple(each for each in NAMES if each not in NOT_PASSED)
 assert set(NOT_PASSED) <= set(NAMES)
 
 
-def rules_of(plan):
-    if plan.old_machines:  # they have the guarantees of their own release
+def rules_of(plan, machines):
+    """Return the rules for what passes between some machines."""
+    if not set(machines).isdisjoint(plan.old_machines):  # they have the guarantees of their own release
         return set()
     return {each for each in RULES if each in PASSED or each in plan.options}
 

@@ -34,8 +34,8 @@ def cause_in(state, reason):
 
 
 class LossReports:
-    def __init__(self, events, rules):
-        self._must_count = "counted-losses" in rules
+    def __init__(self, events, rules_for):
+        self._rules_for = rules_for
         self._counts = {each.who: each.detail for each in events}
         self._used = Counter()
 
@@ -54,7 +54,7 @@ class LossReports:
                 fitting = [(one, Report(cause, other, sender.address), group[0]) for one, other in ways]
                 for machine in dict.fromkeys(one for one, _ in ways):
                     if OVERFLOW in (counts := self._counts.get(machine, {})):
-                        if not self._must_count:
+                        if "counted-losses" not in self._rules_for(group[0]):
                             return True
                         sums = (each for each in counts if each.receiver is None and each != OVERFLOW)
                         fitting += [(machine, each, group[0]) for each in sums]

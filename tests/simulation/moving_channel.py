@@ -111,13 +111,13 @@ def channel_breaches(plan, events, paths):
             yield "no recovery: follower", str(event), None
 
 
-def _disorder(plan, events, paths):
+def late_jobs(plan, events):
+    """Yield each first delivery to a FIFO worker that follows a later message of its topic, with that of the latter."""
     workers = [each for each in _workers(plan) if each.is_fifo]
-    tried_s = {each.message: each.at_s for each in events["tried"]}
-    is_reported = any(LATE_FINDING in text for each in events["check"] for _, text in each.detail)
+    tried = {each.message for each in events["tried"]}
     seen, latest = set(), {}
     for event in sorted((each for one in workers for each in events[one.name, "got"]), key=lambda each: each.at_s):
-        if event.message in seen or event.message not in tried_s:
+        if event.message in seen or event.message not in tried:
             continue
         seen.add(event.message)
         sender, number = event.message
@@ -125,9 +125,18 @@ def _disorder(plan, events, paths):
         overtaker = latest.setdefault(key, event)
         if number >= overtaker.message[1]:
             latest[key] = event
-        elif not _was_out_of_reach(plan, paths, workers[0], tried_s[event.message], overtaker.at_s):
+        else:
+            yield event, overtaker
+
+
+def _disorder(plan, events, paths):
+    tried_s = {each.message: each.at_s for each in events["tried"]}
+    is_reported = any(LATE_FINDING in text for each in events["check"] for _, text in each.detail)
+    for event, overtaker in late_jobs(plan, events):
+        worker = plan.actors[event.who]
+        if not _was_out_of_reach(plan, paths, worker, tried_s[event.message], overtaker.at_s):
             yield "disorder: publish to FIFO worker", f"{event}, after {overtaker}", event.message
-        elif not (is_reported or _may_lose_finding(plan, paths, workers[0], event.at_s)):
+        elif not (is_reported or _may_lose_finding(plan, paths, worker, event.at_s)):
             yield "silent disorder: publish to FIFO worker", f"{event}, after {overtaker}", event.message
 
 

@@ -84,6 +84,10 @@ class Paths:
     def _hit(self, step):
         return set() if step.actor else set(range(self._plan.hubs)) if step.kind == "uplink" else {step.machine}
 
+    def with_relays(self, machines):
+        """Return these machines and those between them."""
+        return machines | self._between(machines)
+
     def _between(self, machines):
         """Return the machines that may relay for these, or be the hub of one."""
         plan = self._plan

@@ -7,6 +7,7 @@ from tests.simulation.contract import breaches_of
 from tests.simulation.features import RULES
 from tests.simulation.history import BY_OLD_PROCESS, Event, Fault, History
 from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, OVERFLOW, Report
+from tests.simulation.moving_channel import LATE_FINDING
 from tests.simulation.plan import SMALL_OUTBOX_ITEMS, Actor, Plan, Step
 
 ONE, TWO = ("s", 1), ("s", 2)
@@ -246,3 +247,29 @@ def test_a_leaf_may_refuse_a_client_only_once_its_spare_copies_reach_the_bound(k
     senders, readers = (Actor("s", "mqtt1", 1, "topic0"),), (Actor("r", "mqtt1", 1, "topic0"),)
     shape = {"topology": "leaves", "hubs": 1, "options": ("small-limits",), "senders": senders, "readers": readers}
     assert ("needless refusal" in rules_broken(events, faults, **shape)) == is_needless
+
+
+@pytest.mark.parametrize(("order", "is_red"), [((ONE, TWO), True), ((TWO, ONE), False)])
+def test_check_may_report_disorder_only_if_a_fifo_worker_has_met_one(order, is_red):
+    events = [(3 + at, "r", "got", message) for at, message in enumerate(order)]
+    events.append((900, 1, "last check", None, [("channel", f"1 {LATE_FINDING}")]))
+    readers = (Actor("r", "follower", 1, "topic0", is_fifo=True),)
+    assert ("check stays red" in rules_broken(events, [], readers=readers)) == is_red
+
+
+@pytest.mark.parametrize(("order", "rules"), [((TWO,), []), ((TWO, ONE), ["disorder"])])
+def test_a_reset_of_a_session_excuses_a_loss_but_no_disorder(order, rules):
+    events = [*((3 + at, "r", "got", message) for at, message in enumerate(order)), (20, "r", "reset")]
+    actors = {"senders": (Actor("s", "push", 0, "session0"),), "readers": (Actor("r", "session", 1, "session0"),)}
+    assert rules_broken(events, [Fault(Step(10, "kill", 0), 10, 15)], **actors) == rules
+
+
+@pytest.mark.parametrize(("machine", "rules"), [(0, []), (1, []), (2, ["false gap"])])
+def test_only_a_restore_of_a_member_concerned_excuses_a_false_gap(machine, rules):
+    events = [FIRST, SECOND, (200, "r", "gap", None, Lagged(5))]
+    assert rules_broken(events, [Fault(Step(100, "restore", machine), 100, 105)]) == rules
+
+
+@pytest.mark.parametrize(("machine", "rules"), [(0, []), (1, []), (2, ["false failure"])])
+def test_a_member_of_the_previous_release_suspends_the_named_rules_only_where_it_takes_part(machine, rules):
+    assert rules_broken([FIRST, SECOND, ACKNOWLEDGED[0], UNKNOWN], [], old_machines=(machine,)) == rules

@@ -38,7 +38,8 @@ STATED = {
     "_may_seem_expired": ["A clock that is put ahead while its node is off counts as time that has passed"],
     "was_report_destroyed": ["read them before you replace that machine"],
     "was_resent": ["if a client resends at QoS 1"],
-    "was_restored_since": ["A gap may also repeat after a crash or a restore"],
+    "was_restored_since": ["what a restored backup holds"],
+    "may_repeat_gap": ["A gap may also repeat after a crash or a restore"],
     "due_s": ["within a minute plus the transfer", "send needs both members up at the same time"],
     "_enrolled_s": ["The messages of a new member wait until it is admitted"],
     "_other_handlers": ["Reliable sends to one member are handled in turn"],
@@ -57,7 +58,7 @@ STATED = {
         "Reliable publishes still waiting for a reader that unsubscribes stay until they expire",
     ],
 }
-FACTS = {"receivers", "machines", "has_ended", "knew_of_removal", "was_denied", "may_be_mended"}
+FACTS = {"rules_for", "receivers", "machines", "has_ended", "knew_of_removal", "was_denied", "may_be_mended"}
 """They excuse nothing by themselves."""
 
 
