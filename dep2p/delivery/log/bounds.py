@@ -137,7 +137,7 @@ class LogBounds:
         if lane.lane == PRECAUTION_LANE:
             return pressure > _SPARE_UNTIL
         if pressure > 1:
-            return lane.backlog > 0
+            return lane.backlog > 0 and self._have_subscribers_much
         is_behind = lane.size_bytes + lane.tail.size_bytes > self._capacity_bytes * _NOTABLE_SHARE
         return pressure > _SKIPPED_FROM and is_behind
 
