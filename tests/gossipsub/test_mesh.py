@@ -335,3 +335,10 @@ def test_a_mesh_is_improved_only_while_its_upper_median_is_below_the_threshold(a
         near.score(number, score)
     near.wait(1)
     assert near.mesh() == {1, 2, 3, 4} | added
+
+
+def test_a_graft_in_the_backoff_gets_no_names_even_with_a_good_score():
+    near = Neighbourhood(3)
+    near.score(1, 1_000)
+    near.receive(1, prune=(Prune("t"),))
+    assert prunes(near.graft(1)) == [Prune("t", 60)]

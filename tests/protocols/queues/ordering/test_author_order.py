@@ -266,3 +266,10 @@ def test_only_the_latest_gaps_and_streams_are_remembered(monkeypatch):
         scene.store(stream, 2)
     scene.read()
     assert list(scene.order.record.gaps) == [ANN + b"p", BOB + b"p"] and list(scene.order._taken) == [ANN, BOB]
+
+
+def test_a_message_that_names_itself_as_its_predecessor_waits_for_no_copy(monkeypatch):
+    scene = Scene()
+    monkeypatch.setattr(scene, "gap_before", lambda _link: GapState.AWAITED)
+    scene.store(ANN, 5, 5)
+    assert scene.read() == [5]
