@@ -11,7 +11,7 @@ from bench.harness.compare import FULL, TINY, Run
 from bench.harness.processes import UnfinishedRunError, WorkerError
 from bench.harness.report import Result, Sample
 from bench.realm.works import WorkCost, realm_costs
-from dep2p.base.concurrency.exception_groups import leaves
+from dep2p.base.concurrency.exception_groups import unwrap_single
 
 Costs = Mapping[int, Mapping[str, WorkCost]]
 """By size, then by event."""
@@ -36,9 +36,10 @@ async def realm(run: Run) -> list[Result]:
     async def measure(size: int) -> None:
         idle_s = _TINY_HOUR_S if run.effort == TINY else _HOUR_S
         try:
-            costs[size] = await trio.to_thread.run_sync(realm_costs, size, idle_s)
-        except* WorkerError as errors:
-            raise UnfinishedRunError(str(leaves(errors)[0]), _results(costs)) from None
+            with unwrap_single():
+                costs[size] = await trio.to_thread.run_sync(realm_costs, size, idle_s)
+        except WorkerError as error:
+            raise UnfinishedRunError(str(error), _results(costs)) from None
         print(f"realm: {size} members took {_cpu_s(costs[size]):.0f} s of CPU", file=sys.stderr)
 
     for size in sizes:
