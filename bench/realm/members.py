@@ -18,7 +18,7 @@ _LOOK_S: Final = 0.5
 _PATIENCE_S: Final = 600.0
 
 
-class CountingNetwork(MemoryNetwork):
+class TallyingNetwork(MemoryNetwork):
     """Counts the bytes and writes of the hosts' streams, and their new connections."""
 
     def __init__(self) -> None:
@@ -45,11 +45,11 @@ class CountingNetwork(MemoryNetwork):
         self.writes = self.connections = 0
 
 
-class EqualMembers:
+class WholeNodes:
     """Members by number. Each subscribes to `TOPIC`, and is given only the address of member 0."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
-        self.network = CountingNetwork()
+        self.network = TallyingNetwork()
         self.nodes: dict[int, Node] = {}
         """The members that run."""
         self.readers: defaultdict[bytes, list[int]] = defaultdict(list)

@@ -13,7 +13,7 @@ import trio
 
 from bench.harness.processes import WorkerError
 from bench.harness.virtual_time import run_in_folder, signature_checks
-from bench.realm.members import TOPIC, EqualMembers
+from bench.realm.members import TOPIC, WholeNodes
 from dep2p.base.system.process import raise_descriptors_max
 from dep2p.protocols.realm.member_table import RealmMember
 from dep2p.testing.virtual_time import VirtualClocks
@@ -41,7 +41,7 @@ class WorkCost:
 
 
 class _Life:
-    def __init__(self, members: EqualMembers, size: int) -> None:
+    def __init__(self, members: WholeNodes, size: int) -> None:
         self._members, self._size = members, size
         self.costs: dict[str, WorkCost] = {}
 
@@ -110,7 +110,7 @@ def realm_costs(size: int, idle_s: float) -> dict[str, WorkCost]:
 
     async def run(folder: Path) -> dict[str, WorkCost]:
         async with trio.open_nursery() as nursery:
-            life = _Life(EqualMembers(folder, nursery), size)
+            life = _Life(WholeNodes(folder, nursery), size)
             await life.run(idle_s)
             nursery.cancel_scope.cancel()
         return life.costs
