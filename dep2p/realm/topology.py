@@ -238,6 +238,11 @@ class Topology:
         """Set which members have declared readers, so that a full table does not hide what becomes of them."""
         self._table.note_readers(has_readers)
 
+    def has_intermittent_leaf(self) -> bool:
+        """Whether a leaf that comes and goes has a live record."""
+        sleepers = (each.peer for each in self._table.book if each.is_intermittent)
+        return any(map(self.is_leaf_peer, sleepers))
+
     def has_met_members(self) -> bool:
         """Whether this node has ever been connected to a member that it remembers."""
         return any(each.is_met for each in self._table.book)

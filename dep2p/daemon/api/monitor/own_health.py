@@ -101,4 +101,4 @@ class HealthReporter:
             return self._control.config.node.intermittent
         if topology.kind_of(self._control.node.peer_id) != "hub":
             return False
-        return any(each.is_intermittent and topology.is_leaf_peer(each.peer) for each in membership.members())
+        return topology.has_intermittent_leaf()
