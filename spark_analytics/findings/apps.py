@@ -1,6 +1,7 @@
 """Findings about reliable messages, queues and requests."""
 
 from dep2p.spark_analytics.findings.model import Finding, capped
+from dep2p.spark_analytics.findings.requests import of_requests
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures, QueueFigures
 
@@ -13,7 +14,7 @@ def of_apps(found: Analysis, figures: Figures) -> list[Finding]:
     result = _lost_messages(found, figures)
     for queue in figures["queues"]:
         result += _of_queue(queue)
-    return capped(result + _history_gaps(found) + _failing_requests(found) + _backlogs(found), "findings about apps")
+    return capped(result + _history_gaps(found) + of_requests(found) + _backlogs(found), "findings about apps")
 
 
 def _lost_messages(found: Analysis, figures: Figures) -> list[Finding]:
@@ -94,21 +95,6 @@ def _history_gaps(found: Analysis) -> list[Finding]:
             {"gaps": int(row.gaps), "subscription": row.consumer},
         )
         for row in found.tables["history_gaps"].itertuples()
-    ]
-
-
-def _failing_requests(found: Analysis) -> list[Finding]:
-    answers = found.tables["answers"]
-    failing = answers[(answers["asked"] >= 10) & (answers["failed"] > 0.05 * answers["asked"])]
-    return [
-        Finding(
-            "look",
-            "failing-requests",
-            f"{int(row.failed):,} of {int(row.asked):,} requests to {found.label(row.peer)} failed",
-            str(row.peer),
-            evidence={"failed": int(row.failed), "asked": int(row.asked)},
-        )
-        for row in failing.itertuples(index=False)
     ]
 
 

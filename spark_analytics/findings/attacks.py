@@ -12,8 +12,11 @@ import pandas as pd
 
 from dep2p.spark_analytics.findings.model import Finding, capped
 from dep2p.spark_analytics.findings.pubsub import silences
+from dep2p.spark_analytics.findings.validators import REJECTS_MIN, Rejections
 from dep2p.spark_analytics.ingest.silver import KIND_CODES
+from dep2p.spark_analytics.kernels.verdicts import OWN_RULES
 from dep2p.spark_analytics.metrics.analysis import Analysis
+from dep2p.spark_analytics.metrics.outages import NOTICE_US
 
 ROUTER_LIMITS: Final[dict[str, float]] = {
     "ihave_rpcs_max": 10,
@@ -27,11 +30,20 @@ ROUTER_LIMITS: Final[dict[str, float]] = {
 """Defaults of the router's parameters, which go-libp2p shares. A test compares them with the router's."""
 COLOCATED_MAX: Final = 10
 """Peers of a node at one address above which the router's default scores penalise them."""
-_BLAMELESS: Final = ("validation ignored", "validation throttled", "validation queue full")
+_BLAMELESS: Final = (
+    "validation ignored",
+    "validation throttled",
+    "validation queue full",
+    "blacklisted source",
+    "invalid seqno",
+)
 _MESSAGES_MIN: Final = 12
 """Messages that a peer must have withheld."""
 _QUIET_S_MIN: Final = 5
 """Seconds that a peer must have been quiet on a link: nodes take a while to see that one has crashed."""
+_FORGOTTEN_US: Final = 1_000_000
+"""With this delay each way, an IWANT can be too late: a message is kept for two heartbeats after its last IHAVE."""
+_CROWD_MIN: Final = 3
 _CHANCE_MAX: Final = 1e-4
 _NAMED_MAX: Final = 20
 _ACTS: Final = {
@@ -41,7 +53,9 @@ _ACTS: Final = {
     "iwant-flood": "asked for more than a router accepts in a heartbeat",
     "misbehaving": "sent messages that nodes rejected",
     "broken-promises": "announced messages and did not send them when asked",
-    "withholding": "stayed connected and forwarded nothing (they are attacking, hung, or always last to receive)",
+    "withholding": (
+        "stayed connected and forwarded nothing (they are attacking, hung, rejecting all, or always last to receive)"
+    ),
     "censorship": "forwarded the messages of all publishers but one",
     "surrounding": "surround one node that is under attack, and sent it no messages",
 }
@@ -55,10 +69,15 @@ def suspects(found: Analysis) -> pd.DataFrame:
     In tables that are cut, an honest peer may seem to have sent nothing: then only what peers did counts.
     """
     rows: list[_Suspect] = []
+    rejections = Rejections(found)
     if not found.selection:
-        rows = [*_floods(found), *_rejected(found)]
+        rows = [*_floods(found), *_rejected(found, rejections.junk)]
     if not found.selection and not found.cut_tables:
-        rows += [*_broken_promises(found), *_withholding(found)]
+        # A node forwards nothing that its validator rejects, and stops answering those who send it.
+        excused = rejections.doubtful_judges()
+        rows += [
+            row for row in (*_broken_promises(found), *_alive(found, [*_withholding(found)])) if row[0] not in excused
+        ]
         rows += _censorship(found, {row[0] for row in rows})
         rows += _censored_gossip(found, {row[0] for row in rows})
         rows += _surrounding(found)
@@ -79,8 +98,10 @@ def of_attacks(found: Analysis) -> list[Finding]:
         text = f"{who} {_ACTS[act]}; {share:.0%} of all mesh links. {found.label(worst['peer'])}: {worst['evidence']}"
         evidence = {"n": len(rows), "mesh_share": share, "peers": rows["peer"].head(_NAMED_MAX).tolist()}
         result.append(Finding("bad" if share > 0.1 else "look", act, text, worst["peer"], evidence=evidence))
+    # A traced node whose own messages are rejected has a faulty program. It forwards those of others as before.
+    attackers = named.loc[~(named["traced"] & (named["act"] == "misbehaving")), "peer"]
     held = (
-        length.where(links["peer"].isin(named["peer"]), 0).groupby(links["node"]).sum()
+        length.where(links["peer"].isin(attackers), 0).groupby(links["node"]).sum()
         / length.groupby(links["node"]).sum()
     )
     eclipsed = [
@@ -136,16 +157,25 @@ def _floods(found: Analysis) -> Iterator[_Suspect]:
         for at in rows.index[rows[name] > limit]:
             count, node = rows[name][at], found.label(rows["node"][at])
             yield rows["peer"][at], act, count, f"{count:,} to {node} in {seconds[at]} s, {limit[at]:.0f} are allowed"
-    # A node that was stopped reads the RPCs of all that time at once.
+    # After a pause or a stalled link, the RPCs of all that time come at once. So a peak counts only beyond what an
+    # honest peer sends in the seconds in which nothing came, up to the time for which a silent link stays open.
     pauses = tables["pauses"]
-    waited = rows["node"].map((pauses["end"] - pauses["begin"]).groupby(pauses["node"]).max()).fillna(0) // 1e6
-    heartbeats = 1 + (1 + waited) / ROUTER_LIMITS["heartbeat_interval_s"]
-    for act, name, parameter, times in (
-        ("ihave-flood", "gossips_peak", "ihave_rpcs_max", np.ceil(topics / ROUTER_LIMITS["ihave_rpcs_max"])),
-        ("ihave-flood", "ihave_peak", "ihave_ids_max", topics),
-        ("iwant-flood", "iwant_peak", "iwant_ids_max", 1),
+    paused_us = rows["node"].map((pauses["end"] - pauses["begin"]).groupby(pauses["node"]).max()).fillna(0)
+    quiet_s = (rows["last_s"] + 1 - found.first_t // 1_000_000 - rows["seconds"]).clip(0, NOTICE_US // 1_000_000)
+    heartbeats = 1 + 1 / ROUTER_LIMITS["heartbeat_interval_s"]
+    held = np.maximum(quiet_s, paused_us // 1_000_000) / ROUTER_LIMITS["heartbeat_interval_s"]
+    rpcs_max, ids_max = ROUTER_LIMITS["ihave_rpcs_max"], ROUTER_LIMITS["ihave_ids_max"]
+    for act, name, parameter, limit in (
+        (
+            "ihave-flood",
+            "gossips_peak",
+            "ihave_rpcs_max",
+            rpcs_max * np.ceil(topics / rpcs_max) * heartbeats + topics * held,
+        ),
+        ("ihave-flood", "ihave_peak", "ihave_ids_max", ids_max * topics * (heartbeats + held)),
+        ("iwant-flood", "iwant_peak", "iwant_ids_max", ROUTER_LIMITS["iwant_ids_max"] * (heartbeats + held)),
     ):
-        for at in rows.index[rows[name] > ROUTER_LIMITS[parameter] * times * heartbeats]:
+        for at in rows.index[rows[name] > limit]:
             count, node = rows[name][at], found.label(rows["node"][at])
             yield (
                 rows["peer"][at],
@@ -155,25 +185,59 @@ def _floods(found: Analysis) -> Iterator[_Suspect]:
             )
 
 
-def _rejected(found: Analysis) -> Iterator[_Suspect]:
-    rejects = found.tables["rejects"].sort_values("rejects", kind="stable")
-    peers = rejects[~rejects["reason"].isin(_BLAMELESS)].groupby("peer")
+def _rejected(found: Analysis, junk: pd.DataFrame) -> Iterator[_Suspect]:
+    """Find peers that sent what no router accepts, or what all validators that saw it rejected."""
+    rejects, link = found.tables["rejects"], ["node", "peer", "topic"]
+    junk = junk.groupby(link, as_index=False)["messages"].sum()
+    junk = junk.rename(columns={"messages": "rejects"}).merge(
+        rejects.loc[rejects["reason"].isin(OWN_RULES), [*link, "reason"]].drop_duplicates(link), on=link
+    )
+    invalid = rejects[~rejects["reason"].isin([*_BLAMELESS, *OWN_RULES])]
+    peers = pd.concat([invalid, junk]).sort_values("rejects", kind="stable").groupby("peer")
     rows = peers.agg(rejects=("rejects", "sum"), nodes=("node", "nunique"), reason=("reason", "last"))
-    for peer, count, nodes, reason in rows[rows["rejects"] >= 3].itertuples():
+    for peer, count, nodes, reason in rows[rows["rejects"] >= REJECTS_MIN].itertuples():
         yield peer, "misbehaving", count, f"{count:,} rejected by {nodes} nodes, mostly: {reason}"
 
 
 def _broken_promises(found: Analysis) -> Iterator[_Suspect]:
     """Find peers that kept no promise and sent no message at all: an honest peer's answer may be lost or too late."""
-    rows = found.tables["promises"].groupby("peer")[["asked", "broken"]].sum()
+    promises, links = found.tables["promises"], found.tables["links"]
+    # After a pause or over a slow link, a request comes when the router has forgotten the message.
+    is_late = links["delay_max"] >= _FORGOTTEN_US
+    shares = pd.concat([is_late.groupby(links[end]).mean() for end in ("sender", "receiver")])
+    late = {*silences(found)["node"], *shares.index[shares > 0.5]}
+    timely = promises["broken"].where(~promises["node"].isin(late) & ~promises["peer"].isin(late), 0)
+    rows = promises.assign(broken=timely).groupby("peer")[["asked", "broken"]].sum()
     never = ~rows.index.isin(found.tables["copies"]["peer"]) & (rows["broken"] >= 3)
-    # A node that wakes up asks for messages that all its peers have forgotten.
-    awake = found.tables["promises"][~found.tables["promises"]["node"].isin(silences(found)["node"])]
-    mostly = awake.groupby("peer")["broken"].sum().reindex(rows.index, fill_value=0) >= np.maximum(
-        20, 0.9 * rows["asked"]
-    )
+    mostly = rows["broken"] >= np.maximum(20, 0.9 * rows["asked"])
     for peer, asked, broken in rows[never | mostly].itertuples():
         yield peer, "broken-promises", broken, f"{broken:,} of {asked:,} requested from it never arrived"
+
+
+def _last_useful_t(found: Analysis) -> pd.Series:
+    """Return when each peer last sent a message or an IHAVE."""
+    gossip = found.tables["gossip"]
+    useful = [gossip[gossip["k"] == KIND_CODES["recv_rpc"]], found.tables["copies"]]
+    return pd.concat([rows[["peer", "last_t"]] for rows in useful]).groupby("peer")["last_t"].max()
+
+
+def _alive(found: Analysis, quiet: list[_Suspect]) -> list[_Suspect]:
+    """Leave out the peers that may have fallen silent by a pause or a dead link, which stays open until a timeout."""
+    if not quiet:
+        return []
+    tables, link = found.tables, ["node", "peer"]
+    links = pd.concat([tables["mesh_sessions"][link], tables["gossip"][link]]).drop_duplicates()
+    links = links.merge(tables["disconnects"], "left", on=link)
+    linked_t = links["closed_t"].where(links["reopened_t"] < 0, np.inf).groupby(links["peer"]).max()
+    since = _last_useful_t(found).reindex(sorted({row[0] for row in quiet})).dropna()
+    linked_t = linked_t.reindex(since.index)
+    heard_t = tables["control"].groupby("peer")["last_s"].max().reindex(since.index) * 1e6
+    is_doubtful = (linked_t.clip(upper=found.last_t) - since <= NOTICE_US) & ~(heard_t - since > _QUIET_S_MIN * 1e6)
+    # Many that fall silent and stay connected are how a covert attack begins.
+    is_connected = linked_t == np.inf
+    if (is_doubtful & is_connected).sum() >= _CROWD_MIN:
+        is_doubtful &= ~is_connected
+    return [row for row in quiet if not is_doubtful.get(row[0], False)]
 
 
 def _withholding(found: Analysis) -> Iterator[_Suspect]:
@@ -182,11 +246,9 @@ def _withholding(found: Analysis) -> Iterator[_Suspect]:
     One witness is too few: a peer with a single link has nothing to give back.
     """
     tables = found.tables
-    gossip, copies = tables["gossip"], tables["copies"]
+    gossip, copies, since = tables["gossip"], tables["copies"], _last_useful_t(found)
     if not len(gossip) and tables["mesh_sessions"]["peer"].isin(tables["runs"]["node"]).all():
         return
-    useful = [gossip[gossip["k"] == KIND_CODES["recv_rpc"]], copies]
-    since = pd.concat([rows[["peer", "last_t"]] for rows in useful]).groupby("peer")["last_t"].max()
     # A traced peer that receives nothing any more has another finding: killed, silent or lossy.
     until = copies.groupby("node")["last_t"].max().reindex(tables["runs"]["node"].unique(), fill_value=0)
 

@@ -11,6 +11,7 @@ from dep2p.spark_analytics.findings.outages import with_outages
 from dep2p.spark_analytics.findings.pubsub import of_pubsub
 from dep2p.spark_analytics.findings.row_bound import of_row_bound
 from dep2p.spark_analytics.findings.trace import of_trace
+from dep2p.spark_analytics.findings.unacknowledged import of_unacknowledged
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 
@@ -19,13 +20,18 @@ _SYMPTOMS: Final = ("partition", "loss-period", "undelivered", "lost-messages")
 """The kinds that count losses whatever caused them."""
 _CAUSES: Final = ("killed", "restarted", "silent", "cut-off", "down", "stalled", "clock")
 """The kinds that say what happened to a machine. They precede others that have cost as much."""
-_LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-letters": "dead"}
+_LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-letters": "dead", "rejecting": "missing"}
 """The evidence that counts a kind's losses, where that is not ``lost``."""
 
 
 def findings(found: Analysis, figures: Figures) -> list[Finding]:
     """Findings about an analysis: sentences with their evidence."""
-    others = [*of_pubsub(found, figures), *of_apps(found, figures), *of_trace(found, figures)]
+    others = [
+        *of_pubsub(found, figures),
+        *of_apps(found, figures),
+        *of_unacknowledged(found),
+        *of_trace(found, figures),
+    ]
     others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, count_lost_publishes(found))
     # Cut tables come first, since they put all other findings in doubt.
     listed = [*of_row_bound(found), *of_attacks(found), *with_dropped_events(found, others)]

@@ -1,7 +1,9 @@
 """Findings about short periods of loss in a long trace."""
 
 from dep2p.spark_analytics.findings.model import Finding, clock_time
+from dep2p.spark_analytics.findings.partitions import PartedMesh, partition_finding
 from dep2p.spark_analytics.metrics.analysis import Analysis
+from dep2p.spark_analytics.metrics.outages import NOTICE_US
 
 
 def with_loss_periods(found: Analysis, others: list[Finding]) -> list[Finding]:
@@ -9,19 +11,17 @@ def with_loss_periods(found: Analysis, others: list[Finding]) -> list[Finding]:
     result: list[Finding] = []
     for row in found.tables["loss_periods"].itertuples():
         if row.parts:
-            seconds, during = row.parted_us / 1e6, range(row.parted_t, row.parted_t + row.parted_us + 1)
+            begin, end = min(row.parted_t, max(row.begin, row.parted_t - NOTICE_US)), row.parted_t + row.parted_us
             others = [
                 item
                 for item in others
-                if (item.kind, item.subject) != ("partition", row.topic) or (item.at_us or 0) not in during
+                if (item.kind, item.subject) != ("partition", row.topic)
+                or item.evidence["noticed_us"] not in range(row.parted_t, end + 1)
             ]
-            text = (
-                f"the mesh of {row.topic} was in {row.parts} parts from about {clock_time(row.parted_t)} for "
-                f"{seconds:.0f} s: {row.outside} of {row.nodes} nodes outside the largest; {row.missing:,} deliveries "
-                "from that period are missing"
+            one = PartedMesh(
+                row.topic, begin, row.parted_t, row.worst_t, end, row.parts, row.nodes, row.outside, row.missing
             )
-            evidence = {"islands": row.parts, "outside": row.outside, "seconds": seconds, "lost": row.missing}
-            result.append(Finding("bad", "partition", text, row.topic, row.parted_t, evidence))
+            result.append(partition_finding(found, one, f"{row.missing:,} deliveries from that period are missing"))
         else:
             text = (
                 f"{row.topic}: {row.missing:,} deliveries are missing from {clock_time(row.begin)} to "

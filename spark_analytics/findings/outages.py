@@ -37,6 +37,8 @@ def with_outages(found: Analysis, others: list[Finding]) -> list[Finding]:
     for row in causes.sort_values(["lost", "waiting", "delayed", "us"], ascending=False).itertuples():
         costs = {name: int(getattr(row, name)) for name in ("lost", "delayed", "waiting", "repeated")}
         is_long_cut = row.kind == CUT_OFF and row.us > SILENT_S * 1e6 and found.selects(row.node, row.begin, row.end)
+        if not row.is_over and found.last_t - row.begin <= SILENT_S * 1e6 and not costs["lost"]:
+            continue  # traces end one after another, with messages on their way
         if not (any(costs.values()) or is_long_cut):
             continue
         if row.kind != CUT_OFF and (at := known.get((row.node, row.begin))) is not None:

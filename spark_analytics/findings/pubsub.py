@@ -7,12 +7,13 @@ from typing import Final
 import pandas as pd
 
 from dep2p.spark_analytics.findings.model import Finding, capped, clock_time
+from dep2p.spark_analytics.findings.partitions import of_partitions
 from dep2p.spark_analytics.findings.publishers import PublisherFaults
 from dep2p.spark_analytics.findings.receivers import of_receivers
+from dep2p.spark_analytics.findings.validators import Rejections
 from dep2p.spark_analytics.kernels.readers import BUFFER_FULL
-from dep2p.spark_analytics.metrics.analysis import Analysis
+from dep2p.spark_analytics.metrics.analysis import Analysis, scores_by_peer
 from dep2p.spark_analytics.metrics.figures import Figures
-from dep2p.spark_analytics.metrics.topics import SETUP_US
 from dep2p.traces.schema import HEARTBEAT_S, MQTT_CLIENT, PUBLIC_REALM
 
 SILENT_S: Final = 10.0
@@ -22,21 +23,22 @@ _TOPICS_MAX: Final = 500
 
 def of_pubsub(found: Analysis, figures: Figures) -> list[Finding]:
     """Nodes that ended or were silent, parted meshes, missing and late deliveries, and suspicious peers."""
-    publishers = PublisherFaults(found)
+    publishers, rejections = PublisherFaults(found), Rejections(found)
     return [
         *_runs(found),
         *_silent(found),
-        *_islands(found),
+        *of_partitions(found),
         *_slow_subscribers(found),
         *_topics(figures),
         *_waiting(found, figures),
         *_repeats(figures),
         *of_receivers(found, publishers.explained_losses()),
-        *publishers.findings(),
+        *(each for each in publishers.findings() if each.subject not in rejections.junk["publisher"].array),
         *_mesh(found, figures),
         *_without_witness(figures),
         *_drops(found, figures),
-        *_scores(found),
+        *rejections.findings(),
+        *_scores(found, rejections.doubtful_judges()),
         *_many_topics(figures),
         *_holes(figures),
     ]
@@ -146,52 +148,6 @@ def _silent(found: Analysis) -> list[Finding]:
         if found.selects(row.node, row.begin, row.end)
     ]
     return capped(result, "pauses")
-
-
-def _islands(found: Analysis) -> list[Finding]:
-    result: list[Finding] = []
-    parted, routes, published = (found.tables[name] for name in ("islands", "routes", "publishers"))
-    for topic, rows in parted[parted["parts"] > 1].sort_values("bucket").groupby("topic"):
-        buckets = rows["bucket"].tolist()
-        start = previous = buckets[0]
-        spans = []
-        for bucket in buckets[1:]:
-            if bucket != previous + 1:
-                spans.append((start, previous))
-                start = bucket
-            previous = bucket
-        spans.append((start, previous))
-        for begin, end in spans:
-            worst = rows[(rows["bucket"] >= begin) & (rows["bucket"] <= end)].sort_values("largest").iloc[0]
-            begin_us, end_us = (begin + 1) * found.bucket_us, (end + 1) * found.bucket_us
-            steps = published[published["topic"].isin(routes.loc[routes["route"] == topic, "topic"])]
-            missed = (steps["eligible"] - steps["reached"]).groupby(steps["bucket"]).sum()
-            # Nodes close dead links only after a timeout: the losses begin before the mesh parts.
-            since, usual = begin, missed[missed.index < begin].median()
-            while missed.get(since - 1, 0) > min(2 * usual, missed.get(begin, 0) / 2):
-                since -= 1
-            lost = int(missed.loc[since : end + 1].sum())
-            if not lost and end_us - begin_us < SETUP_US:  # a mesh that is being built
-                continue
-            outside = int(worst["nodes"] - worst["largest"])
-            result.append(
-                Finding(
-                    "bad",
-                    "partition",
-                    f"the mesh of {topic} was in {int(worst['parts'])} parts from about {clock_time(begin_us)} for "
-                    f"{max(1, (end_us - begin_us) / 1e6):.0f} s: {outside} of {int(worst['nodes'])} nodes outside the "
-                    f"largest; {lost:,} of the topic's {int(missed.sum()):,} missing deliveries are from that period",
-                    str(topic),
-                    int(begin_us),
-                    {
-                        "islands": int(worst["parts"]),
-                        "outside": outside,
-                        "seconds": (end_us - begin_us) / 1e6,
-                        "lost": lost,
-                    },
-                )
-            )
-    return capped(result, "partitions")
 
 
 def _topics(figures: Figures) -> list[Finding]:
@@ -355,8 +311,9 @@ def _drops(found: Analysis, figures: Figures) -> list[Finding]:
     ]
 
 
-def _scores(found: Analysis) -> list[Finding]:
-    scores = found.tables["peer_scores"]
+def _scores(found: Analysis, doubtful_judges: set[str]) -> list[Finding]:
+    links = found.tables["link_scores"]
+    scores = scores_by_peer(links[~links["node"].isin(doubtful_judges)])
     low = scores[(scores["mean"] < 0) & (scores["raters"] >= 1)].sort_values("mean")
     return capped(
         [

@@ -108,6 +108,10 @@ def _behind_slow_links(found: Analysis, named: set[str]) -> list[Finding]:
     sums = links.assign(slow=links["firsts"] * is_slow).groupby("receiver")[["firsts", "slow", "delay_sum"]].sum()
     explained = {*named, *returning_readers(found), *outages.loc[outages["delayed"] > 0, "node"]}
     sums = sums[(sums["firsts"] >= DELIVERIES_MIN) & (2 * sums["slow"] > sums["firsts"]) & ~sums.index.isin(explained)]
+    # When the whole network has stalled, all receivers have such delays.
+    of_all = links.groupby("receiver")[["delay_sum", "firsts"]].sum()
+    typical_us = (of_all["delay_sum"] / of_all["firsts"]).quantile(0.5, interpolation="lower") if len(sums) else 0
+    sums = sums[sums["delay_sum"] / sums["firsts"] >= 2 * typical_us]
     result = [
         Finding(
             "look",

@@ -32,6 +32,8 @@ _LANE_SPAN = 10**10
 """The positions of each lane begin at a multiple of this. Only within a lane do messages keep their order."""
 LOSSES = ("failed", "expired", "dropped")
 ENDS = ("acknowledged", "left_to_repair", "passed_on", *LOSSES)
+STUCK_US = 60_000_000
+"""A receiver that is silent for longer may be stuck, as in `dep2p check`. A dead link is closed by then."""
 _RETRIED = ("$dep2p/history", "$dep2p/mqtt", "$dep2p/published", "$dep2p/published-by")
 """The node's own requests that it repeats after an outage, so that no program sees them fail."""
 _NO_ANSWER = ("timeout", "StreamClosedError", "PeerNotFoundError")
@@ -39,7 +41,7 @@ _NO_ANSWER = ("timeout", "StreamClosedError", "PeerNotFoundError")
 
 def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
     """Count the events that stand alone, and shuffle the others by message, link, order key or session."""
-    rows = _with_words(scope.selected(scope.read(split, "app", f"{_WORDS} {_OTHERS} realm_id")))
+    rows = _with_words(scope.selected(scope.read(split, "app", f"{_WORDS} {_OTHERS} realm_id run")))
     requests, streams, sessions, reliable, queued = (
         of_kinds(rows, kind) for kind in ("request", "stream", "session", "delivery", "queue")
     )
@@ -58,10 +60,15 @@ def map_apps(split: SilverSplit, scope: PassScope) -> Tables:
         "answers": grouped(
             asked, "peer_id", asked=COUNT, failed=("sum", ~among(asked, "outcome", ["ok"])), **_timed(asked)
         ),
+        "calls": grouped(
+            asked, "peer_id node_id name outcome", requests=COUNT, first_t=("min", "t"), last_t=("max", "t")
+        ),
         "notifies": grouped(of_kinds(rows, "notify"), "name side outcome", notifies=COUNT, bytes=("sum", "size")),
         "streams": grouped(streams, "name side state", streams=COUNT, **sums("bytes_in bytes_out"), **_timed(streams)),
         "session_changes": grouped(sessions, "node_id peer_id side state", times=COUNT, items=("sum", "count")),
-        "sent_rows": _by(reliable.filter(~arrives), "msg_id node_id peer_id state t attempt realm_id topic_id name"),
+        "sent_rows": _by(
+            reliable.filter(~arrives), "msg_id node_id peer_id state t attempt realm_id topic_id name run"
+        ),
         "arrival": grouped(arrived, "node_id peer_id", **counts, reordered=_none(arrived)),
         "arrived_rows": by_position(_arrived_rows(reliable), scope.cuts),
         "queue_rows": _by(queued, f"msg_id {_CHANNEL} state t attempt duration_us"),
@@ -162,7 +169,7 @@ def _delivery(rows: pa.Table) -> Tables:
     """The fate of reliable messages at their senders, by link; and the time until their acknowledgements."""
     states = {state: _when(rows, "min", state) for state in ("created", "sending", *ENDS)}
     about = {name: ("max", name) for name in ("realm_id", "topic_id", "name")}
-    each = grouped(rows, "node_id peer_id msg_id", **about, attempts=("max", "attempt"), **states)
+    each = grouped(rows, "node_id peer_id msg_id", **about, run=("max", "run"), attempts=("max", "attempt"), **states)
     each = each.filter(each["left_to_repair"].is_null())  # their topics count whether these arrive
     each = each.filter(each["passed_on"].is_null())  # their copies count
     done = each["acknowledged"].is_valid().to_numpy()
@@ -171,13 +178,46 @@ def _delivery(rows: pa.Table) -> Tables:
     retries = np.maximum(numbers(each, "attempts") - 1, 0)
     counts = {"acknowledged": done, "lost": lost, **losses, "under_way": ~lost & ~done}
     counts |= {"retries": retries, "retried": retries > 0}
-    latency = pc.subtract(each["acknowledged"], pc.coalesce(each["created"], each["sending"])).drop_null().to_numpy()
+    each = with_columns(each, first_t=pc.coalesce(each["created"], each["sending"]), is_lost=lost)
+    latency = pc.subtract(each["acknowledged"], each["first_t"])
     return {
         "delivery": grouped(each, "node_id peer_id", messages=COUNT, **{n: ("sum", v) for n, v in counts.items()}),
         "delivery_names": grouped(
-            each, " ".join(about), messages=COUNT, acknowledged=("sum", done), lost=("sum", lost)
+            each,
+            " ".join(about),
+            messages=COUNT,
+            acknowledged=("sum", done),
+            lost=("sum", lost),
+            fastest_us=("min", latency),
         ),
-        "ack_latency": grouped(pa.table({"latency_us": bucket_of(latency)}), "latency_us", messages=COUNT),
+        **_answers(each, done),
+        "ack_latency": grouped(
+            pa.table({"latency_us": bucket_of(latency.drop_null().to_numpy())}), "latency_us", messages=COUNT
+        ),
+    }
+
+
+def _answers(each: pa.Table, done: np.ndarray) -> Tables:
+    """The messages that still wait, or were lost after a long wait; and the last acknowledgement by link and topic."""
+    lost_t = pc.coalesce(*(each[state] for state in LOSSES))
+    is_late = pc.greater(pc.subtract(lost_t, each["sending"]), STUCK_US).fill_null(False).to_numpy()
+    unanswered = with_columns(each, lost_t=lost_t).filter(~done & (is_late | ~numbers(each, "is_lost")))
+    return {
+        "unanswered": grouped(
+            unanswered,
+            "node_id run peer_id realm_id topic_id name is_lost",
+            messages=COUNT,
+            first_t=("min", "first_t"),
+            newest_t=("max", "first_t"),
+            sent_t=("min", "sending"),
+            lost_t=("max", "lost_t"),
+        ),
+        "answered": grouped(
+            each.filter(done),
+            "node_id peer_id topic_id",
+            acknowledged_t=("max", "acknowledged"),
+            answered_t=("max", "first_t"),
+        ),
     }
 
 

@@ -46,6 +46,7 @@ _PUBSUB = (
     "discard_rows",
     "hold_rows",
     "relay_rows",
+    "reject_rows",
 )
 _ORDERED = {"arrived_rows": WAIT_US_MAX, "keyed_rows": KEY_US_MAX}
 _QUEUE_ENDS = ("published", "finished", "dead", "dropped", "expired")

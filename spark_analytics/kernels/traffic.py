@@ -23,6 +23,7 @@ from dep2p.spark_analytics.kernels.partials import (
 from dep2p.spark_analytics.kernels.scope import PassScope, is_kind, of_kinds
 from dep2p.spark_analytics.kernels.skew import without_replays
 from dep2p.spark_analytics.kernels.stages import SilverSplit
+from dep2p.spark_analytics.kernels.verdicts import reject_rows, verdicts
 
 STORY_EVENTS_MAX = 1_000_000
 """Events of the one message that was asked for."""
@@ -46,6 +47,7 @@ def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
         copies = without_replays(every, is_kind(every, "duplicate")).select(_COPY)
     else:
         copies = of_kinds(every.select(_COPY), "publish", "deliver")
+    rejects = with_reason(of_kinds(rows, "reject"))
     wanted = scope.message
     story = every.schema.empty_table() if wanted is None else where(every, numbers(every, "msg_id") == wanted.key)
     return {
@@ -64,12 +66,13 @@ def map_messages(split: SilverSplit, scope: PassScope) -> Tables:
         "activity": grouped(
             steps, "bucket", **{kind: total(steps, kind) for kind in ("publish", "deliver", "duplicate", "reject")}
         ),
-        "rejects": grouped(with_reason(of_kinds(rows, "reject")), "node_id peer_id topic_id reason", rejects=COUNT),
+        "rejects": grouped(rejects, "node_id peer_id topic_id reason", rejects=COUNT),
         "validation": grouped(checked, "topic_id time_us", messages=COUNT),
         "node_validation": grouped(checked, "node_id", messages=COUNT, sum_us=("sum", "validation_us")),
         "story": lowest(
             with_reason(story).select(["t", "k", "node_id", "peer_id", "topic_id", "reason"]), STORY_EVENTS_MAX
         ),
+        "reject_rows": reject_rows(rejects),
         "copy_rows": shuffled(copies, "msg_id"),
         "text_rows": shuffled(of_kinds(every.select(["k", "msg_id", "msg"]), "publish").drop_columns("k"), "msg_id"),
     }
@@ -121,6 +124,7 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
             "node_id peer_id",
             first_s=("min", "second"),
             last_s=("max", "second"),
+            seconds=COUNT,
             **sums(rated),
             **{f"{name}_peak": ("max", name) for name in rated.split()},
         ),
@@ -145,6 +149,7 @@ def reduce_messages(rows: Tables, scope: PassScope) -> Tables:
             declined, "", sent=COUNT, answered=("sum", late_copies > 0), late_copies=("sum", late_copies)
         ),
         **_passed_on(copies, rows["ihave_rows"], scope),
+        **verdicts(rows["reject_rows"], firsts),
     }
 
 

@@ -47,6 +47,7 @@ _EVENTS_PER_PARTITION: Final = 2_000_000
 STEPS_S: Final = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21600, 86400)
 """The steps of time that a report may have; beyond these, whole days."""
 _NAME_CHARS_MAX: Final = 64
+_LABELS_MAX: Final = 8
 _ID_COLUMNS: Final = {
     "node_id": "node",
     "peer_id": "peer",
@@ -154,6 +155,11 @@ class Analysis:
     def label(self, node: object) -> str:
         """Return a node's member name, or else its id, shortened."""
         return self.names.get(str(node)) or short(node)
+
+    def labels(self, nodes: Sequence[str]) -> str:
+        """Return the labels of the first few nodes, and the number of the others."""
+        more = len(nodes) - _LABELS_MAX
+        return ", ".join(map(self.label, nodes[:_LABELS_MAX])) + f" and {more:,} more" * (more > 0)
 
     def backlog_label(self, name: str) -> str:
         """Return the name of a place where messages wait, with names for the ids of its peer or realm."""
@@ -499,11 +505,7 @@ def _finish(tables: _Frames) -> None:
     for name in ("answers", "streams"):
         tables[name]["mean_us"] = tables[name].pop("sum_us") / tables[name].pop("timed")
     tables["samples"] = tables["samples"].groupby("share").size().reset_index(name="nodes")
-    peers = tables.pop("link_scores").groupby("peer")
-    mean = peers["milli"].sum() / peers["readings"].sum() / 1000
-    tables["peer_scores"] = pd.DataFrame(
-        {"raters": peers.size(), "mean": mean, "lowest": peers["lowest"].min()}
-    ).reset_index()
+    tables["peer_scores"] = scores_by_peer(tables["link_scores"])
     levels = tables.pop("score_levels")
     shares = {"lowest": 0, "p10": 0.1, "p50": 0.5, "p90": 0.9, "highest": 1}
     spread = _quantiles(levels.assign(level=levels["level"] / 1000), shares)
@@ -512,6 +514,13 @@ def _finish(tables: _Frames) -> None:
     shares = {"p50_us": 0.5, "p90_us": 0.9, "p99_us": 0.99, "max_us": 1}
     for name in ("latency_steps", "round_trips"):
         tables[name] = _quantiles(tables[name], shares)
+
+
+def scores_by_peer(link_scores: pd.DataFrame) -> pd.DataFrame:
+    """Return (peer, raters, mean, lowest) of the scores that these nodes have given."""
+    peers = link_scores.groupby("peer")
+    mean = peers["milli"].sum() / peers["readings"].sum() / 1000
+    return pd.DataFrame({"raters": peers.size(), "mean": mean, "lowest": peers["lowest"].min()}).reset_index()
 
 
 def _quantiles(histograms: pd.DataFrame, shares: dict[str, float]) -> pd.DataFrame:

@@ -19,7 +19,18 @@ _MISSING_MIN: Final = 10
 _SHARE_MIN: Final = 0.02
 _SAMPLES_MAX: Final = 240
 _SAMPLE_US_MIN: Final = 5_000_000
-_COLUMNS: Final = ("topic_id", "begin", "end", "missing", "parted_t", "parted_us", "parts", "nodes", "outside")
+_COLUMNS: Final = (
+    "topic_id",
+    "begin",
+    "end",
+    "missing",
+    "parted_t",
+    "parted_us",
+    "parts",
+    "nodes",
+    "outside",
+    "worst_t",
+)
 
 Sampler = Callable[[int, int, int, int], pd.DataFrame]
 """Samples the meshes that carry a topic, from a time to a time, with a step."""
@@ -28,7 +39,8 @@ Sampler = Callable[[int, int, int, int], pd.DataFrame]
 def loss_periods(losses: pd.DataFrame, publishers: pd.DataFrame, bucket_us: int, sample: Sampler) -> pd.DataFrame:
     """Return the periods in which a topic lost 2 % of its deliveries, and three times as much as it does on average.
 
-    ``parted_t`` and ``parted_us``: from when and how long its mesh was in several ``parts``; 0 if it was whole.
+    ``parted_t`` and ``parted_us``: from when and how long its mesh was in several ``parts``; 0 if it was whole. The
+    sizes are those at ``worst_t``.
     """
     found: list[tuple[int, ...]] = []
     if len(losses) and bucket_us >= _BUCKET_US_MIN:
@@ -55,7 +67,7 @@ def _worst(losses: pd.DataFrame, publishers: pd.DataFrame, bucket_us: int) -> pd
 
 def _partition(parted: pd.DataFrame, step_us: int) -> tuple[int, ...]:
     if not len(parted):
-        return 0, 0, 0, 0, 0
+        return 0, 0, 0, 0, 0, 0
     worst, steps = parted.loc[parted["largest"].idxmin()], parted["bucket"]
     sizes = worst["parts"], worst["meshed"], worst["meshed"] - worst["largest"]
-    return (steps.min() + 1) * step_us, steps.nunique() * step_us, *sizes
+    return (steps.min() + 1) * step_us, steps.nunique() * step_us, *sizes, (worst["bucket"] + 1) * step_us

@@ -132,8 +132,13 @@ def without_stale(sessions: pd.DataFrame, differing: pd.DataFrame) -> pd.DataFra
 
 
 def disconnects(found: pd.DataFrame) -> pd.DataFrame:
-    """(node_id, peer_id, times): how often the stream to a peer closed."""
-    return _of_kinds(found, "remove_peer").groupby(["node_id", "peer_id"]).size().reset_index(name="times")
+    """(node_id, peer_id, times, closed_t, reopened_t): how often the stream to a peer closed, the last such time, and
+    when it was open again, or -1."""
+    link = ["node_id", "peer_id"]
+    closed = _of_kinds(found, "remove_peer").groupby(link)["t"].agg(times="size", closed_t="max")
+    opened = _of_kinds(found, "add_peer").merge(closed.reset_index(), on=link)
+    reopened = opened[opened["t"] >= opened["closed_t"]].groupby(link)["t"].min()
+    return closed.assign(reopened_t=reopened.reindex(closed.index, fill_value=-1)).reset_index()
 
 
 def _of_kinds(found: pd.DataFrame, *kinds: str) -> pd.DataFrame:

@@ -21,7 +21,7 @@ from dep2p.spark_analytics.metrics.runs import CLOSING_US
 from dep2p.spark_analytics.metrics.topics import SETUP_US
 
 CUT_OFF, DOWN, STALLED = "cut-off", "down", "stalled"
-_NOTICE_US: Final = 60_000_000
+NOTICE_US: Final = 60_000_000
 """How long a node may take to notice that a connection is dead."""
 _REDIAL_US: Final = 120_000_000
 """How long it may take to reach a neighbour that is back."""
@@ -54,7 +54,7 @@ class _Timeline:
 
     def near(self, t: int) -> list[_Outage]:
         """Return at least those that are close enough to a time to explain what happens then."""
-        margin_us = max(_NOTICE_US, SETUP_US, CLOSING_US)
+        margin_us = max(NOTICE_US, SETUP_US, CLOSING_US)
         first = bisect_left(self._latest_ends, t - margin_us)
         return self._outages[first : bisect_right(self._outages, t + margin_us, key=lambda each: each.begin)]
 
@@ -62,7 +62,7 @@ class _Timeline:
         """Return when the node was up for long enough to be dialed, after an outage with this end."""
         for index in range(bisect_left(self._latest_ends, end), len(self._outages)):
             later = self._outages[index]
-            if later.begin > end + _NOTICE_US:
+            if later.begin > end + NOTICE_US:
                 break
             if later.kind != CUT_OFF and later.is_over:
                 end = max(end, later.end)
@@ -150,14 +150,14 @@ def _cause_of(outage: _Outage, of_node: defaultdict[int, _Timeline], places: dic
         return None
     for own in of_node[outage.node_id].near(outage.begin):
         # After a power cut, the neighbours dial again only when they notice that the old connection is dead.
-        is_aftermath = own.begin <= outage.begin <= own.end + SETUP_US and outage.end <= own.end + _NOTICE_US
+        is_aftermath = own.begin <= outage.begin <= own.end + SETUP_US and outage.end <= own.end + NOTICE_US
         if own.kind != CUT_OFF and is_aftermath:
             return own
     place = places[outage.node_id]
     for peer in (outage.peer_id, place.gateway):  # a relayed connection may outlast that to its relay
         is_peer_central = places.get(peer, _Place()).is_more_central(place)
         for other in of_node[peer].near(outage.begin):
-            lead_us = _NOTICE_US if other.kind == CUT_OFF else CLOSING_US
+            lead_us = NOTICE_US if other.kind == CUT_OFF else CLOSING_US
             begins_within = other.begin - lead_us <= outage.begin <= other.end + CLOSING_US
             may_be_cause = is_peer_central or (other.kind != CUT_OFF and peer == outage.peer_id)
             if begins_within and may_be_cause and outage.end <= of_node[peer].back_t(other.end) + _REDIAL_US:
@@ -170,7 +170,7 @@ def outage_spans(outages: pd.DataFrame) -> OutageSpans:
     rows = outages.assign(is_cut=outages["kind"] == CUT_OFF).sort_values(["is_cut", "begin", "outage"])
     node, cause, begin, end = (rows[name].to_numpy(np.int64) for name in ("node_id", "cause", "begin", "end"))
     is_own_cut = (rows["is_cut"] & rows["cause"].isin(rows.loc[rows["is_cut"], "outage"])).to_numpy()
-    since = begin - np.where(is_own_cut, _NOTICE_US, CLOSING_US)
+    since = begin - np.where(is_own_cut, NOTICE_US, CLOSING_US)
     return OutageSpans(np.tile(node, 2), np.tile(cause, 2), np.append(begin, since), np.append(end, end + SETUP_US))
 
 

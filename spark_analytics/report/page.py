@@ -199,5 +199,13 @@ def _evidence(evidence: dict[str, object]) -> str:
     return ", ".join(
         f"{name}={value:.6g}" if isinstance(value, float) else f"{name}={value}"
         for name, value in evidence.items()
-        if name not in ("peers", "lost_for", "name", "warning")  # the text has these, with names instead of ids
+        if name
+        not in (
+            "peers",
+            "lost_for",
+            "name",
+            "warning",
+            "caller",
+            "sides",
+        )  # the text has these, with names instead of ids
     )[:400]

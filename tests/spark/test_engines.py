@@ -25,7 +25,8 @@ from dep2p.spark_analytics.metrics.analysis import analyse
 from dep2p.testing import Scenario, simulate
 from dep2p.testing.simulator.faults import Churn, Partition
 from dep2p.testing.simulator.sweep import run_one
-from tests.spark.app_trace import write_apps
+from dep2p.traces import schema
+from tests.spark.app_trace import START_US, write_apps, write_node
 from tests.spark.edited import read_files, write_files
 
 
@@ -47,6 +48,9 @@ def traces(tmp_path_factory: pytest.TempPathFactory) -> Path:
     simulate(scenario, trace_dir=base / "made")
     write_apps(base / "made", 1)
     write_sample(base / "made")
+    verdicts = [schema.RejectEvent(1, "strict", 0, START_US, b"disputed", "t", "lenient", "validation failed")]
+    write_node(base / "made", "strict", verdicts)
+    write_node(base / "made", "lenient", [schema.DeliverEvent(1, "lenient", 0, START_US, b"disputed", "t", "author")])
     files = read_files(base / "made")
     name = max(files, key=lambda name: sum(event["kind"] == "duplicate" for event in files[name]))
     for event in files[name][len(files[name]) // 2 :]:

@@ -75,6 +75,17 @@ def mixed(tmp_path_factory):
 
 
 @pytest.mark.long
+def test_the_query_of_the_howto_gives_the_hops_of_the_report(session, mixed):
+    table, report = mixed
+    dataframes.create_views(session, table)
+    page = (Path(__file__).parents[2] / "docs/howto/traces.md").read_text()
+    rows = session.sql(page.partition("```sql\n")[2].partition("```")[0]).collect()
+    wanted = report.tables["hops"].query("1 <= hops <= 3").set_index(["topic", "hops"])["deliveries"].to_dict()
+    assert {(row.topic, row.hops): row.deliveries for row in rows if row.hops} == wanted
+    assert {hops for _, hops in wanted} == {1, 2, 3}
+
+
+@pytest.mark.long
 def test_plain_sql_gives_the_figures_of_the_report(session, mixed):
     table, report = mixed
     dataframes.create_views(session, table)
