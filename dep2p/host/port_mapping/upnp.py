@@ -25,7 +25,9 @@ from dep2p.protocols.port_mapping.upnp.calls import (
     decode_call_answer,
     encode_call,
     external_host_of,
+    is_made_by_hand,
     is_own_entry,
+    is_permanent_entry,
     mapping_arguments,
     mapping_key,
     reserved_port_of,
@@ -67,6 +69,10 @@ class UpnpMapper:
         self._counters = counters
         self._service: MappingService | None = None
         self._external_host = ""
+        self._leases: dict[InternalPort, tuple[int, float]] = {}
+        """The external port of each entry that this mapper has added, and the end of its lease."""
+        self._made_by_hand: set[InternalPort] = set()
+        """The ports that the router's owner has forwarded. They stay when this node stops."""
 
     async def open(self) -> "UpnpMapper":
         """Return the mapper when the router has a service that maps ports. Raises NoAnswerError."""
@@ -95,37 +101,81 @@ class UpnpMapper:
         if not self._external_host and not (await self.check(())).external_host:
             raise MappingRefusedError(NO_EXTERNAL_HOST)
         try:
-            external_port, is_permanent = await self._add(port, wanted.port, lifetime_s)
+            return await self._add(port, wanted.port, lifetime_s)
         except UpnpFaultError as fault:
             raise MappingRefusedError(str(fault)) from None
         except ProtocolError as error:
             self._counters.add("port_mapping_answers_malformed")
             raise NoAnswerError(str(error)) from None
-        return GrantedMapping(ExternalPort(self._external_host, external_port), float(lifetime_s), is_permanent)
 
-    async def _add(self, port: InternalPort, external_port: int, lifetime_s: int) -> tuple[int, bool]:
-        """Return the external port, and whether the mapping is permanent. Raises UpnpFaultError, ProtocolError."""
+    async def _add(self, port: InternalPort, external_port: int, lifetime_s: int) -> GrantedMapping:
+        """Raises UpnpFaultError, ProtocolError."""
         is_permanent = False
-        for _ in range(2 + _OTHER_PORTS):
+        for _ in range(3 + _OTHER_PORTS):
             arguments = mapping_arguments(
                 port, external_port, self._gateway.own_host, 0 if is_permanent else lifetime_s
             )
             try:
                 await self._call("AddPortMapping", arguments)
-                return external_port, is_permanent
+                return self._leased(port, external_port, lifetime_s, is_permanent=is_permanent)
             except UpnpFaultError as fault:
                 if fault.code in (ONLY_PERMANENT, INVALID_ARGS) and not is_permanent:
                     is_permanent = True
                 elif fault.code != CONFLICT:
                     raise
+                elif is_own_entry(entry := await self._entry(port, external_port), port, self._gateway.own_host):
+                    if (kept := await self._keep_or_delete(port, external_port, entry, lifetime_s)) is not None:
+                        return kept
                 elif self._service is not None and self._service.has_any_port:
-                    return reserved_port_of(await self._call("AddAnyPortMapping", arguments)), is_permanent
+                    reserved = reserved_port_of(await self._call("AddAnyPortMapping", arguments))
+                    return self._leased(port, reserved, lifetime_s, is_permanent=is_permanent)
                 else:
                     low, high = _DYNAMIC_PORTS
                     external_port = low + int(self._rng.random() * (high - low))
         raise UpnpFaultError(CONFLICT)
 
+    def _leased(self, port: InternalPort, external_port: int, lifetime_s: int, *, is_permanent: bool) -> GrantedMapping:
+        self._leases[port] = external_port, trio.current_time() + lifetime_s
+        self._made_by_hand.discard(port)
+        return GrantedMapping(ExternalPort(self._external_host, external_port), float(lifetime_s), is_permanent)
+
+    async def _keep_or_delete(
+        self, port: InternalPort, external_port: int, entry: Mapping[str, str], lifetime_s: int
+    ) -> GrantedMapping | None:
+        """Handle a router that calls the renewal of this node's own entry a conflict. Return None if it is deleted.
+
+        Only deleting and adding it extends the lease there. That closes the port for a moment, so it waits until half
+        of the lease is over. Routers differ in whether they report a lease's rest or its length, so this node counts.
+        """
+        external = ExternalPort(self._external_host, external_port)
+        if is_made_by_hand(entry):
+            self._made_by_hand.add(port)
+        if is_permanent_entry(entry):
+            return GrantedMapping(external, float(lifetime_s), True)
+        leased_port, end_s = self._leases.get(port, (0, 0.0))
+        if leased_port == external_port and (left_s := end_s - trio.current_time()) > lifetime_s / 2:
+            return GrantedMapping(external, left_s)
+        try:
+            await self._call("DeletePortMapping", mapping_key(port, external_port))
+        except UpnpFaultError as fault:
+            if fault.code != NO_SUCH_ENTRY:
+                return GrantedMapping(external, float(lifetime_s))  # `check` notices when it lapses
+        return None
+
+    async def _entry(self, port: InternalPort, external_port: int) -> Mapping[str, str]:
+        """Return the router's entry for an external port; an empty one if it has none, or does not tell."""
+        try:
+            return await self._call("GetSpecificPortMappingEntry", mapping_key(port, external_port))
+        except UpnpFaultError:
+            return {}
+
     async def unmap(self, port: InternalPort, external: ExternalPort) -> None:
+        if port in self._made_by_hand:
+            return
+        # A router that has restarted may have given the port to another machine.
+        entry = await self._entry(port, external.port)
+        if entry and not is_own_entry(entry, port, self._gateway.own_host):
+            return
         try:
             await self._call("DeletePortMapping", mapping_key(port, external.port))
         except UpnpFaultError as fault:

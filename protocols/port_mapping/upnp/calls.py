@@ -110,3 +110,13 @@ def reserved_port_of(answer: Mapping[str, str]) -> int:
 def is_own_entry(answer: Mapping[str, str], port: InternalPort, own_host: str) -> bool:
     """Whether an answer of GetSpecificPortMappingEntry is about a mapping to this node."""
     return answer.get("NewInternalClient") == own_host and answer.get("NewInternalPort") == str(port.port)
+
+
+def is_made_by_hand(answer: Mapping[str, str]) -> bool:
+    """Whether such an entry is a lasting one under another name, as the router's owner would make it."""
+    return is_permanent_entry(answer) and answer.get("NewPortMappingDescription", MAPPING_NAME) != MAPPING_NAME
+
+
+def is_permanent_entry(answer: Mapping[str, str]) -> bool:
+    """Whether such an entry has no lease."""
+    return answer.get("NewLeaseDuration") == "0"

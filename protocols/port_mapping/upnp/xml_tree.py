@@ -75,7 +75,7 @@ def read_xml(data: bytes) -> XmlElement:
     parser.EndElementHandler = builder.end
     parser.CharacterDataHandler = builder.data
     try:
-        parser.Parse(data, True)
+        parser.Parse(data.strip(b"\0 \t\r\n"), True)  # some routers also send the zero that ends a C string
     except (expat.ExpatError, ValueError, LookupError) as error:  # the latter means an unknown encoding
         raise ProtocolError(f"a router's XML is malformed: {error}") from None
     if builder.root is None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
+from bench.network import gateway
 from bench.network.gateway import GatewayServer, MappingRouter, gateway_sockets
 from dep2p.host.counters import Counters
 from dep2p.host.port_mapping import datagrams, upnp
@@ -288,3 +289,53 @@ async def test_a_slow_or_endless_page_ends_in_time(home: Home, is_endless: bool)
             await home.open("upnp")
         served.set()
         thread.join()
+
+
+async def test_a_router_that_ends_its_xml_with_a_zero_byte_maps_ports(home, monkeypatch) -> None:
+    http = gateway._http
+    monkeypatch.setattr(gateway, "_http", lambda status, body: http(status, f"{body}\r\n\0"))
+    assert (await (await home.open("upnp")).map(TCP, ExternalPort("", 4001), 3_600)).external.port == 4001
+
+
+def renew_nothing(monkeypatch, **entry):
+    """Make the router call every existing entry a conflict, and describe its entries with these further fields."""
+    call = MappingRouter.call
+
+    def conflicting(router, name, arguments, sender):
+        if name == "AddPortMapping" and ("tcp", int(arguments["NewExternalPort"])) in router.mappings:
+            return 718
+        answer = call(router, name, arguments, sender)
+        return answer | entry if name == "GetSpecificPortMappingEntry" and isinstance(answer, dict) else answer
+
+    monkeypatch.setattr(MappingRouter, "call", conflicting)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_a_router_that_calls_a_renewal_a_conflict_keeps_one_port(home, monkeypatch, version) -> None:
+    home.router.version = version
+    renew_nothing(monkeypatch, NewLeaseDuration="3600")
+    mapper = await home.open("upnp")
+    external = (await mapper.map(TCP, ExternalPort("", 4001), 3_600)).external
+    early = await mapper.map(TCP, external, 3_600)
+    assert early.external == external and early.lifetime_s < 3_600
+    assert "upnp DeletePortMapping" not in home.router.asked, "the port was closed needlessly"
+    assert await mapper.map(TCP, external, 7_300) == GrantedMapping(external, 7_300.0)  # under half of it is left
+    assert "upnp DeletePortMapping" in home.router.asked and home.router.mappings == {("tcp", 4001): (OWN, 4001)}
+    await mapper.unmap(TCP, external)
+    assert home.router.mappings == {}
+
+
+async def test_a_port_that_the_owner_has_forwarded_is_used_and_stays(home, monkeypatch) -> None:
+    renew_nothing(monkeypatch, NewLeaseDuration="0", NewPortMappingDescription="laptop")
+    home.router.mappings["tcp", 4001] = (OWN, 4001)
+    mapper = await home.open("upnp")
+    await mapper.unmap(TCP, (await mapper.map(TCP, ExternalPort("", 4001), 3_600)).external)
+    assert home.router.mappings == {("tcp", 4001): (OWN, 4001)}
+
+
+async def test_a_port_that_has_gone_to_another_machine_is_not_deleted(home) -> None:
+    mapper = await home.open("upnp")
+    granted = await mapper.map(TCP, ExternalPort("", 4001), 3_600)
+    home.router.mappings["tcp", 4001] = (OTHER, 4001)
+    await mapper.unmap(TCP, granted.external)
+    assert home.router.mappings == {("tcp", 4001): (OTHER, 4001)}
