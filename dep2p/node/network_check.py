@@ -66,11 +66,12 @@ class NetworkCheck:
                 nursery.start_soon(check, number, joined)
         network = network_summary(self._host)
         clock = own_clock(list(self._offsets.values()))
+        state = self._host.network_state()
         report = NetworkReport(
             peer_id=self._host.peer_id,
             listen=tuple(self._host.listen_addrs()),
             network=network,
-            ipv6=self._host.network_state().has_ipv6,
+            ipv6=state.has_ipv6,
             udp=await self._udp(),
             realms=tuple(found[number] for number in sorted(found)),
             clock=ClockReading(members=0)
@@ -81,7 +82,7 @@ class NetworkCheck:
             advice=(),
             took_s=round(trio.current_time() - began_s, 3),
         )
-        return replace(report, advice=advise(report))
+        return replace(report, advice=advise(report, state.uplink))
 
     async def _realm(self, joined: Joined) -> RealmPaths:
         members = [each for each in joined.membership.members() if each.state != "left"]

@@ -3,9 +3,12 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target, widest_scope
 from dep2p.protocols.netcheck.clocks import CLOCK_OFF_S
 from dep2p.protocols.netcheck.report import MemberPath, NetworkAdvice, NetworkReport, NetworkSummary, RealmPaths
+from dep2p.protocols.netcheck.state import Uplink
 from dep2p.protocols.relay.duties import is_ipv6
 from dep2p.types import PeerId
 
@@ -37,8 +40,10 @@ def has_way_in(network: NetworkSummary, listen: Sequence[str]) -> bool:
     return bool(network.relays) or is_reached_directly(network, listen)
 
 
-def advise(report: NetworkReport) -> tuple[NetworkAdvice, ...]:
+def advise(report: NetworkReport, uplink: Uplink = "internet") -> tuple[NetworkAdvice, ...]:
     """Return what follows from a report, whose own ``advice`` is not looked at: what to do first, then what is well."""
+    if _is_offline(report, uplink):
+        return tuple(_about_being_offline(report, uplink))
     found = [
         *_about_realms(report),
         *_about_clock(report),
@@ -67,6 +72,33 @@ def short(peer: PeerId) -> str:
 def _names(peers: Sequence[PeerId]) -> str:
     shown = ", ".join(map(short, peers[:_NAMED_MAX]))
     return shown if len(peers) <= _NAMED_MAX else f"{shown} and {len(peers) - _NAMED_MAX} more"
+
+
+# No network
+
+
+def _is_offline(report: NetworkReport, uplink: Uplink) -> bool:
+    """Whether this machine lacks a route that its realms need. What it knew of relays and addresses is then stale."""
+    if uplink == "internet" or any(_is_outside(member) for realm in report.realms for member in realm.members):
+        return False
+    for realm in report.realms:
+        missed = [addr for each in realm.members if each.path == "none" for addr in each.announces]
+        scope = widest_scope([*missed, *realm.failed_addrs])
+        if scope is AddressScope.PUBLIC or (scope is AddressScope.PRIVATE and uplink == "none"):
+            return True
+    return False
+
+
+def _about_being_offline(report: NetworkReport, uplink: Uplink) -> Iterator[NetworkAdvice]:
+    lack = "is not connected to any network" if uplink == "none" else "has no route to the internet"
+    yield _warn(
+        "offline",
+        f"this machine {lack}, so it cannot tell whether the members that it misses are running",
+        "connect it to Wi-Fi or by cable, or check its default route; the node then reconnects by itself",
+    )
+    for realm in report.realms:
+        yield from (replace(each, todo="") for each in _about_members(realm, may_be_blocked=True))
+    yield from _about_clock(report)
 
 
 # Ways in
@@ -111,7 +143,15 @@ def _unreached_public_places(report: NetworkReport, realm: RealmPaths) -> list[s
 
 def _about_blocking(report: NetworkReport, realm: RealmPaths, places: Sequence[str]) -> NetworkAdvice:
     shown = ", ".join(places[:_NAMED_MAX])
-    causes = "this network may block outgoing connections, or no node is running there"
+    failures = " ".join([*(each.error for each in realm.members), *realm.problems])
+    if all(f"{place}: connection refused" in failures for place in places):
+        return _warn(
+            "unreached",
+            f"{realm.realm} has a public member, but its address refuses connections ({shown}): no node is running "
+            "there, or a firewall rejects that port",
+            f"start it; if it is running, check its firewall, and then this network's: {HOWTO_443}",
+        )
+    causes = "no node is running there, or this network may block outgoing connections or be cut off from the internet"
     if any(_is_outside(member) for other in report.realms for member in other.members):
         causes = "other public addresses answer, so no node is running there, or a firewall blocks that port"
     if any((target := dial_target(place)) is not None and target.port == 443 for place in places):
@@ -193,10 +233,14 @@ def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAd
             'set relay = "server" in [node] there; dep2p status then shows whom it serves',
         )
         return
+    if (advice := _about_public_members(realm)) is not None:
+        yield advice
+        return
     todo = f"{_forwarding(report, realm)}; or add a member with a public address as a relay: {HOWTO}"
     if realm.members and all(member.path == "direct" for member in realm.members):
+        asked = " that were asked" if realm.left_out else ""
         text = (
-            f"all members of {realm.realm} are reachable, but none has a public address or a relay for outside "
+            f"all members of {realm.realm}{asked} are reachable, but none has a public address or a relay for outside "
             "members to use"
         )
         yield _ok("no_relay", text, todo)
@@ -209,7 +253,8 @@ def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAd
             'in a private network, set relay = "client" in [node] on the members that cannot be dialed',
         )
     else:
-        text = (
+        is_sure = realm.members and not realm.left_out and all(each.words is not None for each in realm.members)
+        text = ("" if is_sure else "as far as this node knows, ") + (
             f"no member of {realm.realm} has a public address or acts as a relay: members behind two routers "
             "cannot reach each other"
         )
@@ -217,6 +262,32 @@ def _about_reach(report: NetworkReport, realm: RealmPaths) -> Iterator[NetworkAd
             each.path == "none" and widest_scope(each.announces) is AddressScope.PRIVATE for each in realm.members
         )
         yield _warn("no_relay", text, f"{_MDNS}; otherwise {todo}" if may_be_near else todo)
+
+
+def _about_public_members(realm: RealmPaths) -> NetworkAdvice | None:
+    """Say why a member with a public address is no relay for this node; None if the realm has no such member."""
+    public = [
+        each
+        for each in realm.members
+        if looks_reachable(each.announces) and (each.words is None or each.words.reachability != "private")
+    ]
+    missed = [each.peer for each in public if each.path == "none"]
+    say = _ok if realm.members and all(each.path == "direct" for each in realm.members) else _warn
+    if missed or _public_places(realm.failed_addrs):
+        who = _names(missed) or "a peer of the invite or of bootstrap"
+        return say(
+            "unreached",
+            f"{who} has a public address, but is not reached, so this node has no relay in {realm.realm}",
+            "check that it is running, and that it admits this node",
+        )
+    if not public:
+        return None
+    return say(
+        "no_reservation",
+        f"{_names([each.peer for each in public])} of {realm.realm} announces a public address, but does not relay "
+        "for this node: it has just started, or its port is closed, or its relay is off",
+        "run dep2p netcheck there",
+    )
 
 
 def _forwarding(report: NetworkReport, realm: RealmPaths) -> str:

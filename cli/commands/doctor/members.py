@@ -147,7 +147,7 @@ def _reported(survey: RealmSurvey, row: HealthRow) -> Iterator[CheckResult]:
 
 def _report_of_awake(survey: RealmSurvey) -> NetworkReport:
     """Return the report without the advice that sleeping members have caused."""
-    if not survey.asleep:
+    if not survey.asleep or any(each.kind == "offline" for each in survey.report.advice):
         return survey.report
     awake = tuple(each for each in survey.members if each.peer not in survey.asleep)
     report = replace(survey.report, realms=(replace(survey.report.realms[0], members=awake),))

@@ -224,3 +224,35 @@ def test_a_network_that_passes_is_not_called_blocked() -> None:
     assert "blocked" not in kinds(advise(report(replace(unreached_hub(PUBLIC), is_refused=True))))
     two = report(realms=(*report(unreached_hub(PUBLIC)).realms, *report(outside).realms))
     assert "other public addresses answer" in only(advise(two), "blocked").text
+
+
+def test_a_public_member_that_is_down_is_not_denied() -> None:
+    punched = replace(member(BOB), addr="/ip4/203.0.113.12/tcp/4001")
+    found = advise(report(unreached_hub(PUBLIC), punched))
+    assert set(kinds(found)) == {"unreached"} and "so this node has no relay" in found[-1].text
+    untested = replace(member(ANN, says="unknown"), announces=(PUBLIC,))
+    assert [(each.kind, each.level) for each in advise(report(untested))] == [("no_reservation", "ok")]
+
+
+def test_members_that_were_not_heard_are_not_vouched_for() -> None:
+    assert only(advise(report(unreached_hub(HOME))), "no_relay").text.startswith("as far as this node knows")
+
+
+def test_a_refused_connection_is_not_blamed_on_this_network() -> None:
+    error = "cannot connect: /ip4/203.0.113.1/tcp/4001: connection refused; /ip4/10.0.0.1/tcp/4001: no answer"
+    found = advise(report(replace(unreached_hub(PUBLIC), error=error)))
+    assert "blocked" not in kinds(found) and "no node is running there, or a firewall" in found[0].text
+    silent = only(advise(report(unreached_hub(PUBLIC))), "blocked")
+    assert "no node is running there, or this network may block" in silent.text
+
+
+@pytest.mark.parametrize(("uplink", "announces"), [("none", PUBLIC), ("local", PUBLIC), ("none", HOME)])
+def test_a_machine_without_a_network_is_told_so_and_nothing_else(uplink, announces) -> None:
+    stale = NetworkSummary(relay="auto", relays=(RelayInUse(peer=ANN, rtt_ms=2.0, until_s=1.0),))
+    found = advise(report(unreached_hub(announces), network=stale), uplink)
+    assert [each.kind for each in found] == ["offline", "unreached"]
+    assert not [each for each in found if "port" in each.todo]
+
+
+def test_a_realm_of_one_local_network_needs_no_internet() -> None:
+    assert "offline" not in kinds(advise(report(member(BOB), unreached_hub(HOME)), "local"))
