@@ -19,6 +19,7 @@ from dep2p.api.files import receiving
 from dep2p.api.files.parts import unfinished
 from dep2p.cli.commands.stream import receive
 from dep2p.cli.commands.stream import send as transfer
+from dep2p.cli.commands.stream.display import TransferBar
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from dep2p.protocols.messaging.file_transfer import DATA_ITEM_BYTES_MAX
@@ -258,6 +259,33 @@ def test_a_file_larger_than_the_free_space_is_refused_before_any_data(
     assert "more are needed, and only 1000 B are free" in raised.value.cause and list(world.inbox.iterdir()) == []
 
 
+def test_a_refusal_for_space_gives_the_real_figure_and_names_the_option(world, monkeypatch) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=190 << 20))
+    with pytest.raises(CliError) as raised:
+        go(world.transfer)
+    assert "190.0 MiB are free, but the receiver keeps 256.0 MiB free (--keep-free" in raised.value.cause
+
+
+@pytest.mark.parametrize("folder", [".", "..", "../.config"])
+def test_a_folder_whose_name_cannot_be_sent_gets_the_advice_for_folders(tmp_path, monkeypatch, folder) -> None:
+    for name in ("photos", ".config"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "photos")
+    with pytest.raises(CliError, match="is a directory") as raised:
+        transfer.send(Invocation(quiet=True), BOB, [Path(folder)])
+    *_, archive, packed = raised.value.tries[0].split()
+    assert packed == folder and not Path(archive).name.startswith(".")
+    assert not Path(archive).resolve().is_relative_to(Path(folder).resolve())
+
+
+def test_a_receiver_on_a_slow_link_reports_each_item(world, monkeypatch) -> None:
+    shown = []
+    monkeypatch.setattr(receiving, "_BATCH_S", 0.0)
+    monkeypatch.setattr(TransferBar, "show", lambda _bar, now: shown.append((now.path, now.done_bytes)))
+    go(world.transfer)
+    assert (world.target, DATA_ITEM_BYTES_MAX) in shown
+
+
 def test_another_write_error_is_reported_and_names_no_path_of_the_receiver(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -480,7 +508,7 @@ def test_a_transfer_stops_before_the_disk_is_full(world: World, monkeypatch: pyt
     monkeypatch.setattr(receiving, "_open", opened)
     with pytest.raises(CliError) as raised:
         go(lambda: world.transfer(bounds=receiving.ReceiveBounds(free_bytes_min=1_000_000)))
-    assert "of disk space is left after" in raised.value.cause and not world.target.exists()
+    assert "but the receiver keeps" in raised.value.cause and not world.target.exists()
 
 
 @pytest.mark.parametrize(("offset", "code"), [(4, "checksum"), (0, "exists")])

@@ -1,6 +1,8 @@
 """The progress and the result of a file transfer, as both commands show them."""
 
-from typing import TYPE_CHECKING
+import sys
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.progress import Progress
@@ -10,28 +12,94 @@ from dep2p.errors.outside_text import printable
 if TYPE_CHECKING:
     from dep2p.api.files.transfer import FileTransfer
 
+_T = TypeVar("_T")
+_TICK_S: Final = 1.0
+
 
 class TransferBar:
-    """The progress bar of one file."""
+    """The progress bar of one file. At the sender it is also a `WireWatcher`, whose counts it prefers."""
 
     def __init__(self, run: Invocation) -> None:
-        self._is_shown = not run.quiet and not run.json
+        self.is_shown: bool = not run.quiet and not run.json and sys.stderr.isatty()
         self._bar: Progress | None = None
-        self._last: FileTransfer | None = None
+        self._done_bytes = self._size_bytes = self._taken_bytes = 0
+        self._looks: int | None = None
+        """The counts from the wire since the sender's stream began; None at the receiver."""
+
+    async def during(self, transfer: Callable[[], Awaitable[_T]]) -> _T:
+        """Run the transfer, redraw the bar each second meanwhile, and wipe it at the end."""
+        import anyio
+
+        from dep2p.base.concurrency.exception_groups import first_error
+
+        if not self.is_shown:
+            return await transfer()
+
+        async def tick() -> None:
+            while True:
+                await anyio.sleep(_TICK_S)
+                self.tick()
+
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(tick)
+                result = await transfer()
+                tasks.cancel_scope.cancel()
+                return result
+        except BaseExceptionGroup as group:
+            raise first_error(group) from None
+        finally:
+            self.clear()
+        raise AssertionError("only the end of the transfer cancels the tasks")
+
+    def tick(self) -> None:
+        """Redraw the bar."""
+        if self._bar is not None:
+            self._bar.redraw()
 
     def show(self, transfer: "FileTransfer") -> None:
         """Take the next report of the transfer."""
-        if self._bar is None or self._last is None:
-            self._bar = Progress(printable(transfer.path.name), transfer.size_bytes, shown=self._is_shown)
-            self._bar.restart(transfer.done_bytes)
-        else:
-            self._bar.add(transfer.done_bytes - self._last.done_bytes)
-        self._last = transfer
+        if self._bar is None:
+            self._bar = Progress(printable(transfer.path.name), transfer.size_bytes, shown=self.is_shown)
+            self._size_bytes = transfer.size_bytes
+            self._restart(transfer.done_bytes, "")
+        elif self._looks is None:
+            self._advance(transfer.done_bytes)
+        self._taken_bytes = transfer.done_bytes
+
+    def began(self, done_bytes: int) -> None:
+        """See `WireWatcher`."""
+        self._looks = 0
+        self._restart(done_bytes, "starting")
+
+    def moved(self, done_bytes: int | None) -> None:
+        """See `WireWatcher`."""
+        done_bytes = self._taken_bytes if done_bytes is None else done_bytes
+        self._looks = (self._looks or 0) + 1
+        if self._looks == 1:  # the first second has also filled the buffers on the way, so the rate leaves it out
+            self._restart(done_bytes, "starting")
+        elif self._bar is not None:
+            self._bar.state = "waiting for the receiver to confirm" if done_bytes >= self._size_bytes else ""
+            self._advance(done_bytes)
+
+    def interrupted(self) -> None:
+        """See `WireWatcher`."""
+        self._restart(self._done_bytes, "reconnecting")
+
+    def _advance(self, done_bytes: int) -> None:
+        if self._bar is not None:
+            self._bar.add(done_bytes - self._done_bytes)
+        self._done_bytes = done_bytes
+
+    def _restart(self, done_bytes: int, state: str) -> None:
+        self._done_bytes = done_bytes
+        if self._bar is not None:
+            self._bar.restart(done_bytes)
+            self._bar.state = state
 
     def reached(self) -> str:
         """Say how far the transfer got, as the end of a sentence."""
-        last = self._last
-        return "" if last is None else f" (after {byte_count(last.done_bytes)} of {byte_count(last.size_bytes)})"
+        return "" if self._bar is None else f" (after {byte_count(self._done_bytes)} of {byte_count(self._size_bytes)})"
 
     def clear(self) -> None:
         """Wipe the bar, so that other text can follow."""

@@ -136,10 +136,7 @@ class Inbox:
             bar.clear()
             self._report(*failed)
 
-        try:
-            done = await self._files.take(stream, bar.show, report)
-        finally:
-            bar.clear()
+        done = await bar.during(lambda: self._files.take(stream, bar.show, report))
         if done is None:
             return
         self._done += 1

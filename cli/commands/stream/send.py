@@ -1,6 +1,7 @@
 """``dep2p stream send``: files to a peer, resumed where an earlier attempt stopped, verified at the end."""
 
 import shlex
+import tempfile
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -92,6 +93,8 @@ def send(
         try:
             check_file_name(path.name)
         except ValueError as error:
+            if path.is_dir():
+                raise CliError(f"{path} is a directory, not a file", "D1001", tries=(_pack(path),)) from None
             raise CliError(f"{path}: {error}", "D1001", tries=("rename or copy the file first",)) from None
 
     async def body(client: "Client") -> int:
@@ -128,7 +131,10 @@ async def send_file(run: Invocation, destination: FileDestination, path: Path) -
     bar, name = TransferBar(run), destination.name
     line = line_of(destination.client, destination.peer, name)
     try:
-        return await send_over(destination.opened, path, destination.timeout_s, bar.show, line)
+        watcher = bar if bar.is_shown else None
+        return await bar.during(
+            lambda: send_over(destination.opened, path, destination.timeout_s, bar.show, line, watcher)
+        )
     except FileTransferError as error:
         raise _refusal(path, destination.peer, error) from None
     except ServiceNotFoundError as error:
@@ -157,13 +163,14 @@ async def send_file(run: Invocation, destination: FileDestination, path: Path) -
         if error.filename is None:
             raise
         raise cannot_read(path, error) from None
-    finally:
-        bar.clear()
 
 
 def _pack(path: Path) -> str:
     name = path.resolve().name or "all"
-    return f"pack it into one file: tar cf {shlex.quote(name + '.tar')} {shlex.quote(str(path))}"
+    archive = Path(f"{name.lstrip('.') or 'all'}.tar")  # a name that begins with a dot cannot be sent
+    if Path.cwd().is_relative_to(path.resolve()):  # the archive must not lie in what it packs
+        archive = Path(tempfile.gettempdir(), archive)
+    return f"pack it into one file: tar cf {shlex.quote(str(archive))} {shlex.quote(str(path))}"
 
 
 def _refusal(path: Path, peer: str, error: FileTransferError) -> CliError:

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, Protocol
 
 import anyio
 from anyio.to_thread import run_sync
@@ -39,11 +39,28 @@ class MaybeStoredError(Exception):
     """An earlier attempt has sent END, and the receiver has no unfinished part: the file may have arrived."""
 
 
+class WireWatcher(Protocol):
+    """Follows a transfer on the network. ``progress`` runs ahead of that by what the daemon holds, a few megabytes."""
+
+    def began(self, done_bytes: int) -> None:
+        """The receiver has accepted a stream, and has the file up to here."""
+        ...
+
+    def moved(self, done_bytes: int | None) -> None:
+        """The node has sent the file up to here. Called each second, with None if the daemon does not tell."""
+        ...
+
+    def interrupted(self) -> None:
+        """The transfer has lost its stream, and tries to get another."""
+        ...
+
+
 class TransferCourse:
     """What one transfer remembers from stream to stream. The program sees them as one."""
 
-    def __init__(self, line: FileLine, progress: OnProgress | None) -> None:
+    def __init__(self, line: FileLine, progress: OnProgress | None, watcher: WireWatcher | None = None) -> None:
         self.line = line
+        self.watcher = watcher
         self._progress = progress
         self._resumed_at_bytes = 0
         self.started_s: float = time.monotonic()
@@ -158,6 +175,8 @@ class SendAttempt:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._send_all, begun)
                 tasks.start_soon(self._watch_progress)
+                if self._course.watcher is not None:
+                    tasks.start_soon(self._watch_wire, begun, self._course.watcher)
                 if may_move:
                     tasks.start_soon(self._watch_path, begun)
                 verdict = await self._verdict()
@@ -214,6 +233,14 @@ class SendAttempt:
                 self._course.line.note_progress()
             elif anyio.current_time() - moved_at_s >= limit_s and not self._is_handed_over:
                 raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
+
+    async def _watch_wire(self, begun: FileTransfer, watcher: WireWatcher) -> None:
+        watcher.began(begun.done_bytes)
+        while True:
+            await anyio.sleep(_LOOK_S)
+            flow = await self._flow()
+            sent_bytes = None if flow is None else flow.sent_bytes
+            watcher.moved(None if sent_bytes is None else min(begun.size_bytes, begun.done_bytes + sent_bytes))
 
     async def _watch_path(self, begun: FileTransfer) -> None:
         """End the attempt when a direct path has come, if the next attempt gains more than its hashing costs."""

@@ -167,12 +167,7 @@ class PartialFile:
                 break
             self._hash.update(data)
             self.received += len(data)
-        free = self._usable_bytes()
-        if self._offer.size - self.received > free:
-            raise Declined(
-                FileVerdictCode.NO_SPACE,
-                f"{byte_count(self._offer.size - self.received)} more are needed, and only {byte_count(free)} are free",
-            )
+        self._check_space(self._offer.size - self.received)
 
     def digest(self) -> bytes:
         """The SHA-256 of the bytes received so far."""
@@ -185,17 +180,25 @@ class PartialFile:
         self._hash = hashlib.sha256()
         self.received = 0
 
-    def _usable_bytes(self) -> int:
-        """Free bytes of the disk less those that are to stay free."""
-        return max(0, shutil.disk_usage(self._directory).free - self._free_bytes_min)
+    def _check_space(self, needed_bytes: int) -> None:
+        """Raise :class:`Declined` unless the bytes fit, beside those that are to stay free."""
+        free, kept = shutil.disk_usage(self._directory).free, self._free_bytes_min
+        if needed_bytes <= max(0, free - kept):
+            return
+        text = f"{byte_count(self._offer.size - self.received)} more are needed, and "
+        if kept:
+            text += (
+                f"{byte_count(free)} are free, but the receiver keeps {byte_count(kept)} free "
+                "(--keep-free, or free_bytes_min in a program)"
+            )
+        else:
+            text += f"only {byte_count(free)} are free"
+        raise Declined(FileVerdictCode.NO_SPACE, text)
 
     def write(self, items: Sequence[bytes]) -> None:
         """Append and hash. Raises :class:`Declined` when the disk is full; written bytes stay usable."""
-        if self._free_bytes_min and sum(map(len, items)) > self._usable_bytes():  # other files came, too
-            raise Declined(
-                FileVerdictCode.NO_SPACE,
-                f"only {byte_count(self._free_bytes_min)} of disk space is left after {self.received} bytes",
-            )
+        if self._free_bytes_min:  # other files came, too
+            self._check_space(sum(map(len, items)))
         for item in items:
             view = memoryview(item)
             while view:

@@ -44,6 +44,8 @@ from dep2p.types import parse_peer_id
 TRANSFERS_MAX: Final = 16
 _UNREAD_MAX: Final = 1_024
 """The most files that may wait for the program's loop. Further senders then wait too."""
+_BATCH_S: Final = 0.5
+"""On a slow link a batch is written before it is full, so that the progress moves."""
 _STORED_MAX: Final = 1_024
 """The latest transfers that a receiver remembers, for senders that have missed the verdict."""
 _OFFER_S: Final = 30.0
@@ -291,6 +293,7 @@ class FileInbox:
         started_at = 0
         idle_s = _IDLE_S + offer.size / HASH_BYTES_PER_S_MIN
         batch: list[bytes] = []
+        written_s = anyio.current_time()
         while True:
             try:
                 event = core.on_item(await _next(stream, idle_s))
@@ -303,10 +306,11 @@ class FileInbox:
                 raise
             if isinstance(event, FileData):
                 batch.append(event.data)
-            if batch and (len(batch) >= BATCH_ITEMS or core.owes_ready or isinstance(event, FileEnd)):
+            is_due = len(batch) >= BATCH_ITEMS or anyio.current_time() - written_s >= _BATCH_S
+            if batch and (is_due or core.owes_ready or isinstance(event, FileEnd)):
                 await run_sync(partial.write, batch)
                 progress(FileTransfer(partial.target, stream.peer, offer.size, partial.received, started_at))
-                batch = []
+                batch, written_s = [], anyio.current_time()
             if isinstance(event, FileStart):
                 idle_s = _IDLE_S
                 started_at = event.offset

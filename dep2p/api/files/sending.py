@@ -12,7 +12,7 @@ from anyio.to_thread import run_sync
 
 from dep2p.api.control.defaults import SEND_TIMEOUT_S
 from dep2p.api.control.errors import DaemonUnreachableError
-from dep2p.api.files.attempt import MaybeStoredError, SendAttempt, TransferCourse
+from dep2p.api.files.attempt import MaybeStoredError, SendAttempt, TransferCourse, WireWatcher
 from dep2p.api.files.partial_file import SourceFile
 from dep2p.api.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.api.files.turns import FileLine
@@ -78,11 +78,16 @@ def check_source(path: Path) -> None:
 
 
 async def send_over(
-    open_stream: OpenStream, path: Path, timeout_s: float, progress: OnProgress | None, line: FileLine
+    open_stream: OpenStream,
+    path: Path,
+    timeout_s: float,
+    progress: OnProgress | None,
+    line: FileLine,
+    watcher: WireWatcher | None = None,
 ) -> FileTransfer:
     """See `Client.send_file`."""
     with closing(SourceFile(path)) as source:
-        outcome = await _Sending(open_stream, source, timeout_s, TransferCourse(line, progress)).run()
+        outcome = await _Sending(open_stream, source, timeout_s, TransferCourse(line, progress, watcher)).run()
     if isinstance(outcome, FileVerdict):
         cause = printable(outcome.text) or outcome.code.value
         raise FileTransferError(f"the receiver did not accept {path.name}: {cause}", outcome.code.value)
@@ -136,6 +141,8 @@ class _Sending:
         is_last = False
         while not is_last:
             failures += 1
+            if course.watcher is not None:
+                course.watcher.interrupted()
             left_s = max(0.0, deadline_s - anyio.current_time())
             pause_s = _RETRY_BACKOFF.jittered(failures, entropy.rng())
             # The last attempt begins when the window is over. An earlier one that ends after that proves nothing,
