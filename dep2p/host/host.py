@@ -33,6 +33,7 @@ from dep2p.host.connections.identify import (
     OwnDescription,
 )
 from dep2p.host.connections.lossy_paths import LOSSY_PATH, LossyPaths, PathHost
+from dep2p.host.connections.network_change import ChangeProbes
 from dep2p.host.connections.peerstore import PeerStore
 from dep2p.host.connections.ping import PING, PingServer
 from dep2p.host.connections.reconnect import RECONNECT_MAX_S, Reconnector
@@ -62,6 +63,7 @@ from dep2p.host.loop_watch import LoopWatch
 from dep2p.host.loopback.connection import LoopbackConnection
 from dep2p.host.multistream import encode_message
 from dep2p.host.network_watch import NetworkWatch
+from dep2p.host.own_network import uplink
 from dep2p.host.port_mapping.gateway import NoGatewayError, find_gateway
 from dep2p.host.port_mapping.interface import Gateway
 from dep2p.host.port_mapping.service import MappedHost, PortMappingService, all_protocols
@@ -198,6 +200,7 @@ class LibP2PHost:
         self._relay_server: RelayServer | None = None
         self._hole_punching: HolePunching | None = None
         self._call_watchers: list[Callable[[Connection], bool]] = []
+        self._addr_sources: list[Callable[[PeerId], Sequence[str]]] = []
         self._nursery: trio.Nursery | None = None
         self._dialer: Dialer[PeerConnection] | None = None
         self._interest = ConnectionInterest()
@@ -208,6 +211,7 @@ class LibP2PHost:
             lambda peer: self._swarm.live(peer) is not None,
             self._counters,
         )
+        self._change_probes = ChangeProbes(self._swarm.pings, self.has_calls, self._reconnector.network_changed)
 
     @classmethod
     @asynccontextmanager
@@ -356,8 +360,8 @@ class LibP2PHost:
             self._nursery.start_soon(self._replace_silent, what)
 
     async def _replace_silent(self, what: str) -> None:
-        await self._swarm.probe_all(what)
-        self._reconnector.network_changed()
+        has_slept = self._network_watch.paused_s >= self._limits.liveness_timeout_s
+        await self._change_probes.run(self._swarm.connections(), what, has_slept=has_slept)
 
     # Lossy paths
 
@@ -606,6 +610,7 @@ class LibP2PHost:
             punches_succeeded=succeeded,
             has_ipv6=has_public_ipv6(),
             port_mapping=self.port_mappings(),
+            uplink=uplink(),
         )
 
     def path_mtu(self, connection: Connection) -> int | None:
@@ -691,6 +696,14 @@ class LibP2PHost:
     def has_calls(self, connection: Connection) -> bool:
         """Whether a request or a stream is in progress on a connection."""
         return any(has_calls(connection) for has_calls in self._call_watchers)
+
+    def watch_member_addrs(self, addrs_of: Callable[[PeerId], Sequence[str]]) -> Callable[[], None]:
+        self._addr_sources.append(addrs_of)
+        return partial(self._addr_sources.remove, addrs_of)
+
+    def member_addrs(self, peer: PeerId) -> list[str]:
+        """Return the addresses that a member announces in its realms, whether or not this host can reach them."""
+        return [addr for addrs_of in self._addr_sources for addr in addrs_of(peer)]
 
     def set_blocked(self, peer: PeerId, *, blocked: bool) -> None:
         if not blocked:

@@ -383,6 +383,13 @@ class Host(Protocol):
         """Make no reservation at a relay that a realm has removed, unless it is a member of another realm."""
         ...
 
+    def watch_member_addrs(self, addrs_of: Callable[[PeerId], Sequence[str]]) -> Callable[[], None]:
+        """Ask ``addrs_of`` what a relayed member announces, to find it in a local network.
+
+        Returns a function that ends it.
+        """
+        ...
+
     def watch_calls(self, has_calls: Callable[[Connection], bool]) -> Callable[[], None]:
         """Ask ``has_calls`` whether a quiet connection carries work, so that a direct path is worth seeking often.
 

@@ -119,6 +119,8 @@ class NetworkWatch:
         self._counters = counters
         self._look = look
         self._state: State = frozenset()
+        self.paused_s: float = 0.0
+        """How long this machine or process was suspended before the last report."""
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -135,6 +137,7 @@ class NetworkWatch:
                 if late_s >= SLEPT_S:
                     what = f"a pause of {late_s:.0f} s{'; ' if what else ''}{what}"
                 if what:
+                    self.paused_s = max(0.0, late_s)
                     self._counters.add("network_changes")
                     logger.info("the network has changed (%s): probing connections and redialing lost peers", what)
                     self._on_change(what)

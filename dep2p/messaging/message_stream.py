@@ -43,7 +43,7 @@ from dep2p.protocols.messaging.stream_timeouts import (
 from dep2p.protocols.wire.frame import COMPRESSED, Frame, FrameDecoder
 from dep2p.protocols.wire.headers import app_headers
 from dep2p.protocols.wire.payload import payload_bytes_max
-from dep2p.realm.links.loss import named_loss
+from dep2p.realm.links.loss import explained_loss, named_loss
 from dep2p.types import Headers, PeerId
 
 logger: logging.Logger = RenamedLogger("dep2p.messaging", formerly="dep2p.io")
@@ -196,7 +196,7 @@ class MessageStream:
     def _reported(self, error: Dep2pError) -> Dep2pError:
         """Return the error to raise: why the stream ended, if that is known, otherwise ``error``."""
         self._error_reported = True
-        return self._error or error
+        return self._error or explained_loss(error, self._connection)
 
     # Receiving
 
@@ -403,7 +403,7 @@ class MessageStream:
         await trio.lowlevel.checkpoint()
         best = self._gate.verified_connection(self.peer)
         has_better_path = self._connection.circuit is not None and best is not None and best.circuit is None
-        return StreamFlow(progress=self.progress, has_better_path=has_better_path)
+        return StreamFlow(progress=self.progress, has_better_path=has_better_path, sent_bytes=self.sent_bytes)
 
     def next_deadline(self) -> float | None:
         """When `on_deadline` is due."""

@@ -41,6 +41,7 @@ from dep2p.protocols.wire.payload import (
     required_name,
 )
 from dep2p.realm.links.link import NOTIFY_TYPES, PAUSED_BY_INBOX, Link
+from dep2p.realm.links.loss import short_reason
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import Headers, RealmId
 
@@ -527,7 +528,7 @@ class InboundLink(Link):
     def ended(self, error: Dep2pError) -> None:
         self.collect_counts()
         self._stalled_at = _NEVER
-        self._perform(self.responder.close(str(error)))
+        self._perform(self.responder.close(short_reason(error)))
         if isinstance(error, NotMemberError) and not is_connection_lost(error):
             self.counters["notifies_dropped_not_member"] += self.inbox.clear()
         self._inbox_closed = True

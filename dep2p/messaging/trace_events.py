@@ -4,6 +4,7 @@ from typing import Final, Literal, NamedTuple
 
 from dep2p.errors import Dep2pError, WireError
 from dep2p.messaging.message_stream import MessageStream
+from dep2p.realm.links.loss import short_reason
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from dep2p.tracing.event_log import TraceLog
@@ -53,7 +54,7 @@ def trace_stream(log: TraceLog, peer: PeerId, name: str, side: str, ended: Messa
         log.put(schema.StreamEvent(V, log.node, 0, log.t_us(), peer, name, side, "open"))
         return
     error = ended.error
-    state, reason = ("closed", None) if error is None else ("reset", str(error)[:200])
+    state, reason = ("closed", None) if error is None else ("reset", short_reason(error)[:200])
     counts = ended.bytes_in, ended.bytes_out
     log.put(
         schema.StreamEvent(V, log.node, 0, log.t_us(), peer, name, side, state, round(took_s * 1e6), *counts, reason)

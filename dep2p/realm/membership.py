@@ -227,6 +227,11 @@ class Membership(LedgerStanding):
         self.sealer: Sealer = Sealer(options.sealed or SealedNames(), self, rng)
         self.rights.subscribe(self.sealer.keys_changed)
         host.restrict(self._protocols_part, self)
+        self._unwatch_addrs = host.watch_member_addrs(self._announced_addrs)
+
+    def _announced_addrs(self, peer: PeerId) -> Sequence[str]:
+        member = self._table.member(peer)
+        return () if member is None or member.state == "left" else member.addrs
 
     # RealmGate
 
@@ -639,6 +644,7 @@ class Membership(LedgerStanding):
         self.admission.end(has_left=self._has_left)
         self._introduced.clear()
         host.restrict(self._protocols_part, None)
+        self._unwatch_addrs()
         host.remove_stream_handler(members_protocol(self.realm_id))
         host.remove_stream_handler(self._tunnels.protocol)
         for entry in list(self._verified.values()):

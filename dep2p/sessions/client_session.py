@@ -54,7 +54,8 @@ from dep2p.types import PeerId, Rng, peer_id_bytes
 
 if TYPE_CHECKING:
     from dep2p.protocols.sessions.client import ClientSession
-    from dep2p.sessions.trace_events import SessionTrace
+    from dep2p.realm.links.loss import short_reason
+from dep2p.sessions.trace_events import SessionTrace
 
 ANSWERS: Final = (RESPONSE, FAILURE)
 
@@ -490,7 +491,7 @@ class OpenSession(BaseOpenSession):
             self.link = None
             self._refused = error
             if self.trace is not None and self.core.is_open and not (self.core.ended or self.is_left):
-                self.trace.put("lost", position=self.core.receiver.received, reason=str(error))
+                self.trace.put("lost", position=self.core.receiver.received, reason=short_reason(error))
             self.core.detach()
 
     def _note_flow(self, now: float) -> None:
@@ -514,7 +515,7 @@ class OpenSession(BaseOpenSession):
     def _fail(self, error: Dep2pError, *, raise_later: bool = True) -> None:
         """End with an error: no more pushes come, and earlier ones can still be taken."""
         if self.trace is not None:
-            self.trace.end(failed=raise_later, position=self.core.receiver.received, reason=str(error))
+            self.trace.end(failed=raise_later, position=self.core.receiver.received, reason=short_reason(error))
         if self._error is None and raise_later:
             self._context.counters["failed"] += 1
             self._error = error

@@ -754,6 +754,10 @@ class MemoryHost:
     def avoid_relays(self, is_removed: Callable[[PeerId], bool]) -> None:
         del is_removed  # this network has no relays
 
+    def watch_member_addrs(self, addrs_of: Callable[[PeerId], Sequence[str]]) -> Callable[[], None]:
+        del addrs_of  # this network has no subnets
+        return lambda: None
+
     def watch_calls(self, has_calls: Callable[[Connection], bool]) -> Callable[[], None]:
         del has_calls  # this network has no hole punching
         return lambda: None

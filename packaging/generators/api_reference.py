@@ -149,7 +149,7 @@ PARTS: Final[Mapping[str, str]] = {
     "ClientTopic": "join",
     "Gathering": "answer_came published_to",
     "MemoryConnection": "is_closing is_punched received_bytes",
-    "MemoryHost": "watch_calls",
+    "MemoryHost": "watch_calls watch_member_addrs",
     "MessageStream": (
         "abort accept error finish flow is_on is_over is_unwanted lose_membership next_deadline on_deadline open "
         "opened_by_peer raise_unreported receive reset start wait_left"

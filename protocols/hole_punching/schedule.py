@@ -66,16 +66,18 @@ class Schedule:
         self._done += 1
         if self._done > 1:
             return NextTry(TryKind.PUNCH, 0.0)
-        return NextTry(TryKind.REVERSE, self._wait_s())
+        return NextTry(TryKind.REVERSE, round_wait_s(self._rounds, self._rng))
 
     def unready(self) -> NextTry:
         """Return the same try again for later: this node lacked what it takes."""
         self._unready += 1
         return NextTry(TryKind.PUNCH, UNREADY.after(self._unready))
 
-    def _wait_s(self) -> float:
-        if not self._rounds:
-            return 0.0
-        if self._rounds <= len(FIRST_WAITS_S):
-            return FIRST_WAITS_S[self._rounds - 1] * (0.75 + 0.5 * self._rng.random())
-        return LATER.jittered(self._rounds - len(FIRST_WAITS_S), self._rng)
+
+def round_wait_s(rounds: int, rng: Rng) -> float:
+    """Return the delay before the next round, after ``rounds`` that have failed."""
+    if not rounds:
+        return 0.0
+    if rounds <= len(FIRST_WAITS_S):
+        return FIRST_WAITS_S[rounds - 1] * (0.75 + 0.5 * rng.random())
+    return LATER.jittered(rounds - len(FIRST_WAITS_S), rng)

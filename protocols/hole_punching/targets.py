@@ -1,11 +1,13 @@
 """Selection of the addresses of a peer that are dialed to find a direct path. Pure.
 
 The peer says them, and it may be anyone. So they are few, on few machines, and of the internet: a node must not knock
-at the doors of its own network, or be a tool against a third party, because a peer says so.
+at the doors of its own network, or be a tool against a third party, because a stranger says so. Only a member is also
+dialed in this machine's subnets.
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from ipaddress import IPv4Interface, IPv6Interface, ip_address
 from typing import Final
 
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target
@@ -44,6 +46,22 @@ def punch_targets(addrs: Iterable[str], own: Iterable[str]) -> tuple[str, ...]:
             hosts[family] += 1
         chosen[addr] = target.host
     return tuple(chosen)
+
+
+def local_targets(addrs: Iterable[str], own: Sequence[IPv4Interface | IPv6Interface]) -> tuple[str, ...]:
+    """Return a member's private multiaddrs that lie in a subnet of this machine, at most six.
+
+    This machine's own IP addresses are left out: the bridges of containers have the same ones everywhere.
+    """
+    chosen: list[str] = []
+    for addr in dict.fromkeys(map(_without_peer, addrs)):
+        target = dial_target(addr)
+        if target is None or "/p2p-circuit" in addr or address_scope(addr) is not AddressScope.PRIVATE:
+            continue
+        ip = ip_address(target.host)
+        if any(ip in each.network for each in own) and all(ip != each.ip for each in own):
+            chosen.append(addr)
+    return tuple(chosen[:TARGETS_MAX])
 
 
 def is_punchable(addr: str) -> bool:

@@ -152,7 +152,7 @@ async def test_a_new_interface_ends_no_relayed_job_whose_worker_is_busy(autojump
         ann, bob = await wires.homes()
         async with quiet_jobs(ann, bob):
             wires.deaf_until_s[bob.peer_id] = trio.current_time() + 6
-            await ann.host._swarm.probe_all("new: 172.17.0.1")
+            await ann.host._replace_silent("new: 172.17.0.1")
             await trio.sleep(30)
 
 
@@ -164,7 +164,7 @@ async def test_a_new_interface_ends_no_connection_to_a_busy_peer(open_host, peer
         connection = await host.dial(peer.peer, [peer.addr])
         await host.ping(peer.peer)
         peer.signal(signal.SIGSTOP)
-        await host._swarm.probe_all("new: 172.17.0.1")
+        await host._replace_silent("new: 172.17.0.1")
         assert not connection.is_closed
 
 

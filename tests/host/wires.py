@@ -61,13 +61,17 @@ class Wires:
         self.hub = None
         self.deaf_until_s = {}
         """The time until which nothing arrives at a node, by its id."""
+        self.firewalled = set()
+        """The ids of the homes that take no dials of other homes."""
+        self.dials = []
+        """Who has dialed whom directly, by their ids."""
         self._stack = stack
         self._nodes = {}
         self._are_homes_open = False
 
-    async def start(self, realm=None, **options):
+    async def start(self, realm=None, ip=None, **options):
         """Start a node. The first is the public one."""
-        ip = f"203.0.113.{len(self._nodes) + 1}"
+        ip = ip or f"203.0.113.{len(self._nodes) + 1}"
         usual = {"relay": "server"} if self.hub is None else {"relay": "client", "bootstrap": self.hub.listen_addrs()}
         quiet = {"listen": [], "advertise": [f"/ip4/{ip}/tcp/4001"], "port_mapping": "off", "lossy_paths": "off"}
         node = await self._stack.enter_async_context(Node.open(realm or self.realm, **(quiet | usual | options)))
@@ -95,7 +99,9 @@ class Wires:
         own = transports._swarm.own_peer
         (own_ip,) = (ip for ip, node in self._nodes.items() if node.peer_id == own)
         other = self._nodes[address.host]
-        if self.hub.peer_id not in (own, other.peer_id) and not self._are_homes_open:
+        self.dials.append((own, other.peer_id))
+        is_open = self._are_homes_open and other.peer_id not in self.firewalled
+        if self.hub.peer_id not in (own, other.peer_id) and not is_open:
             await trio.sleep_forever()
         (put_out, take_out), (put_in, take_in) = (trio.open_memory_channel(math.inf) for _ in range(2))
         far = _End(self, other.peer_id, put_in, take_out)

@@ -28,10 +28,15 @@ class Home:
     def move(self) -> None:
         """Give the machine its next address."""
         self._last_byte += 1
+        self.reconnect()
+
+    def reconnect(self, after_s: float = 0.0) -> None:
+        """Take the machine's address away, and give it back. One shell does both, so that load cannot prolong it."""
         network = f"192.168.{self.number}"
         _sh(
             self.machine,
             "ip -4 addr flush dev eth0",
+            f"sleep {after_s:.2f}",
             f"ip addr add {network}.{self._last_byte}/24 dev eth0",
             f"ip route add default via {network}.1",
         )

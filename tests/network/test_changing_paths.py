@@ -39,9 +39,10 @@ def promised(column):
 class Changes:
     """Each change returns the column of the table that applies to it."""
 
-    def __init__(self, rng, homes, hub, is_direct, punch_s):
+    def __init__(self, rng, homes, hub, is_direct, has_old_member):
         self._rng, self._homes, self._hub, self._is_direct = rng, homes, hub, is_direct
-        self._punch_s = punch_s
+        self._has_old_member = has_old_member
+        self._punch_s = 500 if has_old_member else 180  # the previous release may pause for five minutes
 
     def _home(self):
         return self._rng.choice((self._homes.ann, self._homes.bob))
@@ -60,6 +61,12 @@ class Changes:
 
     async def short_outage(self):
         await self._outage(self._rng.uniform(1, 4))
+        return BLINKS
+
+    async def lost_address(self):
+        # The previous release ends its own connections when its address goes.
+        home = self._homes.ann if self._has_old_member else self._home()
+        await trio.to_thread.run_sync(home.reconnect, self._rng.uniform(2, 4))
         return BLINKS
 
     async def long_outage(self):
@@ -129,9 +136,15 @@ async def test_work_survives_what_the_manual_says(lab, tmp_path, monkeypatch, se
         await file.start(bob_id)
         await file.advance(90)
 
-        # The previous release pauses for five minutes after blocked punches.
-        changes = Changes(rng, homes, daemons[0], is_direct, punch_s=500 if has_old_member else 180)
-        plan = [changes.path_appears, changes.short_outage, changes.long_outage, changes.move, changes.relay_restart]
+        changes = Changes(rng, homes, daemons[0], is_direct, has_old_member)
+        plan = [
+            changes.path_appears,
+            changes.short_outage,
+            changes.lost_address,
+            changes.long_outage,
+            changes.move,
+            changes.relay_restart,
+        ]
         for change in rng.sample(plan, len(plan)):
             was_direct, failures, began_s = await is_direct(), file.failures, trio.current_time()
             await jobs.start()

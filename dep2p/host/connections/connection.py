@@ -13,10 +13,12 @@ from dep2p.base.concurrency.latch import Latch
 from dep2p.base.limits import Limits
 from dep2p.errors import ProtocolError, ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.connections.circuit_limit import CircuitMeter
+from dep2p.host.connections.loss_text import loss_cause
 from dep2p.host.connections.protocol_gates import ProtocolGates
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, CircuitUse, Direction, LeafEnd, Muxer, NamedStream, StreamHandler
 from dep2p.host.multistream import respond, select
+from dep2p.host.own_network import Route, route_to
 from dep2p.host.resources.ledger import ConnectionResources, Ledger
 from dep2p.host.resources.turns import Turns
 from dep2p.host.scopes import new_scope, shielded
@@ -79,6 +81,8 @@ class PeerConnection:
         self.peer: PeerId = upgraded.peer
         self.direction: Direction = direction
         self.remote_addr = remote_addr
+        self.route: Route | None = route_to(remote_addr)
+        """This machine's route to the peer, or to its relay, when the connection began."""
         self.is_punched: bool = False
         self.channel_binding: bytes = upgraded.channel_binding
         self.opened_at_s: float = trio.current_time()
@@ -241,6 +245,14 @@ class PeerConnection:
             self.end_reason = reason
             self._ledger.close_connection(self.resources)
             self._context.on_end(self, reason)
+
+    def loss_cause(self, reason: str) -> str | None:
+        """Say for a user why a stream has failed with ``reason``; None unless it was lost with this connection."""
+        is_broken, meter = self._muxer.is_broken, self._meter
+        if is_broken and meter is not None and (spent := meter.spent(trio.current_time())):
+            return spent
+        relay = None if (circuit := self.circuit) is None else circuit.relay
+        return loss_cause(reason, is_broken=is_broken, relay=relay, route=self.route)
 
     def abort(self, reason: str) -> None:
         """End it from a synchronous caller, and release its memory at once; `run` cleans up."""

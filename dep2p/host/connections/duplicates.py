@@ -12,6 +12,7 @@ from typing import Final, Generic, Protocol, TypeVar
 import trio
 
 from dep2p.errors import Dep2pError, ProtocolNotSupportedError
+from dep2p.host.connections.loss_text import REPLACED
 from dep2p.host.connections.relay_grace import RelayGrace
 from dep2p.host.interface import ConnectionPreferred, Direction, HostEvent
 from dep2p.types import PeerId
@@ -178,7 +179,7 @@ class Duplicates(Generic[C]):
             return
         if not is_alive and not _is_move_to_quic(new, old) and not _is_upgrade_beside_jobs(new, old):
             self._count("connections_replaced_silent")
-            old.abort("it is silent, and there is a newer connection to the peer")
+            old.abort(REPLACED)
             return
         self._count("connections_duplicate")
         kept = elect(new, old, self._own)

@@ -6,6 +6,7 @@ import trio
 
 from dep2p.errors import ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
 from dep2p.host.connections.connection import PeerConnection
+from dep2p.host.connections.loss_text import NO_PROBE_ANSWER
 from dep2p.host.connections.ping import PingClient
 
 logger: logging.Logger = logging.getLogger("dep2p.host")
@@ -24,7 +25,7 @@ async def watch(pings: PingClient, connection: PeerConnection) -> None:
                 logger.debug("%r does not answer pings: only its own end will be noticed", connection)
                 return
             except RequestTimeoutError:
-                _lost(connection, "no answer to a liveness probe")
+                _lost(connection, NO_PROBE_ANSWER)
             except StreamClosedError as error:
                 _lost(connection, f"the liveness probe failed: {error}")
             else:

@@ -15,7 +15,7 @@ from libp2p.io.exceptions import IOException
 
 from dep2p.base.concurrency.deadline_heap import DueTimes
 from dep2p.base.limits import Limits
-from dep2p.errors import ProtocolNotSupportedError, RequestTimeoutError, StreamClosedError
+from dep2p.errors import StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.connections import liveness
 from dep2p.host.connections.accept_pacing import AcceptPacing
@@ -52,9 +52,6 @@ R = TypeVar("R", bound=ReadWriteCloser)
 _COMPLAIN_INTERVAL_S = 60
 UNPROVEN_WEIGHT_MAX = 16
 """The work budget of unproven peers per event loop iteration: 16 reads of 16 KiB or 512 frames, a millisecond."""
-PROBE_AGAIN_S = 1.2
-"""The ping timeout after a network change."""
-PROBES_AT_ONCE = 256
 NEWCOMERS_AT_ONCE = 96
 """Below the default limits on handshakes and on the strangers of an address block, so that neither evicts a member."""
 PROOF_WAIT_S = 2.0
@@ -356,31 +353,6 @@ class Swarm:
             except Exception as error:
                 logger.debug("closing an unused transport connection: %r", error)
 
-    # A changed network
-
-    async def probe_all(self, reason: str) -> None:
-        """End each connection over which nothing comes any more, within `PROBE_AGAIN_S`: its peer is dialed again at
-        once, where TCP would wait for minutes. ``reason`` is for the log."""
-        slots = trio.CapacityLimiter(PROBES_AT_ONCE)
-        async with trio.open_nursery() as nursery:
-            for connection in self.connections():
-                # A remote leaf pays for the probe, and cannot be redialed. A relayed connection ends with its carrier.
-                if connection.leaf_end != "remote" and connection.circuit is None:
-                    nursery.start_soon(self._probe_again, connection, slots, reason)
-
-    async def _probe_again(self, connection: PeerConnection, slots: trio.CapacityLimiter, reason: str) -> None:
-        async with slots:
-            before = _signs_of_life(connection)
-            try:
-                await self.pings.ping(connection, with_round_trips(PROBE_AGAIN_S, 2, connection))
-            except (RequestTimeoutError, StreamClosedError):
-                # On a slow path, data may precede the reply. A peer without ping is left to its liveness check.
-                if not connection.is_closed and _signs_of_life(connection) == before:
-                    self.counters.add("connections_ended_network_change")
-                    connection.abort(f"it has been silent since the network changed ({reason})")
-            except ProtocolNotSupportedError:
-                return
-
     # Ending
 
     async def close_all(self, reason: str) -> None:
@@ -393,11 +365,6 @@ class Swarm:
                 for connection in self.connections():
                     connection.end(reason)
                     nursery.start_soon(connection.close)
-
-
-def _signs_of_life(connection: PeerConnection) -> tuple[int, int]:
-    """Return the bytes that have come, and those that the peer's kernel has taken: a busy peer answers late."""
-    return connection.received_bytes, connection.acknowledged_bytes
 
 
 def void(_value: object) -> None:

@@ -20,7 +20,6 @@ from dep2p.base.encoding.length_prefixed import encode_length_prefixed, read_len
 from dep2p.errors import Dep2pError, ProtocolError, ProtocolNotSupportedError, RequestTimeoutError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.addresses import Address, parse_address
-from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.counters import Counters
 from dep2p.host.hole_punching.dials import DIAL_ROUND_TRIPS, DIAL_S, DirectDials
 from dep2p.host.hole_punching.own_side import OwnSide, PunchTransports
@@ -48,6 +47,7 @@ from dep2p.protocols.hole_punching.ports import PortTurns
 from dep2p.types import PeerId, Rng
 
 if TYPE_CHECKING:
+    from dep2p.host.hole_punching.local_paths import LocalPaths
     from dep2p.protocols.hole_punching.exchange import DialTogether
     from dep2p.protocols.hole_punching.schedule import TryKind
 
@@ -80,6 +80,8 @@ class PunchHost(Protocol):
     def has_calls(self, connection: Connection) -> bool: ...
 
     def addrs(self, peer: PeerId) -> list[str]: ...
+
+    def member_addrs(self, peer: PeerId) -> list[str]: ...
 
     def connections(self, peer: PeerId | None = None) -> Sequence[Connection]: ...
 
@@ -146,6 +148,7 @@ class HolePunching:
         self._answer_dials: dict[PeerId, _AnswerDial] = {}
         self._finds: FIFOCache[int, int] = FIFOCache(UPGRADES_MAX)
         """How many direct connections were found beside each relayed one, by its id."""
+        self._local_paths: LocalPaths | None = None
         self._nursery: trio.Nursery | None = None
         host.restrict(DCUTR, _RelayedOnly())
         host.set_stream_handler(DCUTR, self._serve)
@@ -180,16 +183,38 @@ class HolePunching:
             upgrade = self._upgrades.get(event.connection.peer)
             if upgrade is not None and not is_relayed(event.connection):
                 upgrade.connected.set()
+            if is_relayed(event.connection):
+                self._search_locally(event.connection)
         elif isinstance(event, PeerDisconnected):
             upgrade = self._upgrades.get(event.connection.peer)
             if upgrade is not None and upgrade.connection is event.connection:
                 upgrade.scope.cancel()
+            if self._local_paths is not None:
+                self._local_paths.ended(event.connection)
             if not event.last:
                 self.consider(event.connection.peer)  # the direct one may have ended, and the relayed one go on
         elif isinstance(event, NetworkChanged):
             for upgrade in self._upgrades.values():
                 upgrade.is_outdated = True
                 upgrade.scope.cancel()
+            if self._local_paths is not None:
+                self._local_paths.restart()
+
+    # The local network
+
+    def _search_locally(self, relayed: Connection) -> None:
+        from dep2p.host.hole_punching.local_paths import LocalPaths
+
+        if self._local_paths is None:
+            dials = DirectDials(self._transports, self._counters, self._rng)
+            self._local_paths = LocalPaths(self._host, dials, self._rng, self._addrs_of_relayed_member)
+        if self._nursery is not None:
+            self._nursery.start_soon(self._local_paths.search, relayed)
+
+    def _addrs_of_relayed_member(self, peer: PeerId) -> list[str]:
+        if self._is_direct(peer) or not self._is_member(peer):
+            return []
+        return [*self._host.member_addrs(peer), *self._host.addrs(peer)]
 
     # The side that begins
 
@@ -208,6 +233,7 @@ class HolePunching:
             self.consider(peer)
 
     async def _upgrade(self, upgrade: _Upgrade) -> None:
+        from dep2p.host.hole_punching.pauses import pause
         from dep2p.protocols.hole_punching.schedule import WORKING_WAIT_S, NextTry, Schedule, TryKind
 
         connection = upgrade.connection
@@ -218,7 +244,7 @@ class HolePunching:
             step = NextTry(step.kind, WORKING_WAIT_S)
         is_said = False
         while True:
-            await self._wait(upgrade, step.wait_s)
+            await pause(self._host, connection, step.wait_s, upgrade.connected)
             if self._is_direct(peer):
                 self._finds[connection.id] = self._finds.get(connection.id, 0) + 1
                 logger.info("%s is now connected directly: new streams no longer use the relay", peer)
@@ -248,23 +274,6 @@ class HolePunching:
                 logger.info(
                     "no direct path to %s was found: it stays on the relay; retrying in %.0f s", peer, step.wait_s
                 )
-
-    async def _wait(self, upgrade: _Upgrade, wait_s: float) -> None:
-        """Wait until the next try is due, or there is a direct connection. A pair with work waits less."""
-        from dep2p.protocols.hole_punching.schedule import WORKING_WAIT_S
-
-        with trio.move_on_after(wait_s):
-            while not upgrade.connected.is_set():
-                before_bytes = _carried_bytes(upgrade.connection)
-                with trio.move_on_after(WORKING_WAIT_S):
-                    await upgrade.connected.wait()
-                if self._has_work(upgrade.connection, before_bytes):
-                    return
-
-    def _has_work(self, relayed: Connection, before_bytes: int) -> bool:
-        from dep2p.protocols.hole_punching.schedule import WORKING_BYTES
-
-        return _carried_bytes(relayed) - before_bytes > WORKING_BYTES or self._host.has_calls(relayed)
 
     def _may_try(self, peer: PeerId, kind: "TryKind") -> bool:
         """Whether this host has addresses for hole punching and a free slot for the attempt. Takes the slot."""
@@ -406,10 +415,6 @@ class HolePunching:
 
 def _dial_s(relayed: Connection) -> float:
     return with_round_trips(DIAL_S, DIAL_ROUND_TRIPS, relayed)
-
-
-def _carried_bytes(relayed: Connection) -> int:
-    return relayed.carried_bytes if isinstance(relayed, PeerConnection) else 0
 
 
 def _encoded(addrs: Iterable[str]) -> list[bytes]:

@@ -9,6 +9,7 @@ from dep2p.base.limits import Limits
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.realm.interface import RealmGate
+from dep2p.realm.links.loss import explained_loss
 from dep2p.types import PeerId
 
 _ENDING_S: Final = 0.1
@@ -29,7 +30,10 @@ async def open_member_stream(gate: RealmGate, peer: PeerId, protocol: str, limit
         stream.reset()  # the peer's answer has crossed this side's goodbye
     await _until_replaced(gate, connection, limits)
     connection = await gate.connect(peer, timeout_s=gate.dial_timeout_s)
-    return await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)
+    try:
+        return await connection.open_stream(protocol, timeout_s=limits.stream_open_timeout_s)
+    except StreamClosedError as error:
+        raise explained_loss(error, connection) from None
 
 
 async def _until_replaced(gate: RealmGate, connection: Connection, limits: Limits) -> None:
