@@ -172,3 +172,24 @@ async def test_tables_of_absent_readers_are_bounded_and_leave_room_for_a_running
         assert len(tables) == 10 and oldest[0].peer_id not in tables
         assert hub.counters()["delivery_reader_tables_refused"] == 4
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_leaf", [False, True], ids=["full", "leaf"])
+async def test_a_returning_publisher_learns_that_an_absent_reader_has_run_meanwhile(tmp_path, autojump_clock, is_leaf):
+    crowd, got = Crowd(tmp_path, pubsub_absent_subscriber_s=300), []
+    async with crowd.open("hub") as hub, trio.open_nursery() as nursery:
+        await leave_a_subscriber_behind(crowd, nursery, hub, got)
+        async with crowd.open("publisher", hub, leaf=is_leaf) as publisher:
+            await publisher.publish_reliably("orders", b"expires", ttl_s=5)
+            await trio.sleep(10)
+        publisher.host.kill()
+        await trio.sleep(600)
+        await leave_a_subscriber_behind(crowd, nursery, hub, got)
+        async with crowd.open("publisher", hub, leaf=is_leaf) as publisher:
+            await trio.sleep(10)
+            published = await publisher.publish_reliably("orders", b"order")
+            assert not await is_settled(published), "the subscriber has been away for less than a minute"
+            await crowd.start(nursery, "subscriber", hub, partial(read, got), leaf=True)
+            await published.wait()
+            assert got[-1] == b"order"
+        nursery.cancel_scope.cancel()

@@ -45,6 +45,8 @@ _TABLES_PER_MEMBER: Final = 2
 _RECORD_S: Final = 600.0
 """How long a neighbour's word stands for a member whose record has not arrived, and how long the table of a member that
 has gone is kept. All members are reviewed this often."""
+_LATER_S: Final = 30
+"""Two nodes notice the same departure up to this far apart."""
 _PAUSE_S: Final = 0.25
 _MEMBERS_PER_S: Final = 500
 """The pause after a review grows by a second for this many members in it."""
@@ -208,6 +210,11 @@ class KnownReaders:
         since_s = self.directory.get(member).away_since_s
         return None if since_s is None else max(0, int(self._context.ages.now_s() - since_s))
 
+    def has_just_left(self, member: PeerId) -> bool:
+        """Whether a member is offline, and not for so long that its subscriptions would get a gap."""
+        away_s = self.away_s(member)
+        return away_s is not None and away_s < self._context.limits.pubsub_absent_subscriber_s
+
     def members_of(self, topic: str) -> list[TopicMember]:
         """Return the other members that have readers of a topic, and the right to subscribe to it."""
         found: list[TopicMember] = []
@@ -242,6 +249,7 @@ class KnownReaders:
     def take_table(self, member: PeerId, news: TableNews) -> None:
         """Store a member's table of readers if it is newer. Raises ProtocolError if its signature is wrong."""
         table, held = news.table, self.directory.get(member).table
+        self._take_absence(member, news)
         if table.stamp <= held.stamp or self._membership.is_removed(member):
             return
         if not verify(member, table.signed_text(self._context.realm_id), table.signature):
@@ -258,10 +266,18 @@ class KnownReaders:
 
     def take_excerpt(self, member: PeerId, news: TableNews) -> None:
         """On a leaf, store the part of a member's table that the hub has sent."""
+        self._take_absence(member, news)
         if not (news.table.rows or news.is_gone):
             self.directory.set(member, UNLISTED)
         elif self._has_room(member, news.table):
             self._list(member, news.table, away_s=news.away_s, is_gone=news.is_gone, lineage=news.lineage)
+
+    def _take_absence(self, member: PeerId, news: TableNews) -> None:
+        """Shorten a member's absence if the neighbour has seen it later than this node has."""
+        away_s = self.away_s(member)
+        if away_s is not None and news.away_s is not None and news.away_s + _LATER_S < away_s:
+            since_s = self._context.ages.now_s() - news.away_s
+            self.directory.set(member, structs.replace(self.directory.get(member), away_since_s=since_s))
 
     def take_inferred(self, member: PeerId, rows: tuple[ReaderRow, ...], away_s: float | None) -> None:
         """Store the readers inferred from pub/sub for a member that has declared none. Any signed table replaces

@@ -224,7 +224,8 @@ class ReaderLinks:
     def _equal_exchange(self, peer: PeerId) -> EqualExchange:
         named = self._topology.introducers
         has_news = self.is_complete or any(each != peer and self._topology.has_heard_of(each) for each in named)
-        return EqualExchange(self._known, peer, is_newcomer=bool(named) and not has_news)
+        is_newcomer = bool(named) and not has_news
+        return EqualExchange(self._known, peer, is_newcomer=is_newcomer, is_out_of_touch=not self.is_complete)
 
     def _answering(self, link: SessionLink, first: ReadersMessage) -> ReadersExchange:
         if isinstance(first, ScopeRequest) and not self._topology.is_leaf:

@@ -227,7 +227,8 @@ class OfflinePublishes:
             return
         self._give_named(period, member)
         served = period.served.get(member) or _Served(_addressed(old.rows), old.away_since_s)
-        if self._has_lapsed(served) and new.away_since_s is None:
+        was_seen_later = new.away_since_s is None or new.away_since_s > (served.away_since_s or 0.0)
+        if self._has_lapsed(served) and was_seen_later:
             self._give(period, member, _addressed(after), served)
         elif fresh := tuple(each for each in _addressed(after) if each not in served.rows):
             self._give(period, member, fresh, served)

@@ -6,12 +6,15 @@ the topics to which it publishes.
 Invariant: when `ExchangeComplete` arrives, the receiver has everything that the sender had when it was asked, because
 `take` returns it only after the last queued update. The queue holds member ids instead of tables, so a slow neighbour
 costs one entry for each member, and gets only the latest table.
+
+A reader that came and went while a node was out of touch has the same table as before. That node would take it for
+absent all the while, and keep no messages for it. So both kinds of exchange repeat such tables, for their times.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from hashlib import sha256
-from typing import Protocol
+from typing import Final, Protocol
 
 from msgspec import Struct, msgpack
 
@@ -31,6 +34,9 @@ from dep2p.protocols.delivery.readers.wire import (
 )
 from dep2p.types import PeerId, peer_id_bytes
 
+_DOUBTED_ABSENCE_S: Final = 60
+"""A shorter absence cannot be wrong by enough to be worth the table's bytes."""
+
 
 class TableHolder(Protocol):
     """What an exchange needs from the local node."""
@@ -44,6 +50,10 @@ class TableHolder(Protocol):
 
     def away_s(self, member: PeerId) -> int | None:
         """Return for how many seconds a member has been offline; None if it is online."""
+        ...
+
+    def has_just_left(self, member: PeerId) -> bool:
+        """Whether a member is offline, and not for so long that its subscriptions would get a gap."""
         ...
 
     def lineage(self, member: PeerId) -> Lineage:
@@ -122,8 +132,11 @@ class EqualExchange(ReadersExchange):
     newer tables.
     """
 
-    def __init__(self, node: TableHolder, peer: PeerId, *, is_newcomer: bool = False) -> None:
+    def __init__(
+        self, node: TableHolder, peer: PeerId, *, is_newcomer: bool = False, is_out_of_touch: bool = False
+    ) -> None:
         super().__init__(node, peer)
+        self._is_out_of_touch = is_out_of_touch
         self.is_complete: bool = False
         self.is_among_newcomers: bool = False
         """Whether both ends have only just joined, so that neither knows the rest of the realm."""
@@ -132,7 +145,13 @@ class EqualExchange(ReadersExchange):
         self._awaited: type[TablesGreeting | HeldStamps] | None = TablesGreeting
 
     def _stamps(self) -> dict[PeerId, TableStamp]:
-        return {each: self._directory.get(each).table.stamp for each in self._node.offered()}
+        return {each: self._stamp(each) for each in self._node.offered()}
+
+    def _stamp(self, member: PeerId) -> TableStamp:
+        listing = self._directory.get(member)
+        if self._is_out_of_touch and listing.rows and (self._node.away_s(member) or 0) > _DOUBTED_ABSENCE_S:
+            return TableStamp(listing.table.version)  # just below the real one, so the neighbour sends the table
+        return listing.table.stamp
 
     def handle(self, message: ReadersMessage) -> None:
         match message:
@@ -254,7 +273,7 @@ class HubExchange(ReadersExchange):
             self._compare_tables(request.own)
             excerpts = {each: self._excerpt(each) for each in members}
             if _digest(excerpts) == request.digest:
-                self._held = excerpts
+                self._held = {each: held for each, held in excerpts.items() if not self._node.has_just_left(each)}
             else:
                 self._last.is_replacement = True
         self._due |= dict.fromkeys(members)

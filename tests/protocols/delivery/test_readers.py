@@ -52,6 +52,9 @@ class Holder:
     def lineage(self, member):
         return NO_LINEAGE
 
+    def has_just_left(self, member):
+        return False
+
     def is_gone(self, member):
         return False
 
