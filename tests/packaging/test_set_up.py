@@ -85,18 +85,18 @@ def test_the_compiled_package_is_added_to_an_existing_environment_once(steps):
     assert not steps
 
 
-def test_spark_is_added_once_and_again_when_its_extra_changes(steps, tmp_path, monkeypatch):
-    def installed_for(requirement):
-        (tmp_path / "pyproject.toml").write_text(f"[project.optional-dependencies]\nspark = ['{requirement}']\n")
+def test_spark_is_added_from_its_lock_once_and_again_when_that_changes(steps, tmp_path, monkeypatch):
+    def installed_for(pin):
+        lock.write_text(pin)
         bootstrap.set_up(is_dev=False)
         steps.clear()
         bootstrap.add_spark()
         return steps
 
-    monkeypatch.setattr(bootstrap, "ROOT", tmp_path)
-    assert "pyspark < 4" in installed_for("pyspark < 4")
-    assert not installed_for("pyspark < 4")
-    assert "pyspark >= 4" in installed_for("pyspark >= 4")
+    monkeypatch.setattr(bootstrap, "SPARK_LOCK", lock := tmp_path / "spark.lock")
+    assert {lock, "--no-deps", "--no-build-isolation"} <= set(installed_for("pyspark==3.5.0"))
+    assert not installed_for("pyspark==3.5.0")
+    assert lock in installed_for("pyspark==4.0.0")
 
 
 def test_a_set_up_waits_for_another_and_does_not_repeat_its_work(steps, monkeypatch):

@@ -4,9 +4,11 @@ import json
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import sbom
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -24,6 +26,14 @@ def test_the_lock_of_a_node_is_the_part_of_the_whole_lock_that_a_node_needs() ->
     node = sbom.locked("packaging/node.lock")
     assert node == {name: pin for name, pin in sbom.locked().items() if name in node}, "run `make lock`"
     assert node.keys() - {"colorama"} == sbom.dependencies().keys() - {"dep2p"}, "run `make lock`"
+
+
+def test_the_lock_of_spark_has_its_extra_with_hashes_and_moves_no_other_pin() -> None:
+    spark, whole = sbom.locked("packaging/spark.lock"), sbom.locked()
+    extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["spark"]
+    assert all(spark[each.name][0] in each.specifier for each in map(Requirement, extra)), "run `make lock`"
+    assert all(digests for _version, digests in spark.values())
+    assert all(spark[name][0] == whole[name][0] for name in spark.keys() & whole.keys()), "run `make lock`"
 
 
 def test_the_bill_of_materials_names_what_is_installed_as_it_is_locked() -> None:
