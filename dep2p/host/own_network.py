@@ -28,7 +28,7 @@ def source_of(host: str) -> str | None:
     return None
 
 
-class Route(Struct, frozen=True):
+class OwnRoute(Struct, frozen=True):
     """The address from which this machine reached ``target`` at one time."""
 
     target: str
@@ -39,7 +39,7 @@ class Route(Struct, frozen=True):
         return source_of(self.target)
 
 
-def route_to(addr: str) -> Route | None:
+def route_to(addr: str) -> OwnRoute | None:
     """Return the route to a multiaddr, or to its relay; None if there is none.
 
     The route to the internet stands in for that of a name, and of an address behind a proxy or a NAT64 gateway.
@@ -48,7 +48,7 @@ def route_to(addr: str) -> Route | None:
     is_literal = target is not None and addr.startswith(("/ip4/", "/ip6/"))
     for host in (target.host, *_OUTSIDE) if target is not None and is_literal else _OUTSIDE:
         if (source := source_of(host)) is not None:
-            return Route(host, source)
+            return OwnRoute(host, source)
     return None
 
 

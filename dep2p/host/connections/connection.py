@@ -18,7 +18,7 @@ from dep2p.host.connections.protocol_gates import ProtocolGates
 from dep2p.host.counters import Counters
 from dep2p.host.interface import ByteStream, CircuitUse, Direction, LeafEnd, Muxer, NamedStream, StreamHandler
 from dep2p.host.multistream import respond, select
-from dep2p.host.own_network import Route, route_to
+from dep2p.host.own_network import OwnRoute, route_to
 from dep2p.host.resources.ledger import ConnectionResources, Ledger
 from dep2p.host.resources.turns import Turns
 from dep2p.host.scopes import new_scope, shielded
@@ -81,7 +81,7 @@ class PeerConnection:
         self.peer: PeerId = upgraded.peer
         self.direction: Direction = direction
         self.remote_addr = remote_addr
-        self.route: Route | None = route_to(remote_addr)
+        self.route: OwnRoute | None = route_to(remote_addr)
         """This machine's route to the peer, or to its relay, when the connection began."""
         self.is_punched: bool = False
         self.channel_binding: bytes = upgraded.channel_binding

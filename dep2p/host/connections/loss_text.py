@@ -3,7 +3,7 @@
 from typing import Final
 
 from dep2p.host.interface import LIVENESS_LOST
-from dep2p.host.own_network import Route
+from dep2p.host.own_network import OwnRoute
 from dep2p.types import PeerId
 
 SILENT_SINCE_CHANGE: Final = "it has been silent since the network changed"
@@ -11,7 +11,7 @@ NO_PROBE_ANSWER: Final = "no answer to a liveness probe"
 REPLACED: Final = "it is silent, and there is a newer connection to the peer"
 
 
-def loss_cause(reason: str, *, is_broken: bool, relay: PeerId | None, route: Route | None) -> str | None:
+def loss_cause(reason: str, *, is_broken: bool, relay: PeerId | None, route: OwnRoute | None) -> str | None:
     """Return what is known of the cause; None if ``reason`` says it already, or is not about a lost connection.
 
     ``is_broken``: the transport has ended without a goodbye. A relayed connection inherits the reason of its carrier,
