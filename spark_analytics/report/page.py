@@ -95,6 +95,8 @@ def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> s
     if unknown := sum(topic["unknown_deliveries"] for topic in figures["topics"]):
         hidden = f"Holes in the trace leave {unknown:,} {'more' if expected else 'deliveries'} unknown."
         head = f"{head} {hidden}" if expected or warning else hidden
+    if any(item.kind == "unacknowledged" for item in findings):
+        head = f"Reliable messages are not being acknowledged. {head}"
     alarms = [item for item in findings if item.level != "note"]
     rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}." if alarms else "No finding."
     level = f" is-{alarms[0].level}" if alarms else ""

@@ -24,7 +24,8 @@ class Trace:
     def findings(self, folder, *kinds):
         for node, events in self.events.items():
             write_node(folder, node, events, start_us=START_US)
-        return [each for each in analyze(folder).findings if each.kind in kinds]
+        self.report = analyze(folder)
+        return [each for each in self.report.findings if each.kind in kinds]
 
     def send(self, receiver, at_s, ended_s=None, *, end="acknowledged", sender="a", topic=None):
         message, about = f"{receiver} {at_s} {topic}".encode(), {"topic": topic, "name": None if topic else "jobs"}
@@ -74,6 +75,8 @@ def test_only_a_running_receiver_that_has_stopped_or_falls_behind_is_named(tmp_p
     assert {receiver: each.level for receiver, each in found.items()} == named
     assert "47 reliable messages for handler jobs" in found["hung"].text
     assert found["expiring"].evidence == {"waiting": 0, "senders": 1, "lost": 1}
+    page = trace.report.html()
+    assert 'class="answer is-bad"><b>Reliable messages are not being acknowledged.' in page
 
 
 def test_what_a_senders_ended_run_left_unfinished_is_not_held_against_the_receiver(tmp_path):
