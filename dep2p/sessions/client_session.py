@@ -49,13 +49,13 @@ from dep2p.protocols.sessions.wire import (
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame
 from dep2p.realm.interface import RealmGate
+from dep2p.realm.links.loss import short_reason
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.types import PeerId, Rng, peer_id_bytes
 
 if TYPE_CHECKING:
     from dep2p.protocols.sessions.client import ClientSession
-    from dep2p.realm.links.loss import short_reason
-from dep2p.sessions.trace_events import SessionTrace
+    from dep2p.sessions.trace_events import SessionTrace
 
 ANSWERS: Final = (RESPONSE, FAILURE)
 
