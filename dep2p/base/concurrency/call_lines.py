@@ -73,7 +73,7 @@ class PlaceInLine(Generic[T]):
             await is_first.wait()
             if self._error is not None:
                 raise self._error
-        else:
+        if self.result is None:  # also after another task's attempt, since room may have come before this one woke
             self.result = attempt()
         while self.result is None:
             await wait_for_room()

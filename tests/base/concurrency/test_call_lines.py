@@ -40,3 +40,20 @@ async def test_a_call_waits_for_an_earlier_one_of_its_key_that_is_not_ready_yet(
         with pytest.raises(trio.TooSlowError), trio.fail_after(1), lines.join("a") as second:
             await second.perform(lambda: "done", trio.sleep_forever)
     assert not lines.lines
+
+
+async def test_a_call_notices_room_that_comes_between_its_turn_and_its_wakeup(autojump_clock):
+    lines, room, free, outcomes = CallLines(trio.Event), trio.lowlevel.ParkingLot(), [], []
+
+    async def call():
+        with lines.join() as place:
+            outcomes.append(await place.perform(lambda: free.pop() if free else None, room.park))
+
+    with trio.fail_after(1):
+        async with trio.open_nursery() as nursery:
+            with lines.join():  # an earlier call, which gives up
+                nursery.start_soon(call)
+                await wait_all_tasks_blocked()
+            free.append("done")
+            room.unpark_all()
+    assert outcomes == ["done"]
