@@ -301,6 +301,7 @@ class AddressBook:
             is_long = not is_alone and self.age_s(entry, now) > LONG_ABSENCE_S
             wait_s = LONG_ABSENCE_DIAL_S if is_long else DIAL_BACKOFF.jittered(tries, self._rng)
             self._dials[entry.peer] = (now + wait_s, tries)
+            self._line.dialed(entry.peer, is_due_soon=not is_long)
             if not entry.is_leaf:
                 self.last_dialed[entry.peer] = None
         self._round_at = None
@@ -308,7 +309,6 @@ class AddressBook:
             self._last_round_at = now
         if order:
             self._plan_round(min(map(self._due, order)))
-        self._line.dialed([entry.peer for entry in due])
         return [entry.peer for entry in due]
 
     def _turn(self, entry: BookEntry) -> tuple[float, float]:

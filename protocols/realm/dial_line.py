@@ -35,8 +35,9 @@ class DialLine:
         self._rounds_left = 1 + max(0, candidates - 1) // FRONT_MAX
 
     def add(self, peer: PeerId) -> None:
-        """Have the next rounds look at a member that has just gone down."""
+        """Have the next rounds look at a member that is due soon. If many more come, it waits at the line's end."""
         self._late[peer] = None
+        self._line.setdefault(peer)
 
     def front(self, is_wanted: Callable[[PeerId], bool]) -> list[PeerId]:
         """Return the members for one round."""
@@ -51,9 +52,10 @@ class DialLine:
             del self._line[peer]
         return list(dict.fromkeys((*first, *filter(is_wanted, self._late))))
 
-    def dialed(self, peers: Sequence[PeerId]) -> None:
-        """Move members to the end of the line."""
-        for peer in peers:
-            self._line.pop(peer, None)
-            self._late.pop(peer, None)
-            self._line[peer] = None
+    def dialed(self, peer: PeerId, *, is_due_soon: bool) -> None:
+        """Move a member to the end of the line. One that is due soon must not wait for those before it."""
+        self._line.pop(peer, None)
+        self._late.pop(peer, None)
+        self._line[peer] = None
+        if is_due_soon:
+            self.add(peer)

@@ -224,7 +224,7 @@ class HubChoice:
             hub = self._chosen[0]
             favourite = min(hub, *running, key=self.lot)
             self._traded_lots = {hub: self.lot(favourite), favourite: self.lot(hub)}
-            for each in self._candidates.values():
+            for each in (*self._candidates.values(), *self._order):  # a replaced one is still found there by its rank
                 each.lot = self.lot(each.peer)
             self._order.sort(key=self._rank)
 
