@@ -101,7 +101,10 @@ class MqttDecoder:
             raise (violation if first in _UNEXPECTED else malformed)(f"a packet cannot start with 0x{first:02X} here")
         if size > self._bytes_max or size > CONTROL_BYTES_MAX:
             most = self._bytes_max if is_publish else min(self._bytes_max, CONTROL_BYTES_MAX)
-            raise MqttError(ReasonCode.PACKET_TOO_LARGE, f"a packet has {size} bytes, and the limit is {most}")
+            text = f"a packet has {size} bytes, and the limit is {most}"
+            if is_publish:
+                text += ": raise mqtt.packet_bytes_max, and keep limits.message_bytes_max 32 KiB above it"
+            raise MqttError(ReasonCode.PACKET_TOO_LARGE, text)
 
     def _publish(self, first: int, data: bytes, start: int, end: int) -> PublishPacket:
         if start + 2 > end:

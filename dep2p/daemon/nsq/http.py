@@ -111,12 +111,19 @@ class NsqHttp:
         except Exception as error:
             answer = self._refusal(error, path)
             if path in _PUBLISH_PATHS:
-                self._warn(f"a publish to {path} was refused with status {answer.status}: {error}")
+                self._warn(f"a publish to {path} was refused with status {answer.status}: {self._cause(error)}")
         finally:
             self._server.quotas.memory.hold(request, 0)
         self._server.counts[f"http_{answer.status}"] += 1
         _logger.debug("answered", extra={"path": path[:200], "status": answer.status})
         await answer(scope, receive, send)
+
+    def _cause(self, error: Exception) -> str:
+        """The client gets only nsqd's own word for a message above the node's limit, so the log names the setting."""
+        if str(error) != "MSG_TOO_BIG":
+            return str(error)
+        most = self._server.limits.message_bytes_max
+        return f"{error}: the limit is {most} bytes. Raise [limits] message_bytes_max, and restart the daemon"
 
     def _warn(self, text: str) -> None:
         if not self._warnings.take(trio.current_time()):

@@ -115,6 +115,16 @@ async def test_a_bad_packet_closes_only_its_connection_with_its_reason(autojump_
         assert site.server.counts["packets_refused"] == len(cases)
 
 
+async def test_a_publish_that_is_too_large_names_the_setting(autojump_clock, caplog):
+    caplog.set_level("INFO", "dep2p.daemon.mqtt")
+    async with open_sites() as (site,):
+        client = await site.connect()
+        await client.send(b"\x30\xff\xff\xff\x7f")
+        assert await client.end_reason() == 0x95
+        await trio.sleep(10)
+        assert "raise mqtt.packet_bytes_max, and keep limits.message_bytes_max 32 KiB above it" in caplog.text
+
+
 async def test_connect_is_refused_with_the_code_of_the_clients_version(autojump_clock):
     async with open_sites() as (site,):
         assert (await site.connect(version=6)).connack == b"\0\1"

@@ -69,6 +69,12 @@ async def test_what_nsqd_tolerates_is_published_and_a_refusal_is_logged(caplog: 
         assert caplog.text.count("a publish to /pub was refused with status 400: INVALID_TOPIC") == 9
 
 
+async def test_the_log_names_the_setting_that_refused_a_large_message(caplog: pytest.LogCaptureFixture) -> None:
+    async with serving() as http:
+        assert await http.post("/pub?topic=t", b"x" * 1_048_577) == (413, "MSG_TOO_BIG")
+        assert "the limit is 1048576 bytes. Raise [limits] message_bytes_max" in caplog.text
+
+
 async def test_pub_and_mpub() -> None:
     async with serving() as http:
         assert await http.post("/pub?topic=t", b"one") == (200, "OK")
