@@ -181,3 +181,12 @@ async def test_lost_messages_outlive_the_process_and_a_replayed_one_is_not_lost_
     await run_once([])
     await run_once(ids[:3])
     await run_once([ids[0], ids[2], ids[3]])
+
+
+async def test_a_stopped_node_does_not_point_to_the_list_that_went_with_it(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with pubsub_nodes(1) as (a,):
+        await a.send(Identity.generate().peer_id, "news", b"1", reliable=True)
+    (warned,) = [record.getMessage() for record in caplog.records if "was lost" in record.getMessage()]
+    assert "data_dir" in warned and "outbox ls" not in warned

@@ -640,13 +640,15 @@ class MessageLog:
         if not self._lost_lines.take(trio.current_time()):
             also = f" (and {self._lost_unsaid - 1} others before it)" if self._lost_unsaid > 1 else ""
             self._lost_unsaid = 0
+            list_remains = self._is_durable or self.context.nursery is not None
             logger.warning(
-                "a reliable message %r to %s was lost after %.0f s%s: %s; see `dep2p outbox ls --failed`",
+                "a reliable message %r to %s was lost after %.0f s%s: %s; %s",
                 message.topic or message.name,
                 message.peer,
                 age_s,
                 also,
                 one_line(message.reason),
+                "see `dep2p outbox ls --failed`" if list_remains else "an outbox in a data_dir outlasts a stop",
             )
         return lost
 
