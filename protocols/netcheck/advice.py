@@ -194,8 +194,10 @@ def _about_members(realm: RealmPaths, *, may_be_blocked: bool) -> Iterator[Netwo
             f"{short(member.peer)} of {realm.realm} is unreachable: {member.error or 'no reason is known'}",
             _todo_of_unreached(member),
         )
-    if len(unreached) > _NAMED_MAX:
-        yield _warn("unreached", f"{len(unreached) - _NAMED_MAX} more members of {realm.realm} are unreachable")
+    if (more := len(unreached) - _NAMED_MAX) == 1:
+        yield _warn("unreached", f"1 more member of {realm.realm} is unreachable")
+    elif more > 1:
+        yield _warn("unreached", f"{more} more members of {realm.realm} are unreachable")
 
 
 def _todo_of_unreached(member: MemberPath) -> str:

@@ -135,6 +135,7 @@ def test_many_members_that_are_not_reached_make_a_few_lines() -> None:
     unreached = MemberPath(peer=BOB, state="down", path="none", error="x")
     found = [each for each in advise(report(*[unreached] * 7)) if each.kind == "unreached"]
     assert len(found) == 5 and "3 more members" in found[-1].text
+    assert any(each.text.startswith("1 more member of") for each in advise(report(*[unreached] * 5)))
 
 
 def test_a_realm_whose_inviter_is_not_reached_says_why() -> None:
