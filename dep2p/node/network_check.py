@@ -85,7 +85,12 @@ class NetworkCheck:
         return replace(report, advice=advise(report, state.uplink))
 
     async def _realm(self, joined: Joined) -> RealmPaths:
-        members = [each for each in joined.membership.members() if each.state != "left"]
+        members = [
+            each
+            for each in joined.membership.members()
+            # A transient member that is down is an ended run, and no sign of a fault in the network.
+            if each.state == "up" or (each.state == "down" and not joined.membership.is_transient(each.peer))
+        ]
         members.sort(key=lambda member: (joined.membership.topology.is_leaf_peer(member.peer), member.state != "up"))
         paths: dict[PeerId, MemberPath] = {}
 

@@ -72,6 +72,7 @@ def member_summaries(joined: Joined) -> list[MemberSummary]:
             name=joined.membership.name_of(member.peer),
             is_intermittent=member.is_intermittent,
             kind=joined.membership.topology.kind_of(member.peer),
+            is_transient=joined.membership.is_transient(member.peer),
         )
         for member in joined.membership.members()
     ]

@@ -61,6 +61,8 @@ def test_an_expected_absence_is_marked(cli: Cli, fake: Any) -> None:
     laptop |= {"state": "down", "is_intermittent": True}
     server |= {"state": "down"}
     assert cli("realm", "members").out.count("down (intermittent)") == 1
+    server |= {"is_transient": True}
+    assert cli("realm", "members").out.count("down (transient)") == 1
 
 
 def test_members_that_are_down_show_when_they_were_seen_and_the_long_absent_are_forgotten(cli: Cli, fake: Any) -> None:

@@ -345,7 +345,7 @@ def test_sending_to_all_names_the_expected_members_that_are_down(cli: Callable[.
     done = cli(verb, "--all", "x")
     assert done.code == 0 and "are down: 12D3KooW…NaM8" in done.err
     assert cli(verb, "--all", "x", "--json").json["down"] == [BOB]
-    for members in ([down | {"is_intermittent": True}], AccessDeniedError("no right")):
+    for members in ([down | {"is_intermittent": True}], [down | {"is_transient": True}], AccessDeniedError("no right")):
         fake.answers["members"] = members
         done = cli(verb, "--all", "x")
         assert (done.code, done.err) == (0, "")

@@ -205,6 +205,14 @@ def test_doctor_says_which_port_is_taken(cli: Callable[..., Any], home: Path) ->
     assert port["state"] == "fail" and addr in port["detail"] and "in use" in port["detail"]
 
 
+def test_doctor_does_not_count_ended_runs(cli: Callable[..., Any], fake: Any) -> None:
+    fake.answers["ping"] = 0.001
+    for member in fake.answers["members"]:
+        member |= {"is_transient": True}
+    checks = {check["check"]: check for check in cli("doctor", "--json").json["checks"]}
+    assert checks["realm team"]["detail"].startswith("1 of 1 other members up")
+
+
 def test_doctor_with_a_daemon(cli: Callable[..., Any], fake: Any) -> None:
     fake.answers["ping"] = 0.001
     checks = {check["check"]: check for check in cli("doctor", "--json").json["checks"]}

@@ -436,7 +436,8 @@ def _todo_of_problem(problem: str) -> str:
 async def _ask_each_member(client: "Client", realm: "RealmSummary", own: str, *, is_refused: bool) -> list[CheckResult]:
     name = printable(realm.name)
     check = f"realm {name}"
-    members = [member for member in await client.members(realm.realm_id) if member.peer != own]
+    listed = [member for member in await client.members(realm.realm_id) if member.peer != own]
+    members = [member for member in listed if member.state == "up" or not member.is_transient]
     if not members and is_refused:
         return []  # the refusals say why
     up = [member for member in members if member.state == "up"]

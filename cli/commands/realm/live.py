@@ -131,7 +131,7 @@ async def _list_members(run: Invocation, client: "Client", realm: str, *, full: 
     rows += [
         [
             _name_and_id(member.name, member.peer, full=full),
-            "down (intermittent)" if member.state == "down" and member.is_intermittent else member.state,
+            _state(member),
             path_of(min(connections[member.peer], key=_is_relayed)) if member.peer in connections else "-",
             _last_seen(member),
             member.kind or "-",
@@ -142,6 +142,12 @@ async def _list_members(run: Invocation, client: "Client", realm: str, *, full: 
         if member.peer != own
     ]
     run.print(table(["PEER", "STATE", "PATH", "LAST SEEN", "KIND", "SAYS", "ADDRESSES"], rows))
+
+
+def _state(member: "MemberSummary") -> str:
+    if member.state == "down" and member.is_intermittent:
+        return "down (intermittent)"
+    return "down (transient)" if member.state == "down" and member.is_transient else member.state
 
 
 def _last_seen(member: "MemberSummary") -> str:

@@ -91,6 +91,7 @@ class MemberRow(PeerBoundRow, frozen=True, kw_only=True, tag="member"):
     services: Annotated[str, _column("Services")]
     fields: Annotated[str, _column("Fields", "code")]
     is_intermittent: bool = False
+    is_transient: bool = False
 
 
 class HealthRow(PeerBoundRow, frozen=True, kw_only=True, tag="health"):
@@ -98,7 +99,7 @@ class HealthRow(PeerBoundRow, frozen=True, kw_only=True, tag="health"):
 
     realm: Annotated[str, _column("Realm")]
     health: Annotated[str, _column("Health", "state")]
-    """``ok``, ``warn``, ``fail``, ``no report``, or ``down`` unless the member is intermittent."""
+    """``ok``, ``warn``, ``fail``, ``no report``, or ``down`` unless the member is intermittent or transient."""
     findings: Annotated[str, _column("Findings")] = ""
     backlog: Annotated[int | None, _column("Backlog", "count")] = None
     """Reliable messages for readers that were at least a minute behind at the time of the report."""

@@ -144,7 +144,7 @@ def _last_seen(members: Sequence[MemberRow]) -> list[str]:
 
 
 def _members(node: NodeCondition) -> Iterator[Attention]:
-    down = [member for member in node.members if member.state == "down" and not member.is_intermittent]
+    down = [each for each in node.members if each.state == "down" and not (each.is_intermittent or each.is_transient)]
     peopled = {member.realm for member in node.members if member.state != "left"}
     reached = {member.realm for member in node.members if member.state == "up"}
     cut_off = dict.fromkeys(member.realm for member in down if member.realm not in reached)

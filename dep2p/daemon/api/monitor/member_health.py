@@ -68,7 +68,7 @@ def _kind_of(node: NodeInterface, realm: RealmSummary) -> str:
 
 
 def _health(member: MemberSummary, report: HealthReport | None) -> str:
-    if member.state == "down" and not member.is_intermittent:
+    if member.state == "down" and not (member.is_intermittent or member.is_transient):
         return "down"
     if report is None:
         return "no report"

@@ -157,6 +157,7 @@ def _members(at: TableReading) -> Iterator[AnyRow]:
                 services=", ".join(each.name for each in member.services),
                 fields=fields_text(member.fields, "name"),
                 is_intermittent=member.is_intermittent,
+                is_transient=member.is_transient,
             )
 
 
