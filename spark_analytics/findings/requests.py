@@ -82,7 +82,18 @@ def _is_callers_fault(found: Analysis, calls: pd.DataFrame, failures: pd.DataFra
     answering = pairs.loc[~pairs["is_bad"] & (pairs["requests"] >= _WITNESS_ASKED_MIN), "peer"]
     alone_at = pairs[pairs["is_bad"] & pairs["peer"].isin(answering)].groupby("node").size()
     is_alone = failures["peer"].isin(answering) & (failures["node"].map(alone_at) > 1)
-    return is_refused | is_misnamed | is_alone | _is_in_own_outage(found, failures)
+    return is_refused | is_misnamed | is_alone | _is_late_alone(calls, failures) | _is_in_own_outage(found, failures)
+
+
+def _is_late_alone(calls: pd.DataFrame, failures: pd.DataFrame) -> pd.Series:
+    """Mark the timeouts of a caller that alone has any at a service which answers others: its link may be slow."""
+    late = failures[failures["outcome"] == "timeout"]
+    served = calls[calls["outcome"] == "ok"]
+    rows = late.reset_index(names="row").merge(served, on=["peer", "name"], suffixes=("", "_served"))
+    witnessed = rows[rows["node"] != rows["node_served"]].groupby("row")["requests_served"].sum()
+    is_only = late.groupby(["peer", "name"])["node"].transform("nunique") == 1
+    is_marked = is_only & (witnessed.reindex(late.index, fill_value=0) >= _WITNESS_ASKED_MIN)
+    return is_marked.reindex(failures.index, fill_value=False)
 
 
 def _is_in_own_outage(found: Analysis, failures: pd.DataFrame) -> pd.Series:

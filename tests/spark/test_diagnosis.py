@@ -163,6 +163,13 @@ def test_failing_requests_are_about_the_caller_the_server_or_the_service(tmp_pat
     }
 
 
+def test_the_timeouts_of_one_caller_blame_no_server_that_answers_the_others(tmp_path):
+    trace = Trace(["near", "far"])
+    trace.call("near", "x", "price", "ok")
+    trace.call("far", "x", "price", "timeout")
+    assert [each.subject for each in trace.findings(tmp_path, "failing-requests")] == ["far"]
+
+
 def test_a_partition_has_its_sides_and_begins_with_its_first_loss(tmp_path):
     trace = Trace("abcde", end_s=100)
     for node in "abcde":
