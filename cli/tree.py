@@ -233,7 +233,8 @@ def _nearest(error: Any, context: "Context | None") -> str | None:
         wrong = str(error).split("'")[1] if "'" in str(error) else ""
     else:
         return None
-    if synonyms := [name for verbs in _SYNONYMS if wrong in verbs for name in verbs if name in known]:
+    synonyms = [name for verbs in _SYNONYMS if wrong in verbs for name in verbs if name in known]
+    if synonyms and context.parent is not None:  # a bare `put` lacks its group, and is no other word for `publish`
         return synonyms[0]
     groups = {name: each for name, each in context.command.commands.items() if isinstance(each, PlainGroup)}
     below = [f"{name} {wrong}" for name in known if name in groups and wrong in groups[name].commands]

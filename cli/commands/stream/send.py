@@ -1,7 +1,6 @@
 """``dep2p stream send``: files to a peer, resumed where an earlier attempt stopped, verified at the end."""
 
 import shlex
-import tempfile
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -169,6 +168,8 @@ def _pack(path: Path) -> str:
     name = path.resolve().name or "all"
     archive = Path(f"{name.lstrip('.') or 'all'}.tar")  # a name that begins with a dot cannot be sent
     if Path.cwd().is_relative_to(path.resolve()):  # the archive must not lie in what it packs
+        import tempfile  # only now: every `--help` loads this module
+
         archive = Path(tempfile.gettempdir(), archive)
     return f"pack it into one file: tar cf {shlex.quote(str(archive))} {shlex.quote(str(path))}"
 
