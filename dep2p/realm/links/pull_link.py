@@ -31,6 +31,10 @@ _FRAME_BYTES: Final = 65_536
 _OVERHEAD_BYTES: Final = 1_024
 
 
+def _collect_nothing(_bytes_max: int) -> list[bytes]:
+    return []
+
+
 class PulledOutput(LinkOutput):
     """An output that asks for frames when it can write, instead of queueing them.
 
@@ -72,7 +76,7 @@ class PulledOutput(LinkOutput):
 
     def close(self, error: StreamClosedError) -> None:
         super().close(error)
-        self._collect = lambda _bytes_max: []
+        self._collect = _collect_nothing
 
     async def run(self) -> None:
         """Write until `close`, and until everything is handed over. Raises StreamClosedError when the stream ends."""
