@@ -79,8 +79,9 @@ class Days:
 
 async def play(root, is_hub_old):
     crowd = Crowd(root)
-    crowd.store("hub", identities(STORED // 2), DEVICE)
-    crowd.store("hub", identities(STORED // 2), ENDED_RUN)
+    ended = STORED // 20 if is_hub_old else STORED // 2  # a hub of 0.9.0 sorts them all every three seconds
+    crowd.store("hub", identities(STORED - ended), DEVICE)
+    crowd.store("hub", identities(ended), ENDED_RUN)
     async with open_previous_hub(crowd) if is_hub_old else crowd.open("hub") as hub, trio.open_nursery() as nursery:
         assert len(hub.members()) == STORED
         days, began_s = Days(crowd, hub, nursery), trio.current_time()
