@@ -19,8 +19,9 @@ _PORT_ANY: Final = 9
 def source_of(host: str) -> str | None:
     """Return the address from which this machine sends to an IP address; None without a route, and for a name."""
     with suppress(OSError):
+        # For a str, Python would import its IDNA codec, in the middle of the first connection.
         family, kind, _, _, target = socket.getaddrinfo(
-            host, _PORT_ANY, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
+            host.encode(), _PORT_ANY, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
         )[0]
         with socket.socket(family, kind) as probe:
             probe.connect(target)

@@ -64,6 +64,12 @@ def test_the_reading_of_its_own_health_loads_no_queues() -> None:
     assert printed(code) & {"dep2p.protocols.queues.admin", "dep2p.queues.broker", "prometheus_client"} == set()
 
 
+def test_the_lookup_of_a_route_loads_no_module() -> None:
+    """Whether a node's start has made such a lookup already depends on the machine's addresses."""
+    code = "import sys; from dep2p.host.own_network import source_of; before = set(sys.modules); "
+    assert printed(f"{code}source_of('127.0.0.1'); print(*set(sys.modules) - before)") == set()
+
+
 def test_the_dht_loads_no_keys_of_other_kinds() -> None:
     code = "from dep2p.host.libp2p_import import import_libp2p; import_libp2p(); "
     code += "from dep2p.host.discovery.sources import discovery_sources; discovery_sources(dht=True)"
