@@ -20,6 +20,7 @@ from bench.harness.compare import FULL, QUICK, Run
 from bench.harness.environment import process_cpu_s
 from bench.harness.processes import WorkerError
 from bench.harness.report import Result, Sample
+from bench.hub.envelopes import captured_envelope, message_of
 from bench.hub.hub_process import HubProcess
 from bench.hub.past import FleetPast, past_rows, write_past
 from bench.hub.readings import QUEUE, REALM
@@ -30,7 +31,6 @@ from dep2p.client import Client
 from dep2p.gossipsub.codecs.realm_batch import AUTHOR_PREFIX, SIGN_PREFIX
 from dep2p.protocols.queues.admin import QueueInfo
 from dep2p.protocols.queues.message import decode_row
-from dep2p.pubsub.capture.envelope import captured_envelope, message_of
 
 _CPU_RATIO_MIN: Final = 0.5
 _SLOWDOWN_MAX: Final = 2.0

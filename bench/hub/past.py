@@ -15,6 +15,7 @@ from random import Random
 from sqlite3 import Connection
 from typing import Final, NamedTuple
 
+from bench.hub.envelopes import attributes_of
 from bench.hub.readings import SENSORS, reading
 from bench.log.worker import PATTERN
 from dep2p import Identity
@@ -27,7 +28,6 @@ from dep2p.protocols.queues.blocks import BLOCK_ITEMS, MessageBlock, encode_bloc
 from dep2p.protocols.queues.message import pack_meta
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.protocols.queues.registry.registry import QueueRegistry
-from dep2p.pubsub.capture.envelope import attributes_of
 from dep2p.storage.sqlite.block_rows import insert_block
 from dep2p.storage.sqlite.schema import add_history
 from dep2p.storage.sqlite.segments import block_row

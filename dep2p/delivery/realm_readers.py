@@ -22,11 +22,11 @@ from dep2p.delivery.readers.member_replacement import MemberReplacement
 from dep2p.delivery.readers.offline_publishes import OfflinePublishes
 from dep2p.delivery.readers.own_table import OwnTable
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
+from dep2p.history.capture.service import Captures
 from dep2p.host.interface import Host
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
 from dep2p.protocols.delivery.records import GapSubject
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.realm.interface import MemberEvent

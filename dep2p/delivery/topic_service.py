@@ -33,11 +33,11 @@ from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, 
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.gossipsub.topic_types import Acknowledgement
+from dep2p.history.capture.service import Captures
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, UNASKED_LANE
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
 from dep2p.protocols.rights.right_set import RightKind, denial_text
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import VIEWER_NAME, TopicReaders
 from dep2p.pubsub.validation import IN_VALIDATOR

@@ -35,14 +35,14 @@ from dep2p.tracing.shared_trace import SharedTrace
 if TYPE_CHECKING:
     from dep2p.delivery.service import ReliableDelivery
     from dep2p.delivery.topic_service import DeliveryTopics
+    from dep2p.history.capture.service import Captures
+    from dep2p.history.retained.service import RetainedValues
     from dep2p.messaging.member_services import MemberServices
     from dep2p.node.network_reports import NetworkReports
     from dep2p.node.queue_names import QueueNames
     from dep2p.protocols.capture.condition import ChannelTrouble
-    from dep2p.pubsub.capture.service import Captures
     from dep2p.pubsub.gathers import TopicGathers
     from dep2p.pubsub.missed_messages import MissedMessages
-    from dep2p.pubsub.retained.service import RetainedValues
     from dep2p.pubsub.topic_groups import TopicGroups
     from dep2p.pubsub.topic_readers import TopicReaders
     from dep2p.tracing.clock_sync import Clocks
@@ -211,13 +211,13 @@ class NodeServices:
         from dep2p.delivery.jobs.offers import JobOffers
         from dep2p.delivery.service import ReliableDelivery
         from dep2p.delivery.topic_service import DeliveryTopics
+        from dep2p.history.capture.service import Captures
+        from dep2p.history.retained.service import RetainedValues
         from dep2p.messaging.member_services import MemberServices
         from dep2p.node.network_reports import NetworkReports
         from dep2p.node.queue_names import QueueNames
-        from dep2p.pubsub.capture.service import Captures
         from dep2p.pubsub.gathers import TopicGathers
         from dep2p.pubsub.missed_messages import MissedMessages
-        from dep2p.pubsub.retained.service import RetainedValues
         from dep2p.pubsub.topic_groups import TopicGroups
         from dep2p.pubsub.topic_readers import TopicReaders
         from dep2p.tracing.clock_sync import Clocks

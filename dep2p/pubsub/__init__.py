@@ -1,1 +1,7 @@
-"""The trio shell around the gossipsub router."""
+"""Publish and subscribe: the trio shell around the GossipSub router.
+
+A program's `topic` publishes through `service` and `publisher`. `router_shell` feeds the router and performs its
+effects: RPCs leave through `rpc_sender` and each neighbour's `send_queue`, and arrive through `peer_link` and
+`rpc_receiver`. A message that passes `validation` goes to `local_delivery`, and from there to each `subscription`.
+Gathers and subscription groups are built on that. Nothing here stores a message; `dep2p.history` does.
+"""

@@ -79,7 +79,15 @@ PAGES: Final[Mapping[str, tuple[str, str, tuple[str, ...]]]] = {
         "Topics",
         "Publish and subscribe: topic handles, subscriptions, messages and gathers. How to use them: "
         "[pubsub.md](../../howto/pubsub.md).",
-        ("pubsub", "gossipsub", "client.topics", "client.gathers", "pubsub.gathers", "protocols.messaging.answers"),
+        (
+            "pubsub",
+            "history",
+            "gossipsub",
+            "client.topics",
+            "client.gathers",
+            "pubsub.gathers",
+            "protocols.messaging.answers",
+        ),
     ),
     "services": (
         "Services",

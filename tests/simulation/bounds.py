@@ -29,12 +29,12 @@ PACING = {
     "protocols.mqtt.routing": ("_CACHED_MAX",),
     "pubsub.access": ("_KEPT_MAX",),
     "protocols.capture.shadows": ("_NEARBY_SEQS",),
-    "pubsub.capture.durable": ("_SAVE_INTERVAL_S",),
-    "pubsub.capture.history": ("_PAGE_ITEMS",),
-    "pubsub.capture.repair": ("INTERVAL_S",),
+    "history.capture.reading.durable": ("_SAVE_INTERVAL_S",),
+    "history.capture.recording.history": ("_PAGE_ITEMS",),
+    "history.capture.repairing.repair": ("INTERVAL_S",),
     "pubsub.joined_topics": ("_MATCHED_MAX",),
-    "pubsub.retained.exchange": ("_COMPARE_S",),
-    "pubsub.retained.value_copy": ("PAGE_ITEMS",),
+    "history.retained.exchange": ("_COMPARE_S",),
+    "history.retained.value_copy": ("PAGE_ITEMS",),
     "pubsub.subscription": ("_BATCH_ITEMS_MAX",),
 }
 """Batches, pages, caches and intervals. They should decide only how fast messages travel."""
@@ -69,11 +69,11 @@ DECIDING = {
     "protocols.mqtt.site": ("_RELEASED_MAX",),
     "protocols.mqtt.value_door": ("_REMEMBERED_MAX",),
     "protocols.mqtt.waiting_jobs": ("_RETURN_S",),
-    "pubsub.capture.chain": ("_TOPICS_MAX", "_STORED_MAX"),
-    "pubsub.capture.reader": ("_OVERLAP_S", "_CROSSED_S", "_OTHER_LANE_S"),
+    "history.capture.chain": ("_TOPICS_MAX", "_STORED_MAX"),
+    "history.capture.reading.reader": ("_OVERLAP_S", "_CROSSED_S", "_OTHER_LANE_S"),
     "pubsub.logged": ("MARKS_MAX",),
-    "pubsub.retained.reading": ("_SETTLE_S",),
-    "pubsub.retained.site_tags": ("_TAGGED_SITES_MAX",),
+    "history.retained.reading": ("_SETTLE_S",),
+    "history.retained.site_tags": ("_TAGGED_SITES_MAX",),
     "pubsub.topic_groups": ("_WITHDRAWAL_S", "_SILENT_DEATH_S", "CONNECTED_READERS_MAX"),
 }
 """What a node remembers, and how long it waits before it concludes. They can decide a loss, a repeat or an order."""

@@ -3,9 +3,9 @@
 import pytest
 
 from dep2p.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.history.capture.repairing.channel_order import ChannelOrders
 from dep2p.protocols.capture.shadows import Shadow
 from dep2p.protocols.queues.ordering.author_order import AuthorOrder
-from dep2p.pubsub.capture.channel_order import ChannelOrders
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import DAY_S, Actor, Plan, Step
 from tests.simulation.virtual import simulate

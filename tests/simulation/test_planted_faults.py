@@ -70,19 +70,19 @@ PLANTED = {
     ),
     "receipt before the handler": ("client.delivery.ClientReceipt.until_ended", acknowledged, "send", ("receipt",)),
     "unsaved durable position": (
-        "pubsub.capture.durable.Durable.handled",
+        "history.capture.reading.durable.Durable.handled",
         nothing,
         "durable crash,kill,stop",
         ("repeat",),
     ),
     "first retained value wins": (
-        "pubsub.retained.table.ValueTable.is_news",
+        "history.retained.table.ValueTable.is_news",
         lambda _real, table, value, _now_ms: table.get(value.topic) is None,
         "retain,mqtt-retain",
         ("outdated",),
     ),
     "keepers ignore each other": (
-        "pubsub.retained.value_copy.ValueCopy.store",
+        "history.retained.value_copy.ValueCopy.store",
         only_own_values,
         "retain,mqtt-retain",
         ("disagreement: values",),

@@ -1,4 +1,4 @@
-"""The import paths of release 0.3.0 whose modules have moved. Pickles and tracebacks of that release name them."""
+"""The import paths of earlier releases whose modules have moved. Pickles and tracebacks of those releases name them."""
 
 import sys
 from functools import partial
@@ -11,12 +11,22 @@ from typing import Final
 
 from dep2p.base.aliases import warn
 
+_CAPTURE_PARTS: Final = {
+    "channels": ("channel_heir", "channel_reports", "channel_shadows"),
+    "index": ("index_file", "latest_seqnos", "log_copy"),
+    "positions": ("crash_loops", "durable_lags", "durable_names", "saved_positions"),
+    "reading": ("durable", "read_ahead", "reader", "runs", "skipped_ranges", "subscription", "verified"),
+    "recording": ("damage", "history", "history_start", "recorder", "upkeep"),
+    "repairing": ("channel_order", "missed_by_retention", "repair"),
+}
+"""The modules that were directly in the package of captures, by the package that has them now."""
+
 MOVED: Final = {
     "dep2p.arguments": "dep2p.base.arguments",
     "dep2p.backup": "dep2p.daemon.backup",
     "dep2p.base.files.operating_system": "dep2p.deprecated.operating_system",
     "dep2p.bounded_files": "dep2p.base.files.bounded_files",
-    "dep2p.capture": "dep2p.pubsub.capture",
+    "dep2p.capture": "dep2p.history.capture",
     "dep2p.checksums": "dep2p.base.files.checksums",
     "dep2p.concurrency": "dep2p.base.concurrency",
     "dep2p.control_api": "dep2p.api.control",
@@ -36,6 +46,8 @@ MOVED: Final = {
     "dep2p.outside_text": "dep2p.errors.outside_text",
     "dep2p.private_file": "dep2p.base.files.private_file",
     "dep2p.public_keys": "dep2p.base.public_keys",
+    "dep2p.pubsub.capture": "dep2p.history.capture",
+    "dep2p.pubsub.retained": "dep2p.history.retained",
     "dep2p.quantities": "dep2p.base.text.quantities",
     "dep2p.queue_clients": "dep2p.api.queues",
     "dep2p.rights": "dep2p.realm.rights",
@@ -52,6 +64,11 @@ MOVED: Final = {
     "dep2p.stored_json": "dep2p.base.files.stored_json",
     "dep2p.token_bucket": "dep2p.base.token_bucket",
     "dep2p.trace_collector": "dep2p.api.trace_collector",
+} | {
+    f"{old}.{module}": f"dep2p.history.capture.{part}.{module}"
+    for old in ("dep2p.capture", "dep2p.pubsub.capture")
+    for part, modules in _CAPTURE_PARTS.items()
+    for module in modules
 }
 """The old path of a module or package, and its new one."""
 

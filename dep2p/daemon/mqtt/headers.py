@@ -10,12 +10,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
+from dep2p.history.retained.site_tags import tag_of
 from dep2p.protocols.mqtt.bridge import ORIGIN_PREFIX
 from dep2p.protocols.mqtt.fields import PROPERTIES_BYTES_MAX, Property, encode_property, prefixed, read_properties
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.topics import mqtt_name, native_name
-from dep2p.pubsub.retained.site_tags import tag_of
 from dep2p.types import PeerId
 
 FOLLOWER_TTL_S: Final = 60.0

@@ -29,6 +29,7 @@ from dep2p.daemon.mqtt.store import BrokerStore
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.delivery.arrival import Arrival
 from dep2p.gossipsub.headers import OwnHeader
+from dep2p.history.retained.site_tags import is_in_place_of, is_in_update, leaves_out
 from dep2p.protocols.delivery.lanes import PARCEL_LANES
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.records import RECORDS_MAX
@@ -40,7 +41,6 @@ from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.session import MqttSession, message_bytes
 from dep2p.protocols.mqtt.topics import parse_filter
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.retained.site_tags import is_in_place_of, is_in_update, leaves_out
 
 _ROOM_POLL_S: Final = 0.02
 _STUCK_S: Final = 10.0

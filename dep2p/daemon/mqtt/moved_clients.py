@@ -1,9 +1,9 @@
 """Undoes the retained will that a client has left behind at another site, while it is connected to this one."""
 
 from dep2p.gossipsub.headers import OwnHeader
+from dep2p.history.retained.service import RetainedValues
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import Will
-from dep2p.pubsub.retained.service import RetainedValues
 
 
 class MovedClients:

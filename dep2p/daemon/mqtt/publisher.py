@@ -42,6 +42,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.history.retained.site_tags import site_tags
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.mqtt.broker import MqttBroker
@@ -50,7 +51,6 @@ from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError, ReasonCode
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.rights.right_set import RightKind
-from dep2p.pubsub.retained.site_tags import site_tags
 from dep2p.types import PeerId
 
 _TTL_MAX_S: Final = 2**31

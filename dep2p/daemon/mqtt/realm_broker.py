@@ -27,6 +27,8 @@ from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.value_scope import ValueScope
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.history.retained.keepers import ValueNews
+from dep2p.history.retained.site_tags import leaves_out
 from dep2p.node.joined_realm import Joined
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.protocols.mqtt.broker import MqttBroker, MqttLimits
@@ -39,8 +41,6 @@ from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import is_local
 from dep2p.protocols.rights.right_set import RightKind, RightSet
-from dep2p.pubsub.retained.keepers import ValueNews
-from dep2p.pubsub.retained.site_tags import leaves_out
 from dep2p.storage.losses import OnLoss
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.wall_clock import WallClock

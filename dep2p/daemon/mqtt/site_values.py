@@ -14,16 +14,16 @@ from dep2p.delivery.arrival import Arrival
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.history.capture.last_values import stamp_of
+from dep2p.history.retained.keepers import ValueNews
+from dep2p.history.retained.service import RetainedValues
+from dep2p.history.retained.site_tags import is_in_place_of, is_in_update, leaves_out, lists_sites
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.value_door import StampedMessage, ValueDebt, ValueDoor, ValueVersion
-from dep2p.pubsub.capture.last_values import stamp_of
-from dep2p.pubsub.retained.keepers import ValueNews
-from dep2p.pubsub.retained.service import RetainedValues
-from dep2p.pubsub.retained.site_tags import is_in_place_of, is_in_update, leaves_out, lists_sites
 from dep2p.types import PeerId, peer_id_bytes
 
 _ASK_S: Final = 10.0

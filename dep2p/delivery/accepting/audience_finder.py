@@ -16,6 +16,7 @@ from dep2p.delivery.readers.capture_replacement import CaptureReplacement
 from dep2p.delivery.readers.discovery import ReaderDiscovery
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.gossipsub.topic_types import WaitFor
+from dep2p.history.capture.service import Captures
 from dep2p.protocols.delivery.addressing import Addressees, TopicMember, address, with_kinds
 from dep2p.protocols.delivery.readers.rows import (
     ORDERED_KINDS,
@@ -26,7 +27,6 @@ from dep2p.protocols.delivery.readers.rows import (
     check_filter,
     rows_of_topic,
 )
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.service import PubSub
 from dep2p.pubsub.topic_readers import TopicReaders
 from dep2p.types import PeerId

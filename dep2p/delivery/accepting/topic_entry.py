@@ -28,9 +28,9 @@ from dep2p.errors.size_advice import raise_node_limit
 from dep2p.gossipsub.chained_headers import dated_headers
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.topic_types import PublishResult
+from dep2p.history.capture.service import Captures
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES, PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose, TopicRecord, encode_topic_record
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import GroupChoice, with_marks
 from dep2p.pubsub.service import PubSub
 from dep2p.storage.delivery_store import OVERHEAD_BYTES

@@ -5,8 +5,8 @@ from contextlib import suppress
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.delivery.readers.seen_subscribers import SeenSubscriber, SeenSubscribers
+from dep2p.history.capture.service import Captures
 from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderKind, ReaderRow
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.types import PeerId
 

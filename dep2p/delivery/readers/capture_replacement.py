@@ -6,7 +6,7 @@ was known when the message was accepted, or it got a backfill when it became kno
 can be deleted if and only if another capture is known.
 
 This runs at each author, over its own outbox. Messages that the old capture had confirmed are no longer there: a new
-capture gets that history only from another copy (dep2p/pubsub/capture/repair.py).
+capture gets that history only from another copy (dep2p/history/capture/repairing/repair.py).
 """
 
 import math

@@ -12,9 +12,9 @@ import trio
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
+from dep2p.history.capture.service import Captures
 from dep2p.protocols.delivery.readers.own_rows import OwnRows
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.joined_topics import JoinedTopics
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic

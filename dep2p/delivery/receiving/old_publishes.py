@@ -5,9 +5,9 @@ from typing import Final
 from dep2p.delivery.arrival import Arrival, LaneSource, message_of_record
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import message_headers
+from dep2p.history.capture.envelope import message_of
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.protocols.wire.headers import HeaderKey, HeaderMap, app_headers
-from dep2p.pubsub.capture.envelope import message_of
 from dep2p.types import peer_id_bytes
 
 _ASK: Final = b"\x00"

@@ -38,13 +38,13 @@ from dep2p.errors import (
 )
 from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.gossipsub.headers import OwnHeader
+from dep2p.history.capture.chain import is_brought_to
+from dep2p.history.capture.service import Captures
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, PARCEL_LANES, PROGRAM_LANES, split_key
 from dep2p.protocols.delivery.records import NOT_CAPTURED, CopyPurpose, GapSubject
 from dep2p.protocols.delivery.settlement import MessageFacts, ReceiverStep, TopicFacts, next_step
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.seal_mark import is_sealed
-from dep2p.pubsub.capture.chain import is_brought_to
-from dep2p.pubsub.capture.service import Captures
 from dep2p.pubsub.logged import mark_of
 from dep2p.pubsub.service import PubSub
 from dep2p.realm.membership import Membership

@@ -169,14 +169,14 @@ class AttachedConsumer(Protocol):
 
 
 class DurableNameAdmin(Protocol):
-    """The durable names of a capturing queue (`dep2p.pubsub.capture.durable_names`)."""
+    """The durable names of a capturing queue (`dep2p.history.capture.positions.durable_names`)."""
 
     async def page(self, after: str) -> DurablePage: ...
     async def move(self, durable: str, to: str | float | None) -> None: ...
 
 
 class ShadowedChannels(Protocol):
-    """The channels of other copies, as a capturing queue knows them (`dep2p.pubsub.capture.channel_heir`)."""
+    """The channels of other copies, as a capturing queue knows them (`dep2p.history.capture.channels.channel_heir`)."""
 
     def sightings(self, channel: str, member: str) -> tuple[ChannelSighting, ...]:
         """Describe the channels of a name to a member."""

@@ -19,11 +19,11 @@ from dep2p.daemon.api.metrics.catalog import CATALOG
 from dep2p.daemon.api.metrics.readers import reader_metrics
 from dep2p.deprecated.routes import ROUTES as OLD_ROUTES
 from dep2p.errors.codes import ERRORS, error_info, find
+from dep2p.history.capture.positions.durable_lags import DurableLag
 from dep2p.host.certificate_dates import CertificateDates
 from dep2p.protocols.queues.flow.schedule import Timing
 from dep2p.protocols.queues.operations.offsets import FindOffsets
 from dep2p.protocols.queues.options import QueueOptions
-from dep2p.pubsub.capture.durable_lags import DurableLag
 from generators.metrics import reference_markdown as metrics_markdown
 from generators.routes import reference_markdown as routes_markdown
 from generators.settings import reference_markdown

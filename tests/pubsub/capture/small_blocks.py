@@ -12,13 +12,13 @@ SIZES = {
     "protocols.queues.body_sizes._COARSE_ITEMS": 16,
     "queues.broker.time_search._TAIL_ITEMS": 16,
     "protocols.queues.time_stretches._FINENESS": 2,
-    "pubsub.capture.repair.LONG_JOB_ITEMS": 8,
-    "pubsub.capture.latest_seqnos._KEPT": 4,
-    "pubsub.capture.latest_seqnos._FEW": 4,
-    "pubsub.capture.log_copy._LONG_BACKLOG": 16,
-    "pubsub.capture.log_copy._SHORT_BACKLOG": 4,
-    "pubsub.capture.log_copy._UNSAVED_PER_STREAM": 1,
-    "pubsub.capture.history._UNSAVED_PER_TOPIC": 1,
+    "history.capture.repairing.repair.LONG_JOB_ITEMS": 8,
+    "history.capture.index.latest_seqnos._KEPT": 4,
+    "history.capture.index.latest_seqnos._FEW": 4,
+    "history.capture.index.log_copy._LONG_BACKLOG": 16,
+    "history.capture.index.log_copy._SHORT_BACKLOG": 4,
+    "history.capture.index.log_copy._UNSAVED_PER_STREAM": 1,
+    "history.capture.recording.history._UNSAVED_PER_TOPIC": 1,
 }
 
 

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
+from dep2p.history.capture.chain import Chain, chain_place, exact_previous
 from dep2p.protocols.capture.chains import ReadChains
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.wire import decode, encode
-from dep2p.pubsub.capture.chain import Chain, chain_place, exact_previous
 
 PATTERN, STREAM = "a.>", b"the author's keyr"
 OF_CLIENT = message_headers(None, {OwnHeader.MQTT_QOS: 1})

@@ -4,9 +4,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from dep2p.history.capture.recording.history import History
+from dep2p.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
-from dep2p.pubsub.capture.history import History
-from dep2p.pubsub.capture.repair import Repair
 from tests.delivery.test_log import in_a_fleet
 from tests.pubsub.capture.mixed_site import signed_by
 from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably
@@ -144,7 +144,7 @@ async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(
         await trio.sleep(1)
         if restarts:
             with monkeypatch.context() as slow_link:
-                slow_link.setattr("dep2p.pubsub.capture.skipped_ranges.read_page", never_answered)
+                slow_link.setattr("dep2p.history.capture.reading.skipped_ranges.read_page", never_answered)
                 async with first.subscribe("sensors.a", durable="x") as messages:
                     assert await all_of(messages, 3) == []
         async with first.subscribe("sensors.a", durable="x") as messages:

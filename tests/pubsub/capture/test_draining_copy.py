@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from dep2p.pubsub.capture import reader
-from dep2p.pubsub.capture.history import History
+from dep2p.history.capture.reading import reader
+from dep2p.history.capture.recording.history import History
 from tests.pubsub.capture.hubs import hubs_and_app, publish
 
 

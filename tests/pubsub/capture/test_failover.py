@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from bench.history.virtual import simulate, start_with_key
 from dep2p import Realm
+from dep2p.history.capture.recording.history import History
+from dep2p.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.position import Position
-from dep2p.pubsub.capture.history import History
-from dep2p.pubsub.capture.repair import Repair
 from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, numbered, take
 from tests.pubsub.capture.test_repair import add_copy, cut_off, network
 

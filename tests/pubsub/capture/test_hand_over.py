@@ -7,8 +7,8 @@ import trio
 
 from dep2p import SubscriptionTakenError
 from dep2p.client import FeedEndedError
+from dep2p.history.capture.sources import CaptureSource
 from dep2p.protocols.capture.wire import Capture, HandedOver, HandOver, TakeOver
-from dep2p.pubsub.capture.sources import CaptureSource
 from tests.pubsub.capture.test_capture import fleet, reliably, take
 from tests.pubsub.capture.test_clients import two_clients
 from tests.rights.certificates import certify

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.errors import ProtocolError
-from dep2p.pubsub.capture.channel_shadows import ChannelShadows
-from dep2p.pubsub.capture.repair import Repair
+from dep2p.history.capture.channels.channel_shadows import ChannelShadows
+from dep2p.history.capture.repairing.repair import Repair
 from tests.pubsub.capture.hubs import ROUND_S, billing, findings, hubs_and_app, running, work
 from tests.pubsub.capture.test_author_order import miss, publish
 from tests.pubsub.capture.test_capture import all_of, fleet

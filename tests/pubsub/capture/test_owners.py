@@ -11,9 +11,9 @@ import trio
 from dep2p import MemberTerms, Realm, Role
 from dep2p.client import Client
 from dep2p.errors import QueueFullError
+from dep2p.history.capture.positions import saved_positions
 from dep2p.protocols.capture.wire import SavedPosition, encode
 from dep2p.protocols.queues.options import QueueOptions
-from dep2p.pubsub.capture import saved_positions
 from dep2p.testing import MemoryNetwork
 from tests.cli.test_real_daemons import Person
 from tests.pubsub.capture.test_capture import all_of, fleet, isolate, numbered, reliably

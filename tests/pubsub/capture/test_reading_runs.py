@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from dep2p.gossipsub.chained_headers import ChainedHeaders, decoded_chained_headers
 from dep2p.gossipsub.headers import decoded_headers
+from dep2p.history.capture.reading.reader import Reader
+from dep2p.history.capture.recording.history import History
 from dep2p.protocols.capture.position import StepRun
 from dep2p.protocols.capture.wire import encode
-from dep2p.pubsub.capture.history import History
-from dep2p.pubsub.capture.reader import Reader
 from tests.pubsub.capture.mixed_site import PATTERN, signed_by
 from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, numbered
 from tests.rights.certificates import certify

@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from dep2p.errors import ProtocolError
+from dep2p.history.capture.live_first import LONG_JOB_ITEMS
+from dep2p.history.capture.repairing import missed_by_retention
+from dep2p.history.capture.repairing.missed_by_retention import FinishedRound, MissedByRetention
+from dep2p.history.capture.sources import PATIENCE_S
 from dep2p.protocols.capture.log_index import key_of
-from dep2p.pubsub.capture import missed_by_retention
-from dep2p.pubsub.capture.live_first import LONG_JOB_ITEMS
-from dep2p.pubsub.capture.missed_by_retention import FinishedRound, MissedByRetention
-from dep2p.pubsub.capture.sources import PATIENCE_S
 
 RELIABLE, PLAIN = b"a" * 15 + b"r", b"a" * 15 + b"p"
 BEGIN_US = 5

@@ -16,10 +16,10 @@ from dep2p.protocols.queues.hosts import HostedQueue
 from dep2p.pubsub.unconfirmed import HandlerWait
 
 if TYPE_CHECKING:
+    from dep2p.history.capture.positions.crash_loops import CrashLoop
+    from dep2p.history.capture.positions.durable_lags import DurableLag
     from dep2p.protocols.queues.admin import CopyInfo, ReaderLag
     from dep2p.protocols.queues.aging.retention import ShortHistory
-    from dep2p.pubsub.capture.crash_loops import CrashLoop
-    from dep2p.pubsub.capture.durable_lags import DurableLag
 
 _BEHIND_S: Final = 300.0
 """A reader whose oldest message has waited longer needs attention."""

@@ -1,0 +1,386 @@
+"""Keeps this node's copy equal to those of other keepers.
+
+Each keeper chooses the best two others as its partners. It compares copies with a partner whenever they connect. From
+then on both send each other every change. What waits for a partner is a set of topics, so it cannot outgrow the table.
+
+A leaf gets only its `LeafShare`, and what it must know to write: who has replaced its value, and future stamps.
+"""
+
+import logging
+import math
+from collections.abc import Collection, Iterable
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import trio
+
+from dep2p.base.concurrency.contained import run_contained
+from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.base.topic_patterns import includes
+from dep2p.errors import Dep2pError, HandlerError, ProtocolError
+from dep2p.errors.outside_text import one_line
+from dep2p.gossipsub.headers import OwnHeader
+from dep2p.history.capture.envelope import describe, headers_in, sender_of
+from dep2p.history.retained.checks import stamp_max
+from dep2p.history.retained.keepers import RETAINED, Keepers, ValueNews
+from dep2p.history.retained.leaf_share import LeafShare
+from dep2p.history.retained.site_tags import takes_value_from_record
+from dep2p.history.retained.table import KEY_BYTES, KeptValue
+from dep2p.history.retained.value_copy import PAGE_ITEMS, ValueCopy
+from dep2p.protocols.capture.key_set import KeySet
+from dep2p.protocols.capture.reconcile import Reconciliation, answer
+from dep2p.protocols.capture.retained_wire import (
+    CompareValues,
+    FetchValues,
+    PutValues,
+    ValuesCompared,
+    ValuesPage,
+    ValuesPut,
+    WantValues,
+)
+from dep2p.protocols.rights.right_set import RightKind
+from dep2p.types import PeerId
+
+_logger = logging.getLogger("dep2p.pubsub")
+
+_COMPARE_S: Final = 300.0
+_LEAF_COMPARE_S: Final = 3_600.0
+"""These comparisons bring values that a copy had refused."""
+_RETRY_MAX_S: Final = 15.0
+_REVIEW_S: Final = 0.5
+_BATCHING_S: Final = 0.02
+_FILLING_S: Final = 2.0
+"""Readers stop waiting for a copy that has just started when it makes no progress for this long."""
+_RECORDS_S: Final = 10.0
+"""A leaf gives the logs this long to bring its missing values, so that it seldom pays for one twice."""
+_SCOPE_WAIT_S: Final = 5.0
+_SKEW_US: Final = 1_000_000
+"""A stamp that is further ahead of the keeper's clock could beat the next write of a leaf that has not seen it."""
+
+
+class _Partner:
+    """A keeper that gets this node's changes."""
+
+    def __init__(self) -> None:
+        self.unsent: dict[str, None] = {}
+        self.compare_at_s = math.inf
+        self.must_ask = False
+        """Whether it has asked for a comparison."""
+        self.keys: KeySet | None = None
+        """The keys against which its questions are answered."""
+        self.share: LeafShare | None = None
+        """Set if either of the two is a leaf, and the other has taken its scope."""
+        self.scope: tuple[str, ...] | None = None
+        """If this node is a leaf: its scope in their last complete comparison."""
+        self.has_skipped = False
+        """Whether the last comparison has left values to the logs. The next one leaves none."""
+        self.is_slow = False
+        """Whether a subscriber has waited in vain for the comparison that is due."""
+        self.woken = trio.Event()
+        self.is_sending = False
+        self.failures = 0
+
+    def send(self, values: Iterable[KeptValue]) -> None:
+        for value in values:
+            self.unsent[value.topic] = None
+        self.woken.set()
+
+
+def _is_leaf(peer: PeerId, partner: _Partner) -> bool:
+    return partner.share is not None and partner.share.leaf == peer
+
+
+class ValueExchange:
+    """The partners of one copy."""
+
+    def __init__(self, keepers: Keepers, copy: ValueCopy, nursery: trio.Nursery) -> None:
+        self._keepers = keepers
+        self._copy = copy
+        self._table = copy.table
+        self._nursery = nursery
+        self._rights = keepers.membership.rights
+        self._topology = keepers.membership.topology
+        self._partners: dict[PeerId, _Partner] = {}
+        """Those that this node has chosen, and those that have chosen it."""
+        self._chosen: dict[PeerId, object] = {}
+        """Each with the connection and the rights under which the copies were compared."""
+        self._unwilling: set[PeerId] = set()
+        """Members that have declined to become keepers."""
+        self._compared: set[PeerId] = set()
+        self._awaited: set[bytes] = set()
+        """While the copy fills: the partners that it has been compared with, and the keys that have yet to come."""
+        self._filling_until_s = trio.current_time() + _FILLING_S if keepers.announced() else -math.inf
+        self._progress = WaitQueue()
+        self._has_chosen = False
+        copy.on_stored = self._pass_on
+
+    def _is_filling(self) -> bool:
+        is_complete = self._compared and self._compared.issuperset(self._chosen) and not self._awaited
+        if is_complete or trio.current_time() >= self._filling_until_s:
+            self._filling_until_s, self._awaited = -math.inf, set()
+        return self._filling_until_s > -math.inf
+
+    async def until_filled(self) -> None:
+        """Wait until a new or restarted copy has what its partners have, so that no reader takes a part for all."""
+        while self._is_filling():  # noqa: ASYNC110  (once in a life)
+            await trio.sleep(_BATCHING_S)
+
+    def follow_scope(self) -> None:
+        """Tell this leaf's keepers its new scope."""
+        for partner in self._partners.values():
+            partner.woken.set()
+
+    def _lacks_scope(self, peer: PeerId, partner: _Partner) -> bool:
+        is_told = self._topology.is_leaf and peer in self._chosen
+        return is_told and partner.scope is not self._keepers.scope
+
+    async def until_current(self, names: Collection[str]) -> None:
+        """Wait briefly until this leaf has the values of some names of its scope, unless no keeper answers."""
+        with trio.move_on_after(_SCOPE_WAIT_S):
+            while not self._has_chosen or self._fetching(names):
+                await self._progress.wait()
+        for partner in self._fetching(names):
+            partner.is_slow = True
+
+    def _fetching(self, names: Collection[str]) -> list[_Partner]:
+        return [
+            partner
+            for peer, partner in self._partners.items()
+            if self._lacks_scope(peer, partner)
+            and self._topology.is_reachable(peer)
+            and not (partner.failures or partner.is_slow)
+            and not all(any(includes(each, name) for each in partner.scope or ()) for name in names)
+        ]
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no change waits for a partner that answers."""
+        return all(each.failures or not (each.unsent or each.is_sending) for each in self._partners.values())
+
+    async def run(self) -> None:
+        """Choose partners until cancelled."""
+        keepers, rights = self._keepers, self._rights
+        while True:
+            changed, announced = keepers.changed, sorted(filter(self._topology.is_reachable, keepers.announced()))
+            self._unwilling.difference_update(announced)
+            ranked = await keepers.ranked(">")
+            others = [each for each in ranked if each != keepers.own and each not in self._unwilling] or announced
+            # The best keepers may be up, and yet out of this node's reach.
+            chosen = [*others[: keepers.copies], *(hub for hub in self._topology.hubs() if hub in announced)]
+            before, self._chosen = self._chosen, {}
+            for peer in before:
+                self._topology.release(peer, RETAINED)
+            for peer in chosen:
+                self._topology.hold(peer, RETAINED)
+                connection = keepers.membership.verified_connection(peer)
+                self._chosen[peer] = (connection and connection.id, rights.of(peer), rights.of(keepers.own))
+                if self._chosen[peer] != before.get(peer) or peer not in self._partners:
+                    partner = self._partner(peer)
+                    partner.compare_at_s = -math.inf
+                    partner.woken.set()
+            self._has_chosen = True
+            self._progress.wake_all()
+            self._copy.announce_opened()
+            if await self._copy.drop_revoked():  # a partner may still have the values that those replaced
+                for partner in self._partners.values():
+                    partner.must_ask = True
+                    partner.woken.set()
+            await changed.wait()
+            await trio.sleep(_REVIEW_S)
+
+    def _partner(self, peer: PeerId) -> _Partner:
+        if peer not in self._partners:
+            self._partners[peer] = _Partner()
+            self._nursery.start_soon(run_contained, partial(self._serve, peer), "the repair of retained values")
+        return self._partners[peer]
+
+    def _pass_on(self, value: KeptValue, source: PeerId, news: ValueNews) -> None:
+        if self._awaited and self._is_filling() and value.key in self._awaited:
+            self._awaited.remove(value.key)
+            self._filling_until_s = trio.current_time() + _FILLING_S
+        is_shortcut = source != self._keepers.own and source not in self._partners  # the best keepers get it anyway
+        for peer, partner in self._partners.items():
+            if news.has_message and (
+                takes_value_from_record(news.headers, peer) or (is_shortcut and peer in self._chosen)
+            ):
+                continue
+            is_wanted = not _is_leaf(peer, partner) or self._is_news_for_leaf(peer, partner, value, news)
+            if peer != source and is_wanted and self._may_hold(peer, value):
+                partner.send((value,))
+
+    def _is_news_for_leaf(self, leaf: PeerId, partner: _Partner, value: KeptValue, news: ValueNews) -> bool:
+        if news.headers.own.get(OwnHeader.MQTT_QOS) and takes_value_from_record(news.headers, leaf):
+            return False
+        return news.replaced_author == leaf or self._is_shared(partner, value, self._keepers.now_us())
+
+    def _is_shared(self, partner: _Partner, value: KeptValue, now_us: int) -> bool:
+        return partner.share is None or partner.share.has(value) or value.version[0] > now_us + _SKEW_US
+
+    def _may_hold(self, peer: PeerId, value: KeptValue) -> bool:
+        return self._rights.allows(peer, RightKind.SUBSCRIBE, value.topic) or sender_of(value.version[2]) == peer
+
+    async def _shared_keys(self, peer: PeerId, partner: _Partner) -> KeySet:
+        """Return the keys of the values that both this node and a peer may hold."""
+        limited = [each for each in (peer, self._keepers.own) if not self._rights.allows(each, RightKind.SUBSCRIBE)]
+        if not limited and partner.share is None:
+            return self._table.keys
+        keys, now_us = KeySet(KEY_BYTES), self._keepers.now_us()
+        for at, value in enumerate(self._table.values()):
+            if not at % PAGE_ITEMS:
+                await trio.lowlevel.checkpoint()
+            if self._is_shared(partner, value, now_us) and all(self._may_hold(holder, value) for holder in limited):
+                keys.add(value.key)
+        return keys
+
+    async def _serve(self, peer: PeerId) -> None:
+        partner = self._partners[peer]
+        try:
+            # A keeper that has chosen this node holds its connection, and compares again on its next one.
+            while peer in self._chosen or self._keepers.membership.verified_connection(peer) is not None:
+                try:
+                    await self._take_turn(peer, partner)
+                except Dep2pError as error:
+                    partner.failures += 1
+                    self._progress.wake_all()
+                    if peer in self._keepers.announced():
+                        self._keepers.counts["repairs_failed"] += 1
+                    elif isinstance(error, HandlerError) and peer in self._chosen:
+                        self._unwilling.add(peer)
+                        self._keepers.note_change()
+                        return
+                    if partner.failures == 1:
+                        _logger.info("cannot exchange retained values with %s: %s", peer, one_line(str(error)))
+                    await trio.sleep(min(partner.failures, _RETRY_MAX_S))
+                else:
+                    partner.failures = 0
+        finally:
+            del self._partners[peer]
+
+    async def _take_turn(self, peer: PeerId, partner: _Partner) -> None:
+        is_due = partner.compare_at_s <= trio.current_time()
+        if is_due or partner.must_ask:
+            partner.compare_at_s = trio.current_time() + (_LEAF_COMPARE_S if self._topology.is_leaf else _COMPARE_S)
+            was_asked, partner.must_ask = partner.must_ask, False
+            try:
+                if was_asked or peer in self._chosen:
+                    await self._compare_with(peer, partner, is_mutual=is_due and peer in self._chosen)
+            except Dep2pError:
+                partner.compare_at_s, partner.must_ask = -math.inf, True
+                raise
+        elif self._lacks_scope(peer, partner):
+            await self._compare_with(peer, partner, is_mutual=False)
+            if partner.unsent:  # a stream of new filters must not hold back this leaf's own values
+                await self._send_page(peer, partner)
+        elif partner.unsent:
+            await self._send_page(peer, partner)
+        else:
+            partner.woken = trio.Event()
+            with trio.move_on_at(partner.compare_at_s):
+                await partner.woken.wait()
+            await trio.sleep(_BATCHING_S)
+
+    async def _send_page(self, peer: PeerId, partner: _Partner) -> None:
+        values: list[KeptValue] = []
+        for topic in list(islice(partner.unsent, PAGE_ITEMS)):
+            del partner.unsent[topic]
+            if (value := self._table.get(topic)) is not None and self._may_hold(peer, value):
+                values.append(value)
+        rows = self._copy.page_of(values)
+        partner.send(values[len(rows) :])
+        partner.is_sending = True
+        try:
+            await self._keepers.ask(peer, PutValues(rows, is_repair=True), ValuesPut)
+        except Dep2pError:
+            partner.send(values)
+            raise
+        finally:
+            partner.is_sending = False
+
+    async def _compare_with(self, peer: PeerId, partner: _Partner, *, is_mutual: bool) -> None:
+        scope = None
+        # A full member that reaches no other keeper may choose a leaf, and would then send it every value.
+        is_keeper = peer in self._chosen or not self._topology.is_leaf_peer(peer)
+        if self._topology.is_leaf and is_keeper:
+            scope = self._keepers.scope
+            partner.share = LeafShare(self._keepers.own, scope)
+        elif not _is_leaf(peer, partner):
+            partner.share = None
+        reconciliation = Reconciliation(await self._shared_keys(peer, partner))
+        request = CompareValues(reconciliation.question(), True, is_mutual, None if scope is None else list(scope))
+        fetched: list[bytes] = []
+        while request.ranges:
+            reply = await self._keepers.ask(peer, request, ValuesCompared)
+            if request.scope is not None and reply.now_us is not None:
+                self._keepers.note_hub_time(min(reply.now_us, stamp_max()))
+            missing = [key for key in reconciliation.take(reply.ranges) if key not in self._table.keys]
+            if self._is_filling():
+                self._awaited.update(missing)
+            if scope is None:
+                await self._want(peer, missing)
+            else:
+                await self._fetch(peer, missing, skips_logged=not partner.has_skipped)
+                fetched += missing
+            request = CompareValues(reconciliation.question())
+        if self._is_filling():
+            self._compared.add(peer)
+        partner.has_skipped = not partner.has_skipped and any(key not in self._table.keys for key in fetched)
+        if partner.has_skipped:
+            partner.compare_at_s = min(partner.compare_at_s, trio.current_time() + _RECORDS_S)
+        partner.scope, partner.is_slow = scope, False
+        self._progress.wake_all()
+
+    async def _want(self, peer: PeerId, keys: list[bytes]) -> None:
+        for at in range(0, len(keys), PAGE_ITEMS):
+            await self._keepers.ask(peer, WantValues(keys[at : at + PAGE_ITEMS]), ValuesCompared)
+
+    async def _fetch(self, peer: PeerId, keys: list[bytes], *, skips_logged: bool) -> None:
+        """Unlike `_want`, it returns when the values are here."""
+        while keys:
+            page = await self._keepers.ask(peer, FetchValues(keys[:PAGE_ITEMS], skips_logged), ValuesPage)
+            if not page.after:
+                raise ProtocolError("a keeper's page of retained values does not advance")
+            await self._copy.put(peer, PutValues(page.rows, is_repair=True))
+            keys = keys[page.after :]
+
+    # Requests
+
+    async def compare(self, peer: PeerId, request: CompareValues) -> ValuesCompared:
+        """Take a keeper as a partner, and say where its copy differs."""
+        partner = self._partner(peer)
+        if request.scope is not None:
+            partner.share = LeafShare(peer, request.scope)
+        elif request.is_first and _is_leaf(peer, partner):
+            partner.share = None
+        if request.is_mutual:
+            partner.must_ask = True
+            partner.woken.set()
+        if request.is_first or partner.keys is None:
+            partner.keys = await self._shared_keys(peer, partner)
+        now_us = None if request.scope is None else self._keepers.now_us()
+        return ValuesCompared(answer(partner.keys, request.ranges), now_us)
+
+    def want(self, peer: PeerId, request: WantValues) -> ValuesCompared:
+        """Queue what a partner lacks."""
+        self._partner(peer).send(filter(None, map(self._table.by_key, request.keys)))
+        return ValuesCompared()
+
+    def fetch(self, peer: PeerId, request: FetchValues) -> ValuesPage:
+        """Return a page of what a leaf lacks."""
+        values = enumerate(map(self._table.by_key, request.keys))
+        found = {at: value for at, value in values if value is not None and self._may_hold(peer, value)}
+        if request.skips_logged:
+            found = {
+                at: each for at, each in found.items() if not takes_value_from_record(headers_in(each.envelope), peer)
+            }
+        rows = self._copy.page_of(found.values())
+        is_end = len(rows) == len(found)
+        return ValuesPage(rows, len(request.keys) if is_end else list(found)[len(rows)], is_end)
+
+    def send_winners(self, peer: PeerId, request: PutValues) -> None:
+        """Answer a leaf's values that have lost, since the winners may be beyond its scope."""
+        if peer in self._partners and _is_leaf(peer, self._partners[peer]):
+            for topic, author, _seqno in (describe(row[1]) for row in request.rows):
+                winner = self._table.get(topic)
+                if winner is not None and winner.version[2] != author and sender_of(author) == peer:
+                    self._partners[peer].send((winner,))
