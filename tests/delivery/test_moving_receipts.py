@@ -11,7 +11,7 @@ from dep2p.delivery.readers.backfill import Backfill
 from dep2p.protocols.delivery.late_readers import LateReaders
 from dep2p.protocols.mqtt.refused_places import was_refused, with_refusal
 from tests.delivery.test_log import WEEK_S, in_a_fleet, read
-from tests.pubsub.capture.test_repair import cut_off
+from tests.history.capture.test_repair import cut_off
 
 
 async def capture(node):

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.pubsub.capture.test_capture import fleet
+from tests.history.capture.test_capture import fleet
 
 DAY_S = 86_400
 

@@ -18,7 +18,7 @@ from dep2p.protocols.delivery.mesh import MeshAddress, MeshParcel
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.testing import open_nodes
 from tests.delivery.test_log import WEEK_S, in_a_fleet, publish_as_batch, read
-from tests.pubsub.capture.test_repair import cut_off
+from tests.history.capture.test_repair import cut_off
 from tests.rights.certificates import certify
 
 

@@ -11,8 +11,8 @@ from dep2p.delivery.base.signatures import sign_records
 from dep2p.testing import open_nodes
 from tests.delivery.test_holders import visit_and_publish, visit_and_read
 from tests.delivery.test_log import in_a_fleet
-from tests.pubsub.capture.test_capture import fleet as capturing
-from tests.pubsub.capture.test_repair import stored
+from tests.history.capture.test_capture import fleet as capturing
+from tests.history.capture.test_repair import stored
 
 
 def forging(module):

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.delivery.jobs.moves import JobMoves
-from tests.pubsub.capture.test_capture import fleet
-from tests.pubsub.capture.test_clients import two_clients
+from tests.history.capture.test_capture import fleet
+from tests.history.capture.test_clients import two_clients
 
 
 async def work(jobs, done):

@@ -17,7 +17,7 @@ from dep2p.daemon.api.monitor.feeds import following
 from dep2p.daemon.tokens import TokenTable
 from dep2p.gossipsub.hubs.routing import hubs_yet_to_answer
 from dep2p.testing import open_nodes
-from tests.pubsub.capture.test_repair import cut_off
+from tests.history.capture.test_repair import cut_off
 from tests.pubsub.fleet import open_fleet
 from tests.rights.certificates import bodies, certify
 from tests.services.test_member_services import offer

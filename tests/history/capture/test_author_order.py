@@ -8,8 +8,8 @@ import trio
 from dep2p.cli.commands.queue.history import QueueHistory, history_lines
 from dep2p.history.capture.repairing.repair import Repair
 from dep2p.history.capture.service import Captures
-from tests.pubsub.capture.hubs import billing, findings, hubs_and_app
-from tests.pubsub.capture.small_blocks import small_blocks
+from tests.history.capture.hubs import billing, findings, hubs_and_app
+from tests.history.capture.small_blocks import small_blocks
 from tests.tracing.test_tracing import BARE, events_in, of_kind
 
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
-from tests.pubsub.capture.test_capture import fleet, numbered, reliably
+from tests.history.capture.test_capture import fleet, numbered, reliably
 
 
 def findings(node):

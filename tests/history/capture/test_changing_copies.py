@@ -8,9 +8,9 @@ from dep2p.history.capture.recording.history import History
 from dep2p.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
 from tests.delivery.test_log import in_a_fleet
-from tests.pubsub.capture.mixed_site import signed_by
-from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably
-from tests.pubsub.capture.test_repair import add_copy, cut_off, network
+from tests.history.capture.mixed_site import signed_by
+from tests.history.capture.test_capture import all_of, fleet, numbered, reliably
+from tests.history.capture.test_repair import add_copy, cut_off, network
 
 __all__ = ["network"]
 

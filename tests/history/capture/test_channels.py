@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p import Node, Realm
-from tests.pubsub.capture.test_capture import fleet, numbered, reliably
-from tests.pubsub.capture.test_repair import add_copy, cut_off, stored
-from tests.pubsub.capture.test_repair import network as network
+from tests.history.capture.test_capture import fleet, numbered, reliably
+from tests.history.capture.test_repair import add_copy, cut_off, stored
+from tests.history.capture.test_repair import network as network
 
 
 async def work(node, channel="jobs"):

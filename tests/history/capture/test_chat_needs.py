@@ -5,10 +5,10 @@ import trio
 
 from dep2p import CaughtUp
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
-from tests.pubsub.capture.test_capture import all_of, fleet
-from tests.pubsub.capture.test_clients import capturing_client
-from tests.pubsub.capture.test_repair import network as network
-from tests.pubsub.capture.test_resume import STARTS
+from tests.history.capture.test_capture import all_of, fleet
+from tests.history.capture.test_clients import capturing_client
+from tests.history.capture.test_repair import network as network
+from tests.history.capture.test_resume import STARTS
 
 
 @pytest.mark.long_except("0-{'durable': 'page'}", "1100-{'since_s': 20}")

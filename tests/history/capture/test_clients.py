@@ -9,7 +9,7 @@ import trio
 from dep2p import HandlerError, Identity, Realm, TopicMessage, sync
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
-from tests.pubsub.capture.test_capture import all_of
+from tests.history.capture.test_capture import all_of
 
 
 async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):

@@ -11,7 +11,7 @@ import trio
 from dep2p import DeliveryFailedError, HandlerError, Identity, Node, Realm, SubscriptionTakenError
 from dep2p.client import Client, FeedEndedError
 from dep2p.testing import MemoryNetwork
-from tests.pubsub.capture.test_capture import all_of, numbered
+from tests.history.capture.test_capture import all_of, numbered
 
 COUNT = 200
 TAKEN = (SubscriptionTakenError, FeedEndedError)

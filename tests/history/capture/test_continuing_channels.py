@@ -6,7 +6,7 @@ import trio
 from dep2p import ChannelLimits, ChannelNotFoundError, ProtocolError, StoreFullError
 from dep2p.history.capture.repairing.repair import Repair
 from dep2p.queues.broker.dead_letters import DeadLetters
-from tests.pubsub.capture.hubs import ROUND_S, billing, findings, hubs_and_app, publish, running, work
+from tests.history.capture.hubs import ROUND_S, billing, findings, hubs_and_app, publish, running, work
 
 
 async def test_held_delayed_dead_and_replayed_jobs_come_again_from_a_log_in_another_order(

@@ -5,7 +5,7 @@ import trio
 
 from dep2p.history.capture.reading import reader
 from dep2p.history.capture.recording.history import History
-from tests.pubsub.capture.hubs import hubs_and_app, publish
+from tests.history.capture.hubs import hubs_and_app, publish
 
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["remote", "local"])

@@ -6,8 +6,8 @@ import trio
 from dep2p import HistoryGap, QueueMessageNotFoundError, SubscriptionTakenError
 from dep2p.history.capture.positions import durable_names, saved_positions
 from dep2p.testing import MemoryNetwork
-from tests.pubsub.capture.test_capture import all_of, fleet, numbered, reliably, take
-from tests.pubsub.capture.test_repair import cut_off
+from tests.history.capture.test_capture import all_of, fleet, numbered, reliably, take
+from tests.history.capture.test_repair import cut_off
 from tests.rights.certificates import certify
 
 

@@ -5,10 +5,10 @@ import trio
 
 from dep2p.protocols.queues.aging.withheld import OVERTAKEN
 from dep2p.protocols.timing.steady_clock import SETTLE_S
-from tests.pubsub.capture.test_capture import all_of, gaps_marked, numbered
-from tests.pubsub.capture.test_long_history import hubs, read, send
-from tests.pubsub.capture.test_reading_and_recording import warnings
-from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.history.capture.test_capture import all_of, gaps_marked, numbered
+from tests.history.capture.test_long_history import hubs, read, send
+from tests.history.capture.test_reading_and_recording import warnings
+from tests.history.capture.test_repair import add_copy, network, stored
 from tests.queues.conftest import machine_clock
 
 __all__ = ["hubs", "machine_clock", "network"]

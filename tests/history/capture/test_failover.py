@@ -11,8 +11,8 @@ from dep2p import Realm
 from dep2p.history.capture.recording.history import History
 from dep2p.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.position import Position
-from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, numbered, take
-from tests.pubsub.capture.test_repair import add_copy, cut_off, network
+from tests.history.capture.test_capture import all_of, fleet, gaps_marked, numbered, take
+from tests.history.capture.test_repair import add_copy, cut_off, network
 
 __all__ = ["network"]
 

@@ -14,9 +14,9 @@ from dep2p.daemon.api.context import open_control
 from dep2p.errors import StoreError
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.sqlite.backup import check_backup
-from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import DAMAGE, columns, hubs, photos, read, send
-from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.history.capture.test_capture import numbered
+from tests.history.capture.test_long_history import DAMAGE, columns, hubs, photos, read, send
+from tests.history.capture.test_repair import add_copy, network, stored
 from tests.queues.conftest import machine_clock
 from tests.rights.matrix.ways import call_asgi
 

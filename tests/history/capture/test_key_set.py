@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from dep2p.protocols.capture.key_set import KeySet, PageNeededError
-from tests.pubsub.capture.small_blocks import small_blocks
+from tests.history.capture.small_blocks import small_blocks
 
 
 class StoredSet:

@@ -20,10 +20,10 @@ from dep2p.protocols.queues.options import QueueOptions
 from dep2p.storage.sqlite.backup import check_backup
 from dep2p.storage.sqlite.history import BlockHistory, DiskRoom
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.pubsub.capture.small_blocks import small_blocks
-from tests.pubsub.capture.test_bounds import findings
-from tests.pubsub.capture.test_capture import all_of, gaps_marked, numbered
-from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.history.capture.small_blocks import small_blocks
+from tests.history.capture.test_bounds import findings
+from tests.history.capture.test_capture import all_of, gaps_marked, numbered
+from tests.history.capture.test_repair import add_copy, network, stored
 
 __all__ = ["network"]
 

@@ -12,11 +12,11 @@ from dep2p.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.queues.message import NewMessage
-from tests.pubsub.capture.small_blocks import small_blocks
-from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import hubs, read, send, signed
-from tests.pubsub.capture.test_reading_and_recording import warnings
-from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.history.capture.small_blocks import small_blocks
+from tests.history.capture.test_capture import numbered
+from tests.history.capture.test_long_history import hubs, read, send, signed
+from tests.history.capture.test_reading_and_recording import warnings
+from tests.history.capture.test_repair import add_copy, network, stored
 
 __all__ = ["hubs", "network"]
 

@@ -16,8 +16,8 @@ from dep2p import (
 )
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.protocols.rights.right_set import RightKind
-from tests.pubsub.capture.hubs import ROUND_S, billing, channels_of, findings, hubs_and_app, publish, running, work
-from tests.pubsub.capture.test_repair import cut_off
+from tests.history.capture.hubs import ROUND_S, billing, channels_of, findings, hubs_and_app, publish, running, work
+from tests.history.capture.test_repair import cut_off
 
 
 async def test_workers_that_name_their_channel_share_it_and_a_new_one_is_created_at_the_owner(autojump_clock, tmp_path):

@@ -6,10 +6,10 @@ import trio
 from dep2p.errors import ProtocolError
 from dep2p.history.capture.channels.channel_shadows import ChannelShadows
 from dep2p.history.capture.repairing.repair import Repair
-from tests.pubsub.capture.hubs import ROUND_S, billing, findings, hubs_and_app, running, work
-from tests.pubsub.capture.test_author_order import miss, publish
-from tests.pubsub.capture.test_capture import all_of, fleet
-from tests.pubsub.capture.test_repair import add_copy, cut_off, network
+from tests.history.capture.hubs import ROUND_S, billing, findings, hubs_and_app, running, work
+from tests.history.capture.test_author_order import miss, publish
+from tests.history.capture.test_capture import all_of, fleet
+from tests.history.capture.test_repair import add_copy, cut_off, network
 
 __all__ = ["network"]
 

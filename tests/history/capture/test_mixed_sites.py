@@ -8,8 +8,8 @@ import trio
 from dep2p import CaughtUp
 from dep2p.base.topic_patterns import matcher
 from dep2p.history.capture.service import Captures
-from tests.pubsub.capture.mixed_site import PATTERN, is_from_client, signed_by
-from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, numbered
+from tests.history.capture.mixed_site import PATTERN, is_from_client, signed_by
+from tests.history.capture.test_capture import all_of, fleet, gaps_marked, numbered
 
 TOPICS = ["sensors.a.1", "sensors.a.2", "sensors.b"]
 FILTERS = [PATTERN, "sensors.a.*", "sensors.b"]

@@ -16,7 +16,7 @@ from dep2p.protocols.capture.wire import SavedPosition, encode
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork
 from tests.cli.test_real_daemons import Person
-from tests.pubsub.capture.test_capture import all_of, fleet, isolate, numbered, reliably
+from tests.history.capture.test_capture import all_of, fleet, isolate, numbered, reliably
 from tests.rights.certificates import certify
 
 

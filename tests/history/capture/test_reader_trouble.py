@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 import trio
 
-from tests.pubsub.capture.test_capture import all_of, fleet
-from tests.pubsub.capture.test_hand_over import members
+from tests.history.capture.test_capture import all_of, fleet
+from tests.history.capture.test_hand_over import members
 from tests.rights.certificates import certify
 
 

@@ -7,9 +7,9 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.protocols.capture.disk_budget import DiskBudget
 from dep2p.protocols.queues.capturing import unfinished_bounds
 from dep2p.protocols.queues.options import QueueOptions
-from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import disk, hubs, photos, send
-from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.history.capture.test_capture import numbered
+from tests.history.capture.test_long_history import disk, hubs, photos, send
+from tests.history.capture.test_repair import add_copy, network, stored
 
 __all__ = ["disk", "hubs", "network"]
 

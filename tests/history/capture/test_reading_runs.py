@@ -15,8 +15,8 @@ from dep2p.history.capture.reading.reader import Reader
 from dep2p.history.capture.recording.history import History
 from dep2p.protocols.capture.position import StepRun
 from dep2p.protocols.capture.wire import encode
-from tests.pubsub.capture.mixed_site import PATTERN, signed_by
-from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, numbered
+from tests.history.capture.mixed_site import PATTERN, signed_by
+from tests.history.capture.test_capture import all_of, fleet, gaps_marked, numbered
 from tests.rights.certificates import certify
 
 

@@ -12,7 +12,7 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.history.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.testing import MemoryNetwork
-from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
+from tests.history.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
 
 
 @pytest.fixture

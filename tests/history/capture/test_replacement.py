@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import NotCapturedError
-from tests.pubsub.capture.test_capture import fleet, take
+from tests.history.capture.test_capture import fleet, take
 
 
 async def test_a_durable_reader_waits_for_the_replacement_of_a_removed_member(autojump_clock):

@@ -7,10 +7,10 @@ from dep2p import Node, Realm
 from dep2p.client.reconnection.feeds import Feed
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
 from dep2p.gossipsub.topic_types import CatchUp
-from tests.pubsub.capture.test_capture import all_of, fleet, gaps_marked, numbered, reliably
-from tests.pubsub.capture.test_clients import capturing_client
-from tests.pubsub.capture.test_repair import add_copy
-from tests.pubsub.capture.test_repair import network as network
+from tests.history.capture.test_capture import all_of, fleet, gaps_marked, numbered, reliably
+from tests.history.capture.test_clients import capturing_client
+from tests.history.capture.test_repair import add_copy
+from tests.history.capture.test_repair import network as network
 
 STARTS = pytest.mark.parametrize("start", [{"durable": "page"}, {"last": True}, {"since_s": 20}], ids=str)
 

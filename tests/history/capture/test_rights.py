@@ -6,8 +6,8 @@ import trio
 from dep2p import AccessDeniedError, HistoryGap, NotCapturedError, QueueAccessError
 from dep2p.history.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.protocols.queues.message import NewMessage
-from tests.pubsub.capture.test_capture import all_of, fleet
-from tests.pubsub.capture.test_repair import add_copy, stored
+from tests.history.capture.test_capture import all_of, fleet
+from tests.history.capture.test_repair import add_copy, stored
 from tests.rights.certificates import certify
 
 INSUFFICIENT = ["subscribe,queue-host:other", "subscribe:sensors.a,queue-host"]

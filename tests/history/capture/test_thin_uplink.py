@@ -8,7 +8,7 @@ import trio
 from dep2p import TopicMessage
 from dep2p.testing import MemoryNetwork
 from tests.delivery.test_client_lanes import publish
-from tests.pubsub.capture.test_capture import fleet
+from tests.history.capture.test_capture import fleet
 
 _BACKLOG = 600
 

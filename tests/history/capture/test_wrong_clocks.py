@@ -8,10 +8,10 @@ from dep2p.base.seams import time
 from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.time_stretches import TimeStretch, decode_stretches, encode_stretches
-from tests.pubsub.capture.test_capture import numbered
-from tests.pubsub.capture.test_long_history import hubs, read, send
-from tests.pubsub.capture.test_reading_and_recording import warnings
-from tests.pubsub.capture.test_repair import add_copy, network, stored
+from tests.history.capture.test_capture import numbered
+from tests.history.capture.test_long_history import hubs, read, send
+from tests.history.capture.test_reading_and_recording import warnings
+from tests.history.capture.test_repair import add_copy, network, stored
 from tests.queues.conftest import machine_clock
 
 __all__ = ["hubs", "machine_clock", "network"]

@@ -32,7 +32,7 @@ from dep2p.protocols.capture.retained_wire import (
     ValuesPut,
 )
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.pubsub.capture.test_capture import all_of, isolate, take
+from tests.history.capture.test_capture import all_of, isolate, take
 from tests.pubsub.fleet import open_fleet
 from tests.pubsub.nodes import until
 from tests.rights.certificates import certify

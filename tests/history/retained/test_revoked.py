@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p import HistoryGap, Identity, InviteTerms, MemberTerms, Node, Realm, RightSet, TopicMessage
-from tests.pubsub.capture.test_repair import cut_off
-from tests.pubsub.capture.test_repair import network as network
-from tests.pubsub.retained.test_retained import kept
+from tests.history.capture.test_repair import cut_off
+from tests.history.capture.test_repair import network as network
+from tests.history.retained.test_retained import kept
 
 
 @pytest.mark.parametrize("is_removed", [True, False], ids=["of the member", "of its right"])

@@ -12,8 +12,8 @@ from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import Reconciliation
 from dep2p.protocols.capture.retained_wire import CompareValues, FetchValues, ValuesCompared, ValuesPage
 from dep2p.testing import open_nodes
+from tests.history.retained.test_retained import kept, read, service, table_of
 from tests.pubsub.fleet import open_fleet
-from tests.pubsub.retained.test_retained import kept, read, service, table_of
 from tests.rights.certificates import certify
 
 

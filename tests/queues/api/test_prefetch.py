@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from tests.pubsub.capture.test_clients import two_clients
+from tests.history.capture.test_clients import two_clients
 from tests.queues.nodes import queue_sides
 
 pytestmark = pytest.mark.parametrize("kind", ["node", "client"])
