@@ -26,7 +26,9 @@ _READS: Final = 5
 _WEEK_S: Final = 7 * 86_400
 
 
-class _Restart(NamedTuple):
+class Restart(NamedTuple):
+    """The start after a kill up to the first receipt, the memory then, and the read of a rare topic."""
+
     start: Sample
     memory: Sample
     rare: Sample
@@ -43,11 +45,11 @@ async def long_history(run: Run, root: Path, readings: int = 0) -> list[Result]:
         sizes: list[float] = []
         for past, hub in hubs.items():
             stack.push_async_callback(hub.stop, kill=True)
-            sizes.append(await _prepare(hub, past))
-        long, short = await alternate(run, [partial(_restart, hub, past) for past, hub in hubs.items()])
+            sizes.append(await prepare_hub(hub, past))
+        long, short = await alternate(run, [partial(restart, hub, past) for past, hub in hubs.items()])
     parts = [
         Result(f"hub/growth/{name}", unit, "a tenth", [each[at] for each in long], [each[at] for each in short])
-        for at, (name, unit) in enumerate(zip(_Restart._fields, ("ms", "MB", "ms"), strict=True))
+        for at, (name, unit) in enumerate(zip(Restart._fields, ("ms", "MB", "ms"), strict=True))
     ]
     worst, counts = Sample(max(1 / each.ratio for each in parts)), {"readings": 10 * readings}
     return [
@@ -57,7 +59,7 @@ async def long_history(run: Run, root: Path, readings: int = 0) -> list[Result]:
     ]
 
 
-async def _prepare(hub: HubProcess, past: FleetPast) -> float:
+async def prepare_hub(hub: HubProcess, past: FleetPast) -> float:
     """Give a hub its history, and a bound by which each new reading removes one. Return the file's bytes for each."""
     await hub.found()
     await hub.stop()
@@ -72,7 +74,8 @@ async def _prepare(hub: HubProcess, past: FleetPast) -> float:
     return hub.file.stat().st_size / past.readings
 
 
-async def _restart(hub: HubProcess, past: FleetPast) -> _Restart:
+async def restart(hub: HubProcess, past: FleetPast) -> Restart:
+    """Start a stopped hub, measure it, and kill it. Raises WorkerError."""
     began_s = trio.current_time()
     await hub.start()
     async with hub.client() as client:
@@ -81,7 +84,7 @@ async def _restart(hub: HubProcess, past: FleetPast) -> _Restart:
     reads = sorted([await _read_rare(hub, past) for _ in range(_READS)], key=lambda each: each.value)
     memory = Sample(process_rss_kb(hub.pid) / 1e3)
     await hub.stop(kill=True)
-    return _Restart(start, memory, reads[_READS // 2])
+    return Restart(start, memory, reads[_READS // 2])
 
 
 async def _read_rare(hub: HubProcess, past: FleetPast) -> Sample:
