@@ -1,8 +1,35 @@
 """The send window of one lane: it numbers messages, and retries them until they are acknowledged, fail or expire. Pure.
 
-Numbers are contiguous from 1, so the receiver has to remember only an ack floor and a few ranges. A message is resent
-if it was unsettled when a link ended, if the receiver did not mention it for the ack timeout, or if the receiver has
-passed it over by settling a later one.
+A *lane* is one ordered flow of messages to one receiver, and a *link* is the stream that carries it at the moment. The
+sender writes a HELLO and then messages. The receiver answers with ACKs, which say up to which number messages have
+arrived (DELIVERED), and which ones it has handled (ACKNOWLEDGED) or rejected (FAILED). A message is *settled* once it
+is acknowledged, failed or expired. Numbers are contiguous from 1, and each HELLO says up to which number all are
+settled, so the receiver has to remember only an ack floor and a few ranges.
+
+Invariants, which hold between calls:
+
+1. Until its number is settled, a message is in one of four places: `_reserved` while it is written to disk, only on
+   disk (from `paged_from` on) while memory is short, `unsettled` while it is in memory, and `_leaving` while a failed
+   or expired one is deleted from disk. `settled` is below all four, so a HELLO never lets the receiver forget a message
+   that a retry or a restart could send again.
+2. `unsettled` and `_reserved` are in rising order of numbers, all below `next_number`. So their first key is their
+   lowest, and no number is given out twice in an epoch.
+3. No message in `unsettled` has a final state. A message is removed before its final state is reported, so that state
+   is reported only once.
+4. A message in `unsettled` is either *in flight* on the present link (SENDING or DELIVERED), or waits to be sent
+   (CREATED or RETRYING). Without a link none is in flight, so no ack timeout runs and no try is used up.
+5. A message that waits to be sent is in `unsent`, unless it is held back for the next epoch, or the caller has cleared
+   that queue because it does not send now. `link_up` rebuilds the queue from `unsettled`.
+6. No message above `_highest_sent` has been sent, so an ACK of a higher number is a protocol error.
+7. No message in `unsettled` expires before `expiry_s`.
+
+A message in flight is sent again in three cases:
+
+- Its link has ended. That does not count as a further try.
+- The receiver has been silent for the ack timeout. That counts, and the message fails when its tries are used up,
+  unless it is *long-lived*: its time to live is longer than the default, and only its age ends it.
+- The receiver has *passed it over*, by settling a message that was sent later. It is then sent again at intervals that
+  double, and those tries do not count against the limit.
 
 An *epoch* here is the id of one numbering, and with a number it identifies a message. A new message is never sent under
 an epoch that was read from disk: the disk may hold a backup, and the receiver may know the next numbers already. So
@@ -65,7 +92,9 @@ class Outgoing(msgspec.Struct, eq=False, weakref=True):
     """Seconds from acceptance until the message expires; 0 means `DeliveryPolicy.age_max_s`."""
     number: int = 0
     tries: int = 0
+    """1 from the first send on, and 1 more for each resend after a timeout."""
     sent_s: float = 0.0
+    """When the message was last sent."""
     state: DeliveryState = DeliveryState.CREATED
     reason: str = ""
     was_refused: bool = False
@@ -82,6 +111,7 @@ class Outgoing(msgspec.Struct, eq=False, weakref=True):
 
 
 _NEVER: Final = float("inf")
+_HELLO_DUE: Final = -1
 _NONE_HELD: Final = NUMBER_MAX + 1
 NONE_PAGED: Final = NUMBER_MAX + 1
 _CREATED: Final = DeliveryState.CREATED
@@ -113,42 +143,67 @@ class SendWindow(Generic[M]):
         next_number: int = 1,
         on_acknowledged: Callable[[list[M]], None] | None = None,
     ) -> None:
-        self.epoch: bytes = epoch
-        self.next_number: int = next_number
-        self.unsettled: dict[int, M] = {}
-        """The messages in memory that are not yet acknowledged, failed or expired, by number in rising order."""
-        self.reports_all = True
-        """Whether `on_state` is also called for SENDING and DELIVERED. Those calls are a third of a message's cost."""
-        self._held_from = _NONE_HELD
-        """Messages from this number on are held back until `begin_epoch`, because the epoch was restored from disk."""
-        self.paged_from: int = NONE_PAGED
-        """Messages from this number on are only on disk, and not yet in `unsettled`; `NONE_PAGED` if there are none."""
-        self._in_transit_bytes = 0
-        self._last_written = 0
-        self._is_receiver_idle = False
-        self._reserved: dict[int, None] = {}
-        self._leaving: dict[int, None] = {}
-        self.free_until: int = 0
-        """A cached limit: numbers below it fit into the window. From there on, `is_full` must check again."""
+        # Settings and callbacks
         self._policy = policy
         self._age_max_s = policy.age_max_s
         self._on_state = on_state
         self._on_acknowledged = on_acknowledged or self._each
+        self.reports_all = True
+        """Whether `on_state` is also called for SENDING and DELIVERED. Those calls are a third of a message's cost."""
+
+        # The numbering
+        self.epoch: bytes = epoch
+        self.next_number: int = next_number
+        self.free_until: int = 0
+        """A cached limit: numbers below it fit into the window. From there on, `is_full` must check again."""
+        self._highest_sent = next_number - 1
+        """The highest number that may have been sent on any link. An earlier run may have sent all that it numbered."""
+
+        # The four places of a message whose number is not settled, in the order in which it passes them
+        self._reserved: dict[int, None] = {}
+        """The numbers of messages that are being written to disk, as an ordered set."""
+        self.paged_from: int = NONE_PAGED
+        """Messages from this number on are only on disk, and not yet in `unsettled`; `NONE_PAGED` if there are none.
+        The caller sets it, and loads those messages with `add_stored`."""
+        self.unsettled: dict[int, M] = {}
+        """The messages in memory that are not yet acknowledged, failed or expired, by number in rising order."""
+        self._leaving: dict[int, None] = {}
+        """The numbers of failed or expired messages whose deletion from disk is not committed yet."""
+
+        # The change of epoch after a restart
+        self._held_from = _NONE_HELD
+        """Messages from this number on are held back until `begin_epoch`, because the epoch was restored from disk."""
+        self._is_receiver_idle = False
+        """Whether the last ACK of this link said that the receiver has all restored messages, and runs no handler."""
+
+        # The present link: `link_up` starts these anew
+        self._linked = False
         self.unsent: deque[M] = deque()
         """The queue from which `take` sends. It may still contain settled messages, which `take` skips."""
-        self._highest_sent = next_number - 1  # an earlier run may have sent all that it numbered
-        self._linked = False
-        self._reported_settled = -1
-        self._heard_s = 0.0
+        self._reported_settled = _HELLO_DUE
+        """The value of `settled` in the last HELLO, or `_HELLO_DUE` if the next `take` must return a HELLO."""
+        self._last_written = 0
+        """The highest number that was written to this link."""
         self._received = 0
-        self._answered_s = float("-inf")  # the send time of the latest message that the receiver has settled
+        """The highest number that the receiver has reported as arrived on this link."""
+        self._in_transit_bytes = 0
+        """The bytes written since an ACK last reported that all had arrived. They lengthen the ack timeout."""
+        self._heard_s = 0.0
+        """When the receiver's silence began: at the opening of the link, its last ACK, or the last `note_flow`."""
+
+        # Messages that the receiver has passed over
+        self._answered_s = float("-inf")
+        """When the latest message that the receiver has settled was sent. Those sent earlier were passed over."""
+        self._passed: dict[int, int] = {}
+        """How often each message, by its number, was sent again because it was passed over."""
+
+        # Expiry
         self.expiry_s: float = _NEVER
         """A lower bound on the time of the next expiry. It is too early if that message was settled since, which costs
         only a needless check."""
         self._noted_from_s: float = _NEVER
         """`expiry_s` minus the default time to live. Adding a message that was accepted before this time must lower
         `expiry_s`."""
-        self._passed: dict[int, int] = {}  # number -> how often it was sent again because it was passed over
 
     # The app's side
 
@@ -181,7 +236,7 @@ class SendWindow(Generic[M]):
         self.next_number = 1
         self._highest_sent = self.free_until = 0
         self._held_from = _NONE_HELD
-        self._reported_settled = -1
+        self._reported_settled = _HELLO_DUE
 
     @property
     def epoch_end(self) -> int:
@@ -253,7 +308,7 @@ class SendWindow(Generic[M]):
         self._note_expiry(message)
 
     def add_now(self, message: M) -> None:
-        """Number and queue a message that need not be stored first."""
+        """Number and queue a message of a lane without a disk, which never holds messages back."""
         number = message.number = self.next_number
         self.next_number = number + 1
         self.unsettled[number] = message
@@ -310,12 +365,12 @@ class SendWindow(Generic[M]):
         self._is_receiver_idle = False
         self._received = self._in_transit_bytes = self._last_written = 0
         self._queue_unsettled()
-        self._reported_settled = -1
+        self._reported_settled = _HELLO_DUE
 
     def report_settled(self) -> None:
         """Make the next `take` include a HELLO, which tells the receiver up to which number all messages are
         settled."""
-        self._reported_settled = -1
+        self._reported_settled = _HELLO_DUE
 
     def link_down(self) -> None:
         """Record that the link has ended, and queue its unsettled messages to be sent again on the next link."""
@@ -334,7 +389,7 @@ class SendWindow(Generic[M]):
 
     @property
     def _hello_due(self) -> bool:
-        return self._reported_settled < 0 or self.settled - self._reported_settled >= SETTLED_STEP
+        return self._reported_settled == _HELLO_DUE or self.settled - self._reported_settled >= SETTLED_STEP
 
     def take(self, now: float, bytes_max: int) -> tuple[Hello | None, list[M]]:
         """Return the next frames to write: a HELLO when it is due, then messages of about ``bytes_max`` together."""
@@ -487,7 +542,7 @@ class SendWindow(Generic[M]):
                 again.append(message)
         if again:
             self.unsent.extendleft(reversed(again))
-            self._reported_settled = -1
+            self._reported_settled = _HELLO_DUE
 
     def _end_aged(self, now: float) -> None:
         expiry_s = _NEVER
@@ -504,12 +559,13 @@ class SendWindow(Generic[M]):
             self._end(message, DeliveryState.EXPIRED, NOT_TAKEN if was_there else TOO_OLD)
 
     def _timeout_of(self, message: M) -> float:
+        """Return the time at which a message in flight is overdue."""
         if message.sent_s < self._answered_s:
-            # Messages are handled in the order of the link, so a word about others says nothing of this one. It was
-            # left, or waits for its app: asked after again and again, ever more seldom.
+            # It was passed over: the receiver has dropped it, or keeps it for a program. ACKs of other messages say
+            # nothing about it, so its timeout runs from its own send time, and doubles with each resend.
             return message.sent_s + self._policy.ack_timeout_s * 2.0 ** self._passed.get(message.number, 0)
         timeout_s = max(self._heard_s, message.sent_s) + self._policy.ack_timeout_s
-        if not message.head or message.ttl_s > self._age_max_s:
+        if not message.head or message.ttl_s > self._age_max_s:  # it is published to a topic, or long-lived
             timeout_s += min(self._in_transit_bytes, _IN_TRANSIT_BYTES_MAX) // SLOWEST_BYTES_PER_S
         is_last = message.tries - self._passed.get(message.number, 0) > self._policy.retries_max
         return timeout_s + self._policy.dead_link_s if is_last else timeout_s

@@ -214,6 +214,26 @@ class DeliveryMachine(RuleBasedStateMachine):
     def nothing_vanishes(self) -> None:
         assert list(self.sender.unsettled) == [number for number in self.accepted if number not in self.ends]
 
+    @invariant()
+    def no_hello_passes_an_unsettled_message(self) -> None:
+        numbers = [self.sender.settled, *self.sender.unsettled, self.sender.next_number]
+        assert numbers == sorted(set(numbers))
+
+    @invariant()
+    def an_unsettled_message_is_in_flight_on_a_link_or_queued(self) -> None:
+        for message in self.sender.unsettled.values():
+            if message.state in (DeliveryState.SENDING, DeliveryState.DELIVERED):
+                assert self.is_up
+                assert message.number <= self.sender._highest_sent < self.sender.next_number
+            else:
+                assert message.state in (DeliveryState.CREATED, DeliveryState.RETRYING)
+                assert message in self.sender.unsent
+
+    @invariant()
+    def nothing_expires_before_the_noted_time(self) -> None:
+        expiries = (each.created_s + _POLICY.age_max_s for each in self.sender.unsettled.values())
+        assert all(self.sender.expiry_s <= each for each in expiries)
+
     def teardown(self) -> None:
         """To rest: everything has an end, and the receiver keeps no more than a floor."""
         for _ in range(200):
