@@ -1,4 +1,25 @@
-"""Messages of the last heartbeats: for IHAVE, and to answer IWANT. Bounded in items and bytes."""
+"""Messages of the last heartbeats: for IHAVE, and to answer IWANT. Bounded in items and bytes.
+
+IHAVE announces the ids of recent messages to peers, and IWANT is a peer's request for some of them. The cache has one
+*window* for each recent heartbeat, which lists the ids that came in it. `shift` drops the oldest window with its
+messages, and a full cache evicts old messages sooner.
+
+Most messages are never asked for, and many come in a *signed batch*: consecutive messages of one author under one
+signature. To spend little on those, the cache keeps a message in one of three forms:
+
+- *Plain*: `_entries` maps its id to the message, and a window lists the id. `put` stores this form.
+- *Folded*: as plain, but all ids of a batch map to one `_FoldedBatch`, from which `get` rebuilds a message. This node's
+  own messages begin plain, since their batch is not signed yet. `put_own` folds them when the next message is not of
+  that batch. A folded batch is never unfolded, and its messages must leave from first to last.
+- *Unindexed*: the message waits in `_unindexed`, and neither `_entries` nor a window has its id. `put_all` stores this
+  form for a whole batch, and for a lone message whose signature is not checked yet. When a lookup misses, or ids are
+  needed for IHAVE, `_index_all` makes each batch folded and each lone message plain, in the window in which it came. It
+  drops those that fail their check or repeat an id. If nobody asks, they leave without being indexed or checked.
+
+A plain message outside a batch can also be *renewed*: `renew` lists its id once more in the newest window, without
+announcing it, and counts that in `_renewals`. Each listing that leaves uses up one renewal, and the message leaves
+with the last listing.
+"""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -12,12 +33,15 @@ from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage, SignedBatch
 from dep2p.types import PeerId
 
-_COPIES_MAX: Final = 5_000
-"""Ids of one further route and heartbeat: a peer asks for no more by default."""
+_ANNOUNCED_ALSO_MAX: Final = 5_000
+"""The most ids that `announce_also` keeps for one route and heartbeat: a peer asks for no more by default."""
 _UNCHECKED_MAX: Final = 4_096
 """Signatures that may have to be checked in one step: a quarter of a second."""
 _NO_ROUTE: Final = ""
 """No topic has this name, so the messages under it are not announced."""
+
+_Window = dict[str, deque[bytes]]
+"""The ids of one heartbeat by route, each route's in the order in which they came."""
 
 IsAuthentic = Callable[[Sequence[RpcMessage]], bool]
 """Checks the MAC and the signature of a lone message or a whole batch."""
@@ -45,14 +69,16 @@ class _FoldedBatch(Struct, gc=False):
 
 
 class _UnindexedBatch(Struct, gc=False):
-    """A batch that is kept and dropped as one thing, until somebody asks for an id."""
+    """A whole batch or a lone message, which is kept and dropped as one thing until somebody asks for an id."""
 
     kept: _FoldedBatch | RpcMessage
     ids: Sequence[bytes]
     route: str
-    window: dict[str, deque[bytes]]
+    window: _Window
+    """The window that was the newest when it came. It leaves with that window."""
     size_bytes: int
     check: IsAuthentic | None
+    """The check that it must pass before it is indexed; None if it is known to be authentic."""
 
     def is_authentic(self) -> bool:
         kept = self.kept
@@ -86,8 +112,8 @@ class MessageCache:
     """
 
     __slots__ = (
+        "_announced_also",
         "_bytes_max",
-        "_copies",
         "_entries",
         "_gossip_windows",
         "_items_max",
@@ -104,22 +130,29 @@ class MessageCache:
     )
 
     def __init__(self, windows: int, gossip_windows: int, *, items_max: int, bytes_max: int) -> None:
-        self._windows: deque[dict[str, deque[bytes]]] = deque(({} for _ in range(windows)), maxlen=windows)
-        self._copies: deque[dict[str, deque[bytes]]] = deque(({} for _ in range(gossip_windows)), gossip_windows)
-        """Ids that are announced under further routes."""
+        self._windows: deque[_Window] = deque(({} for _ in range(windows)), maxlen=windows)
+        """The newest window comes first."""
+        self._announced_also: deque[_Window] = deque(({} for _ in range(gossip_windows)), gossip_windows)
+        """Ids that are announced under further routes. A listing here does not keep its message in the cache."""
         self._gossip_windows = gossip_windows
+        """How many of the newest windows are announced."""
         self._items_max = items_max
         self._bytes_max = bytes_max
         self._entries: dict[bytes, RpcMessage | _FoldedBatch] = {}
+        """The plain and folded messages by id."""
         self._unindexed: deque[_UnindexedBatch] = deque()
+        """The oldest comes first."""
         self._unindexed_count = 0
+        """The number of messages in `_unindexed`."""
         self._unindexed_routes: dict[str, _UnindexedBatch] = {}
-        """The newest of them on each route."""
+        """The newest unindexed batch of each route that has one."""
         self._last_own: RpcMessage | None = None
         self._last_route = ""
+        """The message and route of the last `put_own`, by which the next call finds the batch to fold."""
         self._renewals: dict[bytes, int] = {}
         """How many further times an id is listed in the windows. Its message leaves with the last one."""
         self._transmissions: dict[bytes, dict[PeerId, int]] = {}
+        """How often each message was sent to each peer in answer to IWANT."""
         self.payload_bytes: int = 0
         """Bytes of payload and headers kept."""
         self.evicted: int = 0
@@ -130,7 +163,7 @@ class MessageCache:
 
     def __contains__(self, message_id: bytes) -> bool:
         if message_id not in self._entries:
-            self._index()
+            self._index_all()
         return message_id in self._entries
 
     def put(self, message: RpcMessage, route: str) -> None:
@@ -159,7 +192,7 @@ class MessageCache:
             self.put(message, _NO_ROUTE)
 
     def put_own(self, message: RpcMessage, route: str) -> None:
-        """Do `put` for a message of this node, and shrink the batch before it once that is signed."""
+        """Do `put` for a message of this node, and fold the batch before it once that is signed."""
         last, self._last_own = self._last_own, message
         if last is not None and last.batch is not None and last.batch is not message.batch:
             kept = [each for each in map(self._entries.get, last.batch.ids) if isinstance(each, RpcMessage)]
@@ -200,12 +233,13 @@ class MessageCache:
 
     def announce_also(self, ids: Sequence[bytes], route: str) -> None:
         """Announce messages that were just put under a further route."""
-        window = self._copies[0]
+        window = self._announced_also[0]
         if route not in window:
-            window[route] = deque(maxlen=_COPIES_MAX)
+            window[route] = deque(maxlen=_ANNOUNCED_ALSO_MAX)
         window[route].extend(ids)
 
-    def _index(self) -> None:
+    def _index_all(self) -> None:
+        """Move all unindexed messages into `_entries` and their windows, except those that are forged or repeated."""
         while self._unindexed:
             batch = self._take_unindexed()
             if self._entries.keys().isdisjoint(batch.ids) and batch.is_authentic():
@@ -214,6 +248,7 @@ class MessageCache:
                 self.payload_bytes += batch.size_bytes
 
     def _take_unindexed(self) -> _UnindexedBatch:
+        """Remove the oldest unindexed batch from the cache and its counts, and return it."""
         oldest = self._unindexed.popleft()
         if self._unindexed_routes[oldest.route] is oldest:
             del self._unindexed_routes[oldest.route]
@@ -235,23 +270,23 @@ class MessageCache:
 
     def has_gossip(self, topic: str) -> bool:
         """Whether `gossip_ids` may find any."""
-        for window, copies in zip(self._windows, self._copies, strict=False):
-            if topic in window or topic in copies:
+        for window, also in zip(self._windows, self._announced_also, strict=False):
+            if topic in window or topic in also:
                 return True
         return topic in self._unindexed_routes
 
     def gossip_ids(self, topic: str, *, skips_newest: bool = False) -> list[bytes]:
         """Return the ids to announce, newest window first."""
-        if topic in self._unindexed_routes or any(topic in copies for copies in self._copies):
-            self._index()
+        if topic in self._unindexed_routes or any(topic in also for also in self._announced_also):
+            self._index_all()
         found: list[bytes] = []
         for index in range(skips_newest and self._gossip_windows > 1, self._gossip_windows):
             ids = self._windows[index].get(topic)
             if ids:
                 found.extend(ids)
-            copies = self._copies[index].get(topic)
-            if copies:
-                found.extend(filter(self._entries.__contains__, copies))
+            also = self._announced_also[index].get(topic)
+            if also:
+                found.extend(filter(self._entries.__contains__, also))
         return found
 
     def shift(self) -> None:
@@ -268,7 +303,7 @@ class MessageCache:
             if before > 2 * len(self._entries) + 64:
                 self._entries = dict(self._entries.items())  # a dict keeps the table of its largest size
         windows.rotate(1)
-        self._copies.appendleft({})
+        self._announced_also.appendleft({})
 
     def _evict_oldest(self) -> None:
         """Drop a batch or a hundredth of the messages: one at a time would cost as much as keeping them."""
@@ -284,6 +319,7 @@ class MessageCache:
                 return
 
     def _use_renewal(self, message_id: bytes) -> bool:
+        """Use up one renewal of a message, and return whether it had one."""
         count = self._renewals.pop(message_id, 0)
         if count > 1:
             self._renewals[message_id] = count - 1
