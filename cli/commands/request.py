@@ -254,7 +254,7 @@ def _show_results(run: Invocation, results: "Mapping[PeerId, bytes | Dep2pError 
             shown.append({"peer": str(peer), "ok": False, "error": failure.problem()})
         else:
             data = None if result is None else bytes(result)  # None: a notify has no answer
-            rows.append([member_label(str(peer)), "ok", "" if data is None else _one_line(data)])
+            rows.append([member_label(str(peer)), "ok", "" if data is None else _answer_cell(data)])
             shown.append({"peer": str(peer), "ok": True} | ({} if data is None else payload(data)))
     if run.json:
         run.emit({"results": shown, "ok": len(results) - failed, "failed": failed, "down": skipped})
@@ -269,7 +269,7 @@ def _show_results(run: Invocation, results: "Mapping[PeerId, bytes | Dep2pError 
     return EXIT_FAILED if failed else EXIT_OK
 
 
-def _one_line(data: bytes) -> str:
+def _answer_cell(data: bytes) -> str:
     text = text_of(data)
     if text is None:
         return f"{len(data)} B of binary data"

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from dep2p.base.concurrency.exception_groups import one_line
+from dep2p.base.concurrency.exception_groups import unwrapped_repr
 from dep2p.errors import HostFailedError
 from dep2p.host.scopes import new_scope
 
@@ -41,7 +41,7 @@ class Supervisor:
             logger.critical("the host's %s failed: the host is stopping", name, exc_info=error)
         else:
             logger.critical("the host's %s exited unexpectedly: the host is stopping", name)
-        self._fail(name, "it exited unexpectedly" if error is None else one_line(error), error)
+        self._fail(name, "it exited unexpectedly" if error is None else unwrapped_repr(error), error)
 
     def stop(self) -> None:
         """End all parts; the host is closing."""

@@ -65,8 +65,8 @@ def first_error(error: BaseException) -> BaseException:
     return leaves(error)[0]
 
 
-def one_line(error: BaseException) -> str:
-    """An exception in one line of a log, without the groups of one around it."""
+def unwrapped_repr(error: BaseException) -> str:
+    """The ``repr`` of an exception for a log, without the groups of one around it."""
     return repr(_single_leaf(error))
 
 

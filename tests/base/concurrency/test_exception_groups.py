@@ -5,7 +5,13 @@ import trio
 from trio.testing import MockClock
 
 from dep2p import Node, Realm
-from dep2p.base.concurrency.exception_groups import first_error, leaves, one_line, open_nursery_unwrapped, unwrap_single
+from dep2p.base.concurrency.exception_groups import (
+    first_error,
+    leaves,
+    open_nursery_unwrapped,
+    unwrap_single,
+    unwrapped_repr,
+)
 from dep2p.errors import ListenError
 from tests.pubsub.nodes import pubsub_nodes
 
@@ -64,6 +70,8 @@ def test_the_errors_inside_a_group_are_given_in_their_order() -> None:
     assert first_error(b) is b
 
 
-def test_one_line_leaves_out_groups_of_one() -> None:
-    assert one_line(ExceptionGroup("outer", [ExceptionGroup("inner", [ValueError("a")])])) == "ValueError('a')"
-    assert one_line(ExceptionGroup("both", [ValueError("a"), ValueError("b")])).startswith("ExceptionGroup('both'")
+def test_unwrapped_repr_leaves_out_groups_of_one() -> None:
+    assert unwrapped_repr(ExceptionGroup("outer", [ExceptionGroup("inner", [ValueError("a")])])) == "ValueError('a')"
+    assert unwrapped_repr(ExceptionGroup("both", [ValueError("a"), ValueError("b")])).startswith(
+        "ExceptionGroup('both'"
+    )
