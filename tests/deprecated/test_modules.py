@@ -15,10 +15,9 @@ with warnings.catch_warnings(record=True) as said:
     assert pickle.loads(b"cdep2p.control_api.errors\\nControlError\\n.") is dep2p.ControlError
     assert importlib.import_module("dep2p.limits").Limits is dep2p.Limits
     assert "D1001" in importlib.import_module("dep2p.error_codes").ERRORS
-    from dep2p.capture import reader
-    from dep2p.pubsub.capture.repair import Repair
-    assert reader.__name__ == "dep2p.history.capture.reading.reader"
-    assert Repair.__module__ == "dep2p.history.capture.repairing.repair"
+    assert __import__("dep2p.capture", fromlist=["reader"]).reader.__name__ == "dep2p.history.capture.reading.reader"
+    repair = pickle.loads(b"cdep2p.pubsub.capture.repair\\nRepair\\n.")
+    assert repair.__module__ == "dep2p.history.capture.repairing.repair"
     for old in MOVED:
         importlib.import_module(old)
 assert any("the module dep2p.limits is deprecated" in str(each.message) for each in said)
