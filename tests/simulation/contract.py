@@ -350,6 +350,8 @@ class _Judge:
                 continue
             if number < latest[key] and self._excuses.may_be_stored_late(message, group[0]):
                 continue
+            if number < latest[key] and self._excuses.may_wait_in_old_session(message, group[0]):
+                continue
             if number < latest[key] and is_ordered and not self._excuses.may_be_mended(message, group):
                 overtaker_s = self._tried[sender, latest[key]].at_s
                 overlaps = self._actors[sender].is_concurrent and overtaker_s <= self._accepted[message]

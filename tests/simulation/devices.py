@@ -78,6 +78,8 @@ class MqttUser(User):
         site = self._next_machine()
         opening = self._world.bridge_stream if self.actor.is_bridged else self._world.mqtt_stream
         self._streams = [*self._streams, await opening(site)]
+        if self.actor.is_roaming:
+            self.note("connected", detail=site)
         try:
             yield self._streams[-1]
         finally:

@@ -503,6 +503,31 @@ class Excuses:
             return self._may_give_up(message, reader.machine, self._sent_s(message)[1] + NEWS_S)
         return receipt.detail[1] == "failed" and self._may_give_up(message, reader.machine, receipt.at_s)
 
+    def may_wait_in_old_session(self, message, reader):
+        """Whether a client has had later messages only at another site, and was back before its old site could know.
+
+        That site sees the same as if the client had been offline, and so owes the session its whole backlog.
+        """
+        if not (reader.is_mqtt and reader.is_roaming):
+            return False
+        got = self._events[reader.name, "got"]
+        late = next(each for each in got if each.message == message)
+        earlier = (each for each in got[: got.index(late)] if each.message[0] == message[0])
+        return all(self._has_returned_unnoticed(each, late) for each in earlier if each.message > message)
+
+    def _has_returned_unnoticed(self, away, late):
+        """Whether a client got ``away`` at one site, and then ``late`` in a session that it had kept at the other."""
+        connections = self._events[late.who, "connected"]
+        moved, present = (max(each for each in connections if each.at_s < got.at_s) for got in (away, late))
+        if moved.detail == present.detail:
+            return False
+        back = next(each for each in connections if each.at_s > moved.at_s and each.detail == present.detail)
+        for subscribed in self._events[late.who, "subscribed"]:
+            if back.at_s <= subscribed.at_s <= late.at_s:
+                if max(each for each in connections if each.at_s <= subscribed.at_s).detail == present.detail:
+                    return False
+        return back.at_s <= self.paths.due_s({moved.detail, present.detail}, moved.at_s)
+
     def may_be_left_to_other_copies(self, message, machine, at_s):
         """Whether the receipt of an absent copy may fail at ``at_s``, because other copies satisfy ``wait_for``."""
         sender, receipts = self._actors[message[0]], self._receipts(message)

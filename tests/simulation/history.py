@@ -17,7 +17,8 @@ BY_OLD_PROCESS = "by its old process"
 
 class Event(NamedTuple):
     """Senders note ``tried``, ``accepted``, ``refused``, ``resent``, ``receipts`` and ``receipt``. Readers note
-    ``subscribed``, ``got``, ``rejected``, ``gap``, ``reset`` and ``interrupted``. The operator notes the rest."""
+    ``subscribed``, ``got``, ``rejected``, ``gap``, ``reset`` and ``interrupted``. A roaming MQTT client notes
+    ``connected``, with the site. The operator notes the rest."""
 
     at_s: float
     who: str | int

@@ -12,7 +12,7 @@ from dep2p.testing.virtual_time import machine
 from tests.simulation.history import Event
 from tests.simulation.virtual import simulate
 
-_OF_READERS = ("subscribed", "resumed", "unsubscribed", "interrupted", "gap", "reset")
+_OF_READERS = ("connected", "subscribed", "resumed", "unsubscribed", "interrupted", "gap", "reset")
 
 
 def story_of(plan, breaches):

@@ -264,6 +264,28 @@ def test_a_reset_of_a_session_excuses_a_loss_but_no_disorder(order, rules):
     assert rules_broken(events, [Fault(Step(10, "kill", 0), 10, 15)], **actors) == rules
 
 
+def visit(at_s, site, start, *messages):
+    """Return the events of one connection of a roaming client."""
+    got = [(at_s + 1 + at, "r", "got", message) for at, message in enumerate(messages)]
+    return [(at_s, "r", "interrupted"), (at_s, "r", "connected", None, site), (at_s + 0.5, "r", start), *got]
+
+
+@pytest.mark.parametrize(
+    ("visits", "cut_off", "rules"),
+    [
+        ([*visit(3, 0, "subscribed", TWO), *visit(30, 1, "resumed", ONE)], 1, []),
+        ([*visit(3, 0, "subscribed", TWO), *visit(9, 1, "resumed", ONE)], 2, ["disorder"]),
+        ([*visit(3, 0, "subscribed", TWO), *visit(30, 1, "subscribed", ONE)], 1, ["disorder"]),
+        ([*visit(3, 0, "subscribed"), *visit(30, 1, "resumed", TWO, ONE)], 1, ["disorder"]),
+    ],
+    ids=["an old session", "a site that must have known", "a new session", "within one session"],
+)
+def test_a_roaming_client_may_get_older_messages_only_from_a_session_that_it_has_kept(visits, cut_off, rules):
+    events = [(-3, "r", "connected", None, 1), *visits]
+    readers = (Actor("r", "mqtt2", 1, "topic0", 0, is_roaming=True),)
+    assert rules_broken(events, [Fault(Step(0, "partition", cut_off), 0, 31)], readers=readers) == rules
+
+
 @pytest.mark.parametrize(("machine", "rules"), [(0, []), (1, []), (2, ["false gap"])])
 def test_only_a_restore_of_a_member_concerned_excuses_a_false_gap(machine, rules):
     events = [FIRST, SECOND, (200, "r", "gap", None, Lagged(5))]

@@ -21,6 +21,7 @@ STATED = {
     "may_be_repaired": ["that a capture fetches from another copy, comes after later ones"],
     "may_reach_new_copy_late": ["that a capture fetches from another copy, comes after later ones"],
     "may_be_stored_late": ["that a capture fetches from another copy, comes after later ones"],
+    "may_wait_in_old_session": ["resumes its old session, whose messages can be older than those that it got"],
     "may_be_left_to_other_copies": ["an absent copy's receipt fails once enough other copies have the message"],
     "may_repeat": [
         "what a reader had not confirmed when it or its node crashed, and what a restored backup holds",
