@@ -823,8 +823,25 @@ class Excuses:
         return any(each.step.machine == self._actors[message[0]].machine for each in replaced)
 
     def was_restored_since(self, event):
+        """Whether a disk that may have had the message of a sender's or a reader's event was put back afterwards."""
         at_s = self._tried[event.message].at_s if event.message in self._tried else event.at_s
-        return bool(self._during(at_s, kinds=ROLLBACKS))
+        return any(
+            each.step.machine in self._may_store_for(self._actors[event.who])
+            for each in self._during(at_s, kinds=ROLLBACKS)
+        )
+
+    def _may_store_for(self, actor):
+        """Return the machines concerned with an actor, and the keepers or holders to which its messages may be left."""
+        plan = self._plan
+        senders = [actor] if actor in plan.senders else [each for each in plan.senders if each.channel == actor.channel]
+        found = self._concerned(actor).union(*(each.machines for each in (actor, *senders)))
+        if not actor.is_retained:
+            readers = [each for each in plan.readers if each.channel == actor.channel]
+            return found.union(*(self._holders(sender, (reader,)) for sender in senders for reader in readers))
+        if all(each.is_mqtt for each in (actor, *senders)):  # a site keeps the values of its own clients
+            return found
+        full_members = (each for each in range(plan.machines) if not plan.is_leaf(each))
+        return found | {each for each in full_members if plan.is_site(each) or not plan.is_hidden(each)}
 
     def may_repeat_gap(self, gap):
         """Whether the disk of its reader, of one of its authors, or of a member between them was restored before."""

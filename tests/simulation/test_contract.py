@@ -292,6 +292,32 @@ def test_only_a_restore_of_a_member_concerned_excuses_a_false_gap(machine, rules
     assert rules_broken(events, [Fault(Step(100, "restore", machine), 100, 105)]) == rules
 
 
+@pytest.mark.parametrize(
+    ("topology", "machine", "rules"),
+    [("leaves", 0, []), ("leaves", 1, []), ("leaves", 2, ["false loss"]), ("equals", 2, [])],
+    ids=["its author", "its reader", "another leaf", "a possible holder"],
+)
+def test_only_a_restore_of_a_member_concerned_excuses_a_false_loss(topology, machine, rules):
+    faults = [Fault(Step(100, "restore", machine), 100, 105)]
+    assert rules_broken([FIRST, SECOND, reported()], faults, topology=topology, hubs=1) == rules
+
+
+@pytest.mark.parametrize(
+    ("writer", "machine", "rules"),
+    [
+        ("mqtt-retain", 1, []),
+        ("mqtt-retain", 0, ["outdated value"]),
+        ("retain", 0, []),
+        ("retain", 2, ["outdated value"]),
+    ],
+    ids=["its site", "a hub beside its site", "a program's keeper", "another leaf"],
+)
+def test_only_a_restore_of_a_member_that_keeps_a_value_excuses_an_older_one(writer, machine, rules):
+    events = [(900, number, "values", None, {"value0": ONE}) for number in range(3)]
+    shape = {"topology": "leaves", "hubs": 1, "senders": (Actor("s", writer, 1, "value0"),), "readers": ()}
+    assert rules_broken(events, [Fault(Step(100, "restore", machine), 100, 105)], **shape) == rules
+
+
 @pytest.mark.parametrize(("machine", "rules"), [(0, []), (1, []), (2, ["false failure"])])
 def test_a_member_of_the_previous_release_suspends_the_named_rules_only_where_it_takes_part(machine, rules):
     assert rules_broken([FIRST, SECOND, ACKNOWLEDGED[0], UNKNOWN], [], old_machines=(machine,)) == rules
