@@ -5,7 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, Unpack
+from typing import TYPE_CHECKING, Final, Unpack
 
 import trio
 from trio.lowlevel import checkpoint_if_cancelled
@@ -42,7 +42,6 @@ from dep2p.gossipsub.topic_types import (
 from dep2p.gossipsub.tracing.libp2p_events import TraceBuffer
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
-from dep2p.protocols.delivery.job_rules import JobOffer
 from dep2p.pubsub.backpressure import ROOM_DEADLINE
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.pubsub.joined_topics import JoinedTopics
@@ -58,6 +57,9 @@ from dep2p.pubsub.validation import IN_VALIDATOR, Validation
 from dep2p.traces.schema import Depth
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
+
+if TYPE_CHECKING:
+    from dep2p.protocols.delivery.job_rules import JobOffer
 
 logger: logging.Logger = RenamedLogger("dep2p.pubsub", formerly="dep2p.io")
 
