@@ -14,7 +14,7 @@ import pytest
 
 from dep2p.config.loader import LogConfig
 from dep2p.daemon import logs
-from dep2p.daemon.api.resources.feeds import EVENT_KINDS
+from dep2p.daemon.api.resources.event_feed import EVENT_KINDS
 from dep2p.daemon.logs import JsonFormatter, LogSink, TextFormatter, close_log, open_log
 
 

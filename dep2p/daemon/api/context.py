@@ -14,7 +14,8 @@ from dep2p.base.text.member_names import NAME_LENGTH_MAX
 from dep2p.config.loader import Config
 from dep2p.config.node_record import STAGED
 from dep2p.daemon.api.fields import as_peer
-from dep2p.daemon.api.resources.feeds import EventFeed, NotifyFeed
+from dep2p.daemon.api.resources.event_feed import EventFeed
+from dep2p.daemon.api.resources.notify_feed import NotifyFeed
 from dep2p.daemon.api.resources.receipts import ReceiptTable
 from dep2p.daemon.api.resources.replies import PendingReplies
 from dep2p.daemon.api.resources.sessions import SessionRegistry

@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from dep2p.daemon.api.resources.feeds import NotifyFeed
+from dep2p.daemon.api.resources.notify_feed import NotifyFeed
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.problems import Problem

@@ -26,7 +26,7 @@ from dep2p.config.values import nearest
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call
 from dep2p.daemon.api.monitor.store_faults import store_faults
-from dep2p.daemon.api.resources.feeds import EVENT_KINDS
+from dep2p.daemon.api.resources.event_feed import EVENT_KINDS
 from dep2p.daemon.api.resources.subscriptions import LinesResponse
 from dep2p.daemon.api.route_rights import OBSERVE, AnyName, every_token, owner_only
 from dep2p.daemon.api.route_types import REALM_QUERY, RouteTypes, feed_of, returns, takes

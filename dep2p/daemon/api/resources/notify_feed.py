@@ -1,139 +1,46 @@
-"""Feeds that many readers share: the node's events, and the notifies that arrive."""
+"""Passes the notifies that arrive at the node to the programs that read them through the control API.
+
+A *reader* is one program's subscription to a name, in one realm or in all. It has a queue of lines, from which its
+response is written. The node has a handler for a name from the first reader's arrival until the last one leaves.
+
+A plain notify is put into the queue of every reader. A reliable message is acknowledged to its sender when the node's
+handler returns, so the handler waits for the oldest reader, while the others get a copy that nothing waits for. If that
+reader does not confirm messages, the wait ends when the line is in its socket. Otherwise the line carries an id, and
+the message is *in hand* until one of these happens:
+
+- The program confirms the id, and the message is acknowledged.
+- The program confirms it with an error, and the handler raises HandlerError.
+- The program disconnects, and the next reader gets the message.
+- ``confirm_timeout_s`` passes. The reader is *cut off*: its subscription is closed, and the next reader takes over.
+
+When no reader is left, the handler raises HandlerAwayError, and the message stays pending at its sender.
+"""
 
 import logging
-from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import trio
 from msgspec.structs import replace
 
-from dep2p.api.control.encoding import NDJSON, LineFormat, encode_headers, encode_line, fields_of
-from dep2p.api.control.replies import EventLine, MemberEventFields, NotifyLine
+from dep2p.api.control.encoding import NDJSON, LineFormat, encode_headers
+from dep2p.api.control.replies import NotifyLine
 from dep2p.base.seams import entropy, time
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.node_interface import IncomingNotify, MessagingInterface, NodeInterface
 from dep2p.daemon.problems import Problem, problem_of
 from dep2p.daemon.recent_counts import WINDOW_MINUTES
-from dep2p.errors import HandlerError, NotInRealmError
+from dep2p.errors import HandlerError
 from dep2p.errors.outside_text import one_line
-from dep2p.host.interface import (
-    ConnectionPreferred,
-    HostEvent,
-    ListenAddrsChanged,
-    NetworkChanged,
-    PeerConnected,
-    PeerDiscovered,
-)
 from dep2p.messaging.handlers import HandlerAwayError
-from dep2p.node.summaries import offered
 from dep2p.pubsub.unconfirmed import HandlerWait
-from dep2p.realm.interface import MemberEvent
 from dep2p.tracing.event_log import PROGRAM
 from dep2p.types import RealmId
 
 _logger = logging.getLogger("dep2p.daemon.events")
 
-EVENT_KINDS = (
-    "peer_connected",
-    "peer_disconnected",
-    "peer_discovered",
-    "member_joined",
-    "member_up",
-    "member_down",
-    "member_left",
-    "member_expired",
-    "member_removed",
-    "member_changed",
-)
-_RECENT_EVENTS = 500
 _CUT_OFF_MAX = 100
-_QUIET = frozenset({"peer_discovered", "member_changed"})
-"""High-volume events, which are logged only at debug level."""
-
-
-class EventFeed:
-    """Events of peers and members. One event drives its log line, its count and its readers."""
-
-    def __init__(self, node: NodeInterface, subscriptions: SubscriptionRegistry, counts: Counter[str]) -> None:
-        self._node = node
-        self._subscriptions = subscriptions
-        self._counts = counts
-        self._readers: dict[LineQueue, tuple[frozenset[str], RealmId | None]] = {}
-        self._last_id = 0
-        self.recent: deque[tuple[int, float, str, Mapping[str, object]]] = deque(maxlen=_RECENT_EVENTS)
-        """The last events but the frequent kinds, for the monitor: number, Unix seconds, kind and fields."""
-        self._undo = [node.subscribe_peers(self._on_host), node.subscribe_members(self._on_member)]
-
-    def close(self) -> None:
-        """Stop listening to the node."""
-        for undo in self._undo:
-            undo()
-
-    def subscribe(self, kinds: frozenset[str], only: RealmId | None = None) -> tuple[LineQueue, Callable[[], None]]:
-        """Return a queue of events of these kinds, and a function that ends it. ``only``: those of members of other
-        realms are left out."""
-        queue = self._subscriptions.open("events")
-        self._readers[queue] = kinds, only
-
-        def end() -> None:
-            self._readers.pop(queue, None)
-            self._subscriptions.forget(queue)
-
-        return queue, end
-
-    def _emit(self, kind: str, **fields: object) -> None:
-        self._note(kind, fields)
-        if self._readers:
-            self._write_to_readers(kind, fields, None)
-
-    def _note(self, kind: str, fields: Mapping[str, object]) -> None:
-        self._last_id += 1
-        if kind not in _QUIET:
-            self.recent.append((self._last_id, time.time(), kind, fields))
-        self._counts[f"event_{kind}"] += 1
-        _logger.log(logging.DEBUG if kind in _QUIET else logging.INFO, kind.replace("_", " "), extra=fields)
-
-    def _write_to_readers(self, kind: str, fields: Mapping[str, object], realm_id: RealmId | None) -> None:
-        head = EventLine(id=self._last_id, kind=kind, time_s=round(time.time(), 3))
-        line = encode_line({**fields_of(head), **fields})
-        for queue, (kinds, only) in self._readers.items():
-            if kind in kinds and (only is None or realm_id in (None, only)):
-                queue.put(line)
-
-    def _on_host(self, event: HostEvent) -> None:
-        if isinstance(event, PeerDiscovered):
-            self._emit("peer_discovered", peer=event.peer, addrs=list(event.addrs), source=event.source)
-            return
-        if isinstance(event, ConnectionPreferred | NetworkChanged | ListenAddrsChanged):
-            return  # of interest inside of the node only
-        connection = event.connection
-        fields = {
-            "peer": connection.peer,
-            "connection": connection.id,
-            "direction": connection.direction,
-            "addr": connection.remote_addr,
-        }
-        if isinstance(event, PeerConnected):
-            self._emit("peer_connected", **fields)
-        else:
-            self._emit("peer_disconnected", **fields, last=event.last, reason=event.reason)
-
-    def _on_member(self, realm_id: RealmId, event: MemberEvent) -> None:
-        try:
-            name = self._node.realm(realm_id).name
-        except NotInRealmError:  # the node is still joining it, or has left
-            name = ""
-        kind = f"member_{event.kind}"
-        fields: dict[str, object] = {"peer": event.peer, "realm": name, "realm_id": realm_id}
-        self._note(kind, fields)
-        if self._readers:
-            member = self._node.membership(realm_id).member(event.peer) if name else None
-            said = MemberEventFields()
-            if member is not None:
-                said = MemberEventFields(member.state, dict(member.fields), offered(member.services))
-            self._write_to_readers(kind, fields | fields_of(said), realm_id)
 
 
 @dataclass(slots=True, eq=False)
