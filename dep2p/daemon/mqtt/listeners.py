@@ -1,4 +1,12 @@
-"""The rules for the listeners of [mqtt]."""
+"""Reads the MQTT listeners from the settings, and refuses settings of [mqtt] with which they must not start.
+
+A listener is configured in one of two forms. The *short form* is one of the addresses ``listen``, ``tls``,
+``websocket`` and ``websocket_tls`` in [mqtt], which share that section's logins and certificate. A *named* listener is
+a table [[mqtt.listeners]] with its own. `listeners_of` gives both forms as one type.
+
+`mqtt_certificates` is the check before a start. It opens no socket. It refuses logins that contradict each other, topic
+filters that do not parse, and a listener without TLS outside loopback, unless ``allow_plain`` is set.
+"""
 
 import re
 from pathlib import Path
@@ -7,42 +15,8 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.config.mqtt_tables import MqttListenerConfig
 from dep2p.daemon.http.certificate import ListenerCertificate
 from dep2p.daemon.http.client_listeners import hosts_of, is_loopback
+from dep2p.daemon.mqtt.topic_settings import confined_names, retained_names
 from dep2p.errors import ConfigError
-from dep2p.protocols.mqtt.prefix import SitePrefix
-from dep2p.protocols.mqtt.reasons import MqttError
-from dep2p.protocols.mqtt.topics import parse_filter
-
-
-def confined_names(config: MqttConfig) -> list[str]:
-    """Return the native names and patterns of local_topics, and of what a site's own bridges publish.
-
-    The other broker is the one route of those topics to and from other sites. Raises ConfigError.
-    """
-    texts = list(config.local_topics)
-    for bridge in [each for each in config.bridges if each.scope == "site"]:
-        texts += [each.local_prefix + each.filter for each in bridge.topics if each.direction != "out"]
-        if bridge.state_topic and not bridge.state_topic.startswith("$SYS/"):
-            texts.append(bridge.state_topic)
-    return _native_names(texts, config.prefix, "local_topics")
-
-
-def retained_names(config: MqttConfig) -> list[str]:
-    """Return the native names and patterns of retained_topics. Raises ConfigError."""
-    names = _native_names(list(config.retained_topics), config.prefix, "retained_topics")
-    return [">"] if "#" in config.retained_topics else names  # programs also read values outside the prefix
-
-
-def _native_names(texts: list[str], prefix: str, setting: str) -> list[str]:
-    names: list[str] = []
-    for text in texts:
-        try:
-            parsed = parse_filter(text)
-        except MqttError as error:
-            raise ConfigError(f'[mqtt] {setting}: {text!r}: {error}. Write it like "camera/#".') from None
-        if parsed.is_shared:
-            raise ConfigError(f"[mqtt] {setting}: {text!r} is a shared subscription. Give only its filter.")
-        names += map(SitePrefix(prefix).name, parsed.names)
-    return names
 
 
 def listeners_of(config: MqttConfig) -> dict[str, MqttListenerConfig]:

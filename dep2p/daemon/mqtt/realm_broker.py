@@ -17,12 +17,12 @@ from dep2p.daemon.mqtt.headers import comes_by_link, mqtt_message
 from dep2p.daemon.mqtt.interest_wait import InterestWait
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.links import SiteLinks
-from dep2p.daemon.mqtt.listeners import confined_names, retained_names
 from dep2p.daemon.mqtt.moved_clients import MovedClients
 from dep2p.daemon.mqtt.publisher import RealmPublisher
 from dep2p.daemon.mqtt.shared_jobs import SharedJobs
 from dep2p.daemon.mqtt.site_values import SiteValues, stamped
 from dep2p.daemon.mqtt.store import BrokerStore
+from dep2p.daemon.mqtt.topic_settings import confined_names, retained_names
 from dep2p.daemon.mqtt.trace_events import TracedClients
 from dep2p.daemon.mqtt.value_scope import ValueScope
 from dep2p.gossipsub.headers import OwnHeader

@@ -13,7 +13,7 @@ import trio
 from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.headers import job_headers, mqtt_message, will_id_of
-from dep2p.daemon.mqtt.listeners import confined_names
+from dep2p.daemon.mqtt.topic_settings import confined_names
 from dep2p.daemon.mqtt.trace_events import trace_jobs
 from dep2p.delivery.arrival import Arrival
 from dep2p.delivery.readers.known import OwnShares
