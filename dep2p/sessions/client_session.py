@@ -1,38 +1,49 @@
-"""The client's end of an ordered session, for apps: pushes in order, requests, and the token to go on with later."""
+"""The client's end of an ordered session, for apps: pushes in order, requests, and the token to go on with later.
+
+The server sends one numbered sequence of items. The *core* (`ClientSession`) does no I/O: it decodes the items into a
+queue, and says which acknowledgements and requests to write. `OpenSession` hands that queue to the app. An item is
+
+- a *push*, which `receive` returns. The task that calls `receive` is the *consumer*;
+- an *answer* to a request, which wakes the task that waits in `Answers`. It does so when the consumer reaches it, or on
+  arrival if there is no consumer, the requester is the consumer, or the request is not ``in_order``;
+- a *mark*: SKIP for items that never arrived, RESET where the server has lost the position, or END.
+
+An item is first *received*, then *taken* by the app, and *handled* once the app asks for more. The server keeps it
+until then, and the resume token names the last handled item.
+
+`LinkKeeper` provides the *link*, the stream to the server, and replaces it when it breaks. The app does not notice.
+The session itself is in one of these states:
+
+- *Opening*: the server has not answered yet, and `_opened` is not set.
+- *Running*: it has answered. A link may or may not exist at the moment.
+- *Ended* (`core.ended`): no more items arrive, and no request can be made. The app still gets the queued items. After
+  them, `receive` raises if `_error` is set, which means that the session has *failed*, and otherwise returns None.
+  `is_left` says that this side has ended it.
+"""
 
 from __future__ import annotations
 
 import itertools
-import logging
-from collections import Counter
 from collections.abc import Callable
 from inspect import CORO_CLOSED, getcoroutinestate
 from typing import TYPE_CHECKING, Final
 
 import trio
-from msgspec import Struct
-from outcome import Error, Value
 
 from dep2p.api.sessions import BaseOpenSession
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import as_bytes
-from dep2p.base.concurrency.deadline_heap import DueTimes
-from dep2p.base.concurrency.wait_queue import Sleeper, suspend
-from dep2p.base.limits import Limits
-from dep2p.base.loading.loggers import RenamedLogger
+from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.errors import (
     AccessDeniedError,
     Dep2pError,
-    ProtocolError,
     RequestTimeoutError,
     SessionClosedError,
     SessionFailedError,
     SessionGapError,
     SessionResetError,
     StreamClosedError,
-    error_from_wire,
 )
-from dep2p.host.interface import ByteStream
 from dep2p.protocols.sessions.wire import (
     AFTER,
     BEFORE,
@@ -43,112 +54,27 @@ from dep2p.protocols.sessions.wire import (
     RESPONSE,
     SKIP,
     Push,
-    decode_failure,
     read_reset,
 )
-from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.frame import Frame
-from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.loss import short_reason
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
-from dep2p.types import PeerId, Rng, peer_id_bytes
+from dep2p.types import PeerId, peer_id_bytes
 
 if TYPE_CHECKING:
     from dep2p.protocols.sessions.client import ClientSession
+    from dep2p.sessions.client_link import SessionContext
     from dep2p.sessions.trace_events import SessionTrace
 
-ANSWERS: Final = (RESPONSE, FAILURE)
-
-
-class Answers:
-    """The tasks that wait for answers, by request id. ``on_cancel`` is called for a task that does not wait any
-    more."""
-
-    def __init__(self, on_cancel: Callable[[int], None]) -> None:
-        self._on_cancel = on_cancel
-        self._waiting: dict[int, trio.lowlevel.Task] = {}
-        self._unordered: dict[int, None] = {}  # requests whose answers may overtake earlier pushes
-
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    @property
-    def has_unordered(self) -> bool:
-        """Whether some task wants its answer as soon as it arrives."""
-        return bool(self._unordered)
-
-    async def wait(self, request_id: int, in_order: bool) -> bytes:
-        """Wait for an answer. Raises the server's error, or the one given to `fail`."""
-        self._waiting[request_id] = trio.lowlevel.current_task()
-        if not in_order:
-            self._unordered[request_id] = None
-        answer: bytes = await suspend(lambda: self._give_up(request_id))
-        return answer
-
-    def _give_up(self, request_id: int) -> None:
-        self._pop(request_id)
-        self._on_cancel(request_id)
-
-    def _pop(self, request_id: int) -> trio.lowlevel.Task | None:
-        self._unordered.pop(request_id, None)
-        return self._waiting.pop(request_id, None)
-
-    def is_urgent(self, request_id: int, consumer: trio.lowlevel.Task | None) -> bool:
-        """Whether a response must overtake earlier pushes, because nobody reads them or the requester does."""
-        task = self._waiting.get(request_id)
-        return task is not None and (consumer in (None, task) or request_id in self._unordered)
-
-    def give(self, push: Push) -> None:
-        """Wake the caller that waits for this response, if there is one."""
-        task = self._pop(push.request_id)
-        if task is None:
-            return
-        if push.kind == RESPONSE:
-            trio.lowlevel.reschedule(task, Value(push.body))
-            return
-        try:
-            code, text = decode_failure(push.body)
-            error: Dep2pError = error_from_wire(code, text)
-        except ProtocolError as bad:
-            error = bad
-        trio.lowlevel.reschedule(task, Error(error))
-
-    def fail(self, request_id: int, error: Dep2pError) -> None:
-        """Fail a request: it gets no answer."""
-        task = self._pop(request_id)
-        if task is not None:
-            trio.lowlevel.reschedule(task, Error(error))
-
-    def fail_all(self, error: Callable[[], Dep2pError]) -> None:
-        """Fail all requests, each with an error of its own."""
-        for request_id in list(self._waiting):
-            self.fail(request_id, error())
-
-
-logger: logging.Logger = RenamedLogger("dep2p.sessions", formerly="dep2p.io")
-
-_BACKOFF: Final = Backoff(first_s=0.1, max_s=3.0)
 _NEVER: Final = float("inf")
 _PUSHES: Final = (PUSH, AFTER, BEFORE)
-_TRIED_AGAIN: Final = (StreamClosedError, RequestTimeoutError)
-"""Transient errors that are retried while a session is first opened."""
+_ANSWERS: Final = (RESPONSE, FAILURE)
 
 
 async def _let_woken_tasks_run() -> None:
     """Yield twice, because trio runs the tasks of one batch in random order."""
     await trio.lowlevel.cancel_shielded_checkpoint()
     await trio.lowlevel.cancel_shielded_checkpoint()
-
-
-class SessionContext(Struct, frozen=True):
-    """The context that the opened sessions of one realm share."""
-
-    gate: RealmGate
-    protocol: str
-    limits: Limits
-    counters: Counter[str]
-    due: DueTimes
-    rng: Rng
 
 
 @has_old_names
@@ -160,13 +86,18 @@ class OpenSession(BaseOpenSession):
     """
 
     def __init__(self, core: ClientSession, peer: PeerId, context: SessionContext) -> None:
+        # Imported here, so that a node which opens no session does not load them.
+        from dep2p.sessions.client_answers import Answers
+        from dep2p.sessions.client_link import LinkKeeper
+
         self.core = core
         self.peer = peer
         self.name: str = core.name
         self.id: str = core.session_id.hex()
         self.armed_at = _NEVER
-        self.link: SessionLink | None = None
+        """For `DueTimes`: the time for which it has scheduled `on_deadline`."""
         self.scope: trio.CancelScope = trio.CancelScope()
+        """Cancels `run`."""
         self.is_left: bool = False
         self._context = context
         self.trace: SessionTrace | None = None
@@ -174,13 +105,11 @@ class OpenSession(BaseOpenSession):
         """Set by the daemon: called with each response before its requester wakes, possibly twice."""
         self._error: Dep2pError | None = None
         self._opened = trio.Event()
-        self._refused: Dep2pError | None = None  # by the latest try
-        self._changed = trio.Event()
+        calls = LinkCalls(self._collect, self._on_frames, self._on_link_end)
+        self._keeper = LinkKeeper(core, peer, context, calls, self._opened)
         self._consumer: trio.lowlevel.Task | None = None
-        self._sleeper = Sleeper()
+        self._sleeper = Sleeper()  # the consumer, while the queue is empty
         self._answers = Answers(self._give_up)
-        self._attached_at: float | None = None
-        self._patience = trio.CancelScope()
         self.finished: trio.Event = trio.Event()
         """Set when `run` has ended: the link is closed."""
 
@@ -207,35 +136,35 @@ class OpenSession(BaseOpenSession):
                 if core.ended:
                     return None
                 core.idle()
-                if self.link is not None:
-                    self.link.pulled.wake()
+                if self._keeper.link is not None:
+                    self._keeper.link.pulled.wake()
                 await self._sleep()
                 continue
-            if core.ack_now and self.link is not None:
-                self.link.pulled.wake()
-            if push[2] in ANSWERS:
+            if core.ack_now and self._keeper.link is not None:
+                self._keeper.link.pulled.wake()
+            if push.kind in _ANSWERS:
                 self._answer(push)
-                if (queue := core.receiver.queue) and queue[0][2] not in ANSWERS:
+                if (queue := core.receiver.queue) and queue[0].kind not in _ANSWERS:
                     await _let_woken_tasks_run()  # the requester sees its response before the pushes that follow it
-            elif push[2] < SKIP:
+            elif push.kind in _PUSHES:
                 return push
-            elif self._special(push):
+            elif self._take_mark(push):
                 return None
 
     def _batch_from(self, first: Push, items_max: int) -> list[Push]:
         pushes = [first]
         receiver = self.core.receiver
         queue, take = receiver.queue, receiver.take
-        while queue and queue[0][2] in _PUSHES and len(pushes) < items_max and (push := take()) is not None:
+        while queue and queue[0].kind in _PUSHES and len(pushes) < items_max and (push := take()) is not None:
             pushes.append(push)
         return pushes
 
-    def _special(self, push: Push) -> bool:
-        """Handle an item that is not a push. Returns whether it ends the session."""
+    def _take_mark(self, push: Push) -> bool:
+        """Handle a mark. Returns whether the session has ended; raises for missing items and for a failure."""
         kind = push.kind
         if kind == RESET:
             self._context.counters["resets"] += 1
-            self._changed.set()
+            self._keeper.look_again()
             epoch, next_seq, reason = read_reset(push)
             if self.trace is not None:
                 self.trace.put("reset", epoch=epoch, position=next_seq - 1, reason=reason)
@@ -249,11 +178,11 @@ class OpenSession(BaseOpenSession):
         if kind == END:
             self.core.done()
             self.core.idle()
-            self._kick()
+            self._wake_writer()
             if text:
-                self._fail(SessionFailedError(f"the server's end of the session failed: {text}"))
+                self._end(SessionFailedError(f"the server's end of the session failed: {text}"))
                 raise SessionFailedError(f"the server's end of the session failed: {text}")
-            self._fail(SessionClosedError("the server has ended the session"), raise_later=False)
+            self._end(SessionClosedError("the server has ended the session"), has_failed=False)
         return True
 
     async def _sleep(self) -> None:
@@ -261,9 +190,9 @@ class OpenSession(BaseOpenSession):
             raise trio.BusyResourceError("another task is reading pushes from this session")
         await self._sleeper.wait()
 
-    def _kick(self) -> None:
-        if self.link is not None:
-            self.link.pulled.wake()
+    def _wake_writer(self) -> None:
+        if self._keeper.link is not None:
+            self._keeper.link.pulled.wake()
 
     # Requests
 
@@ -278,7 +207,7 @@ class OpenSession(BaseOpenSession):
         if self._error is not None:
             raise SessionClosedError(str(self._error))
         request_id = self.core.ask(as_bytes(body, "the request"), int(min(timeout_s * 1_000, 0xFFFF_FFFF)))
-        self._kick()
+        self._wake_writer()
         self._context.due.schedule(self)
         with trio.move_on_after(timeout_s):
             return await self._answers.wait(request_id, in_order)
@@ -293,11 +222,11 @@ class OpenSession(BaseOpenSession):
             self._consumer = None  # its task has ended
         if self._answers:
             for push in list(itertools.islice(queue, before, None)):
-                if push[2] in ANSWERS and self._answers.is_urgent(push.request_id, self._consumer):
+                if push.kind in _ANSWERS and self._answers.is_urgent(push.request_id, self._consumer):
                     self._answer(push)
         if self._consumer is None:
             self._drop_answers()
-            self._changed.set()
+            self._keeper.look_again()
 
     def _drop_answers(self) -> None:
         """Acknowledge the answers at the front of the queue, which no reader takes.
@@ -308,7 +237,7 @@ class OpenSession(BaseOpenSession):
         receiver = self.core.receiver
         if receiver.has_items_in_hand and not receiver.is_crowded:
             return
-        while receiver.queue and receiver.queue[0][2] in ANSWERS:
+        while receiver.queue and receiver.queue[0].kind in _ANSWERS:
             self.core.take()
             self.core.done()
         self.core.idle()
@@ -328,7 +257,8 @@ class OpenSession(BaseOpenSession):
         A push is handled when the app asks for the next one, or calls `handled`. The server keeps only unacknowledged
         pushes, so save the token no later than then.
         """
-        return self._token(*self.core.place)
+        epoch, handled = self.core.place
+        return self._token(epoch, handled)
 
     def token_behind(self, seq: int) -> str:
         """The resume token for the position after push ``seq``, for a program that saves it before asking for more."""
@@ -343,7 +273,7 @@ class OpenSession(BaseOpenSession):
         """Mark all received pushes as handled without asking for the next one; `token` includes them immediately."""
         self.core.done()
         if self.core.ack_now:
-            self._kick()
+            self._wake_writer()
 
     def give_back(self) -> None:
         """Mark the last push as not handled. Call it before `detach`, so that the token does not include that push."""
@@ -360,6 +290,11 @@ class OpenSession(BaseOpenSession):
 
     # Its life
 
+    @property
+    def link(self) -> SessionLink | None:
+        """The stream that carries the session at present."""
+        return self._keeper.link
+
     async def opened(self, timeout_s: float) -> None:
         """Wait for the first answer of the server. Raises its error."""
         with trio.move_on_after(timeout_s):
@@ -367,84 +302,32 @@ class OpenSession(BaseOpenSession):
         if self._error is not None:
             raise self._error
         if not self._opened.is_set():
-            raise self._refused or RequestTimeoutError(f"{self.peer} did not open the session within {timeout_s:g} s")
+            text = f"{self.peer} did not open the session within {timeout_s:g} s"
+            raise self._keeper.last_error or RequestTimeoutError(text)
 
     async def run(self) -> None:
         """Keep a link to the server until the session is over."""
         try:
             with self.scope:
-                await self._keep_linked()
+                if (error := await self._keeper.run(self)) is not None:
+                    self._end(error)
         finally:
             if not self.core.ended:  # after an error too: no caller may wait forever
-                self._fail(SessionClosedError("this side has left the session"), raise_later=False)
+                self._end(SessionClosedError("this side has left the session"), has_failed=False)
             self._context.due.forget(self)
             self.finished.set()
 
-    async def _keep_linked(self) -> None:
-        failures = 0
-        away_since = trio.current_time()
-        while not self.is_left and not self.core.ended:
-            if not self.core.may_attach:
-                self._changed = trio.Event()
-                await self._changed.wait()
-                continue
-            try:
-                was_open = await self._one_link()
-            except Dep2pError as error:
-                was_open = False
-                self._refused = error
-                logger.debug("%r has no link: %s", self, error)
-                is_refused_at_first = not self._opened.is_set() and not isinstance(error, _TRIED_AGAIN)
-                if is_refused_at_first or isinstance(error, AccessDeniedError):
-                    self._fail(error)
-                    return
-            if self.core.ended or self.is_left:
-                break
-            now = trio.current_time()
-            if was_open:
-                failures, away_since = 0, now
-                self._context.counters["links_lost"] += 1
-            elif now - away_since >= self.core.options.resume_timeout_s:
-                self._fail(SessionFailedError(f"{self.peer} was unreachable for too long: {self._refused}"))
-                return
-            failures += 1
-            await trio.sleep(_BACKOFF.jittered(failures, self._context.rng))
-
-    async def _one_link(self) -> bool:
-        """Open a link and stay until it is over. Returns whether the server answered on it."""
-        limits = self._context.limits
-        connection = await self._context.gate.connect(self.peer, timeout_s=self._context.gate.dial_timeout_s)
-        stream = await connection.open_stream(self._context.protocol, timeout_s=limits.stream_open_timeout_s)
-        self._attached_at = None
-        link = self._make_link(stream)
-        hello = self.core.attach(trio.current_time())
-        self.link = link
-        link.out.put((hello,), len(hello))
-        link.start()
-        with trio.CancelScope(deadline=trio.current_time() + limits.stream_first_item_timeout_s) as patience:
-            self._patience = patience
-            await link.run()
-        if link.error is not None and self._attached_at is None:
-            raise link.error
-        return self._attached_at is not None
-
-    def _make_link(self, stream: ByteStream) -> SessionLink:
-        return SessionLink(
-            stream,
-            self._context.gate,
-            self._context.limits,
-            self._context.counters,
-            LinkCalls(self._collect, self._on_frames, self._on_link_end),
-        )
+    # Calls of the link
 
     def _collect(self, bytes_max: int) -> list[bytes]:
+        """Return what the link should write now. Once this side has left and all is written, end the link."""
         now = trio.current_time()
         pieces = self.core.collect(bytes_max, now)
         if pieces:
             self._note_flow(now)
             self._context.due.schedule(self)
-        elif self.is_left and self.link is not None:
-            self.link.end(StreamClosedError("this side has left the session"))
+        elif self.is_left and self._keeper.link is not None:
+            self._keeper.link.end(StreamClosedError("this side has left the session"))
         return pieces
 
     def _on_frames(self, _link: SessionLink, frames: list[Frame]) -> None:
@@ -456,14 +339,12 @@ class OpenSession(BaseOpenSession):
             core.handle(frames, trio.current_time())
         finally:
             if core.is_open and not was_open:
-                self._attached_at = trio.current_time()
-                self._patience.deadline = _NEVER
-                self._context.counters["links_opened"] += 1
+                self._keeper.note_answered()
                 if self.trace is not None:
                     state = "resumed" if self._opened.is_set() or core.resumes else "opened"
                     self.trace.put(state, epoch=core.epoch, position=core.receiver.received)
                 self._opened.set()
-                self._kick()
+                self._wake_writer()
                 if core.lost_requests:
                     self._lose_requests()
             if len(queue) > before:
@@ -473,7 +354,7 @@ class OpenSession(BaseOpenSession):
                     self._answer_early(before)
                 self._sleeper.wake()
             if core.wants_write:
-                self._kick()
+                self._wake_writer()
             self._context.due.schedule(self)
 
     def _lose_requests(self) -> None:
@@ -484,18 +365,19 @@ class OpenSession(BaseOpenSession):
 
     def _give_up(self, request_id: int) -> None:
         self.core.give_up(request_id)
-        self._kick()
+        self._wake_writer()
 
     def _on_link_end(self, link: SessionLink, error: Dep2pError) -> None:
-        if self.link is link:
-            self.link = None
-            self._refused = error
+        if self._keeper.link is link:
             if self.trace is not None and self.core.is_open and not (self.core.ended or self.is_left):
                 self.trace.put("lost", position=self.core.receiver.received, reason=short_reason(error))
-            self.core.detach()
+            self._keeper.note_ended(error)
+
+    # Deadlines and the end
 
     def _note_flow(self, now: float) -> None:
-        if self.link is not None and self.link.flows():
+        """Put off repeating requests while the link is still sending their bytes."""
+        if self._keeper.link is not None and self._keeper.link.flows():
             self.core.note_flow(now)
 
     def next_deadline(self) -> float | None:
@@ -506,33 +388,36 @@ class OpenSession(BaseOpenSession):
         self._note_flow(now)
         self.core.on_deadline(now)
         if self.core.receiver.failure is not None:
-            self._fail(SessionFailedError(self.core.receiver.failure))
+            self._end(SessionFailedError(self.core.receiver.failure))
         elif self.core.receiver.queue:
             self._sleeper.wake()
         if self.core.wants_write:
-            self._kick()
+            self._wake_writer()
 
-    def _fail(self, error: Dep2pError, *, raise_later: bool = True) -> None:
-        """End with an error: no more pushes come, and earlier ones can still be taken."""
+    def _end(self, error: Dep2pError, *, has_failed: bool = True) -> None:
+        """End the session, and fail the waiting requests. Queued pushes can still be taken.
+
+        With ``has_failed``, `receive` raises after the last of them; otherwise it returns None.
+        """
         if self.trace is not None:
-            self.trace.end(failed=raise_later, position=self.core.receiver.received, reason=short_reason(error))
-        if self._error is None and raise_later:
+            self.trace.end(failed=has_failed, position=self.core.receiver.received, reason=short_reason(error))
+        if self._error is None and has_failed:
             self._context.counters["failed"] += 1
             self._error = error
         self.core.ended = True
         self._opened.set()
         self._answers.fail_all(lambda: SessionClosedError(str(error)))
         self._sleeper.wake()
-        self._changed.set()
+        self._keeper.look_again()
 
     def deny(self, error: AccessDeniedError) -> None:
         """End the session because this node or the server was removed from the realm."""
         if not self.core.ended:
-            self._fail(SessionFailedError(str(error)) if self._opened.is_set() else error)
+            self._end(SessionFailedError(str(error)) if self._opened.is_set() else error)
 
     def failed_internally(self, _error: Exception) -> None:
         """End by a fault of `run`."""
-        self._fail(SessionFailedError("an internal error ended the session: see the log"))
+        self._end(SessionFailedError("an internal error ended the session: see the log"))
 
     def leave(self, *, keep: bool) -> None:
         """Stop this side. With ``keep`` the server is not notified, so that a token can go on. Idempotent."""
@@ -543,9 +428,9 @@ class OpenSession(BaseOpenSession):
         self.core.idle()
         if not keep:
             self.core.leave()
-        self._fail(SessionClosedError("this side has left the session"), raise_later=False)
-        if self.link is not None:
-            self.link.pulled.wake()
+        self._end(SessionClosedError("this side has left the session"), has_failed=False)
+        if self._keeper.link is not None:
+            self._keeper.link.pulled.wake()
         else:
             self.scope.cancel()
 
@@ -568,6 +453,6 @@ class OpenSession(BaseOpenSession):
     def stop(self) -> None:
         """Stop immediately."""
         self.is_left = True
-        self._fail(SessionClosedError("the node is stopping"))
+        self._end(SessionClosedError("the node is stopping"))
         self._context.due.forget(self)
         self.scope.cancel()

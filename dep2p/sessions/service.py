@@ -36,7 +36,7 @@ from dep2p.protocols.wire.payload import check_body, check_name
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.fairness import Fairness
 from dep2p.realm.links.pull_link import LinkCalls, SessionLink
-from dep2p.sessions.client_session import OpenSession, SessionContext
+from dep2p.sessions.client_session import OpenSession
 from dep2p.sessions.server_session import Session, SessionEntry, SessionHandler, SessionRequestHandler
 from dep2p.tracing.event_log import TraceLog
 from dep2p.types import PeerId, RealmId, Rng, peer_id_bytes
@@ -115,7 +115,6 @@ class SessionService:
         self._rng = rng
         self._counters: Counter[str] = Counter()
         self._due = DueTimes()
-        self._context = SessionContext(gate, self.protocol, limits, self._counters, self._due, rng)
         self._served: dict[tuple[PeerId, bytes], Session] = {}
         self._opened: dict[OpenSession, None] = {}
         self._links: dict[SessionLink, None] = {}
@@ -426,6 +425,7 @@ class SessionService:
         timeout_s: float | None = None,
     ) -> OpenSession:
         """Like `open`, for a caller that ends it by `OpenSession.aclose` or `detach` itself."""
+        from dep2p.sessions.client_link import SessionContext
         from dep2p.sessions.trace_events import SessionTrace
 
         nursery = self._nursery
@@ -438,7 +438,8 @@ class SessionService:
             raise OverloadedError(f"this node has {len(self._opened)} sessions open: raise sessions_max in [limits]")
         options = options or SessionOptions.of(self._limits)
         core = self._core(peer, name, body, token, options)
-        session = OpenSession(core, peer, self._context)
+        context = SessionContext(self._gate, self.protocol, self._limits, self._counters, self._due, self._rng)
+        session = OpenSession(core, peer, context)
         if self._trace_log is not None:
             session.trace = SessionTrace(self._trace_log, session.id, peer, "out", core)
         self._opened[session] = None
