@@ -1,13 +1,38 @@
-"""Membership of one realm: the trio shell around handshakes, member records and the member table."""
+"""This node's membership of one realm: it builds the parts that keep it, runs them, and answers for them.
+
+A *realm* is a group of nodes that share a secret. Each member signs a *record* with its addresses and its *statement*:
+its fields, services, groups and announced names. The `MemberTable` holds these records, and knows who is up. It does no
+I/O, and `Membership` is its shell. Whatever happens becomes an event for the table (`_feed`), and the effects that the
+table returns go to the part that can carry them out (`_perform`). `_tick` serves the table's deadlines.
+
+The parts are, in the order in which a new connection meets them:
+
+- `MemberDialer` dials a member when `connect` finds no connection.
+- `HandshakeScheduler` decides when to try a handshake, in which `Handshakes` proves the secret.
+- `AdmissionService` checks the peer against the *ledger*, the realm's signed list of members, if it has one.
+- `VerifiedConnections` then counts the connection as *verified*. Other features use only such connections.
+- `MemberLinks` exchanges records on it. A *link* here is one stream for that.
+
+`Topology` chooses the *hubs*, the members that this node stays connected to; a *leaf* keeps only the records that it
+needs, and asks its hub for others. `MemberFiles` stores the table, and `MembershipProblems` words what is wrong.
+
+A membership is used once, and goes through these states:
+
+- *New*: `run` has not been called. The statement can already be set.
+- *Loading*: `run` reads the members of the last run, and then sets `is_loaded`.
+- *Running*: it takes part in handshakes. `_nursery` is set from loading until the end.
+- *Leaving* (`_is_leaving`): `leave` tells the members, and `connect` is refused. A cancelled `run` skips this state, so
+  the members expect this node back, and its files stay.
+- *Ended* (`_ended`): no connection is verified, and the host hides the realm's protocols.
+"""
 
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -19,11 +44,8 @@ from dep2p.errors import (
     NotInRealmError,
     NotMemberError,
     PeerNotFoundError,
-    ProtocolNotSupportedError,
     RequestTimeoutError,
-    StreamClosedError,
 )
-from dep2p.errors.outside_text import one_line, printable
 from dep2p.host.interface import (
     Connection,
     ConnectionPreferred,
@@ -41,7 +63,6 @@ from dep2p.protocols.addresses.dialable import addrs_for_others, dial_target, li
 from dep2p.protocols.realm.announcements import with_announcements
 from dep2p.protocols.realm.anti_entropy import SendFrames
 from dep2p.protocols.realm.clone_watch import CloneWatch
-from dep2p.protocols.realm.handshake import REQUIRED_FEATURES, too_old_text, withdrawn_auth_protocol
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
 from dep2p.protocols.realm.ledger.witnesses import WitnessRule
@@ -52,7 +73,7 @@ from dep2p.protocols.realm.member_table import MemberTable, RealmMember
 from dep2p.protocols.realm.messages import MembersMessage, encode_records, members_protocol
 from dep2p.protocols.realm.offer_index import OfferIndex
 from dep2p.protocols.realm.own_record import OwnRecord
-from dep2p.protocols.realm.record_store import UNPROVED_PER_INTRODUCER_MAX, RecordStore
+from dep2p.protocols.realm.record_store import RecordStore
 from dep2p.protocols.realm.statement import MemberStatement, ServiceOffer, TopicGroup
 from dep2p.protocols.realm.table_events import (
     AddrsChanged,
@@ -69,8 +90,6 @@ from dep2p.protocols.realm.table_events import (
     MembershipEnded,
     MessageReceived,
     NeighbourChanged,
-    PeerUnverified,
-    PeerVerified,
     ProbePeer,
     QueryAnswered,
     RecordsLoaded,
@@ -93,33 +112,26 @@ from dep2p.realm.idle_connections import ASKED_FOR_S, IdleConnections
 from dep2p.realm.interface import MemberEvent
 from dep2p.realm.ledger.file import ledger_path
 from dep2p.realm.ledger.governance import Governance
-from dep2p.realm.ledger.report import ledger_problems
 from dep2p.realm.ledger.service import AdmissionService
 from dep2p.realm.ledger.standing import LedgerStanding
+from dep2p.realm.member_dialer import DialParts, MemberDialer
 from dep2p.realm.member_files import MemberFiles
 from dep2p.realm.member_links import MemberLinks
+from dep2p.realm.membership_problems import MembershipProblems, ProblemSources
+from dep2p.realm.subscribers import RealmSubscribers
 from dep2p.realm.topology import CONNECT_ROUND_TRIPS, SEED_TURN_S, Topology
 from dep2p.realm.tunnels import Tunnels
+from dep2p.realm.verified_connections import ConnectionUsers, VerifiedConnections
 from dep2p.types import PeerId, RealmId, Rng, parse_peer_id
 
 TICK_S: Final = 15.0
 """How often the wall clock and the listen addresses are checked."""
-UNLINKED_S: Final = 30.0
-"""After this long without a members stream from the peer that dialed, it has to prove itself again."""
 LEAVE_TIMEOUT_S: Final = 2.0
-CONNECT_TRIES: Final = 3
-"""The most connections that `connect` tries if each closes during the handshake. When two nodes dial each other at
-once, one of them closes one of the two connections.
-"""
-ENDING_S: Final = 1.0
-"""How long to wait for a connection to close after it lost a stream in the handshake. After that it is reused."""
-PROBLEMS_MAX: Final = 8
 INTRODUCERS_MAX: Final = 128
 """Peers that `problems` names one by one."""
 _LOAD_BATCH: Final = 32
 
 _logger = logging.getLogger("dep2p.realm")
-_T = TypeVar("_T")
 
 
 class MembershipOptions(Struct, frozen=True, kw_only=True):
@@ -198,6 +210,10 @@ class Membership(LedgerStanding):
         self._links = MemberLinks(realm.realm_id, limits, self._counts, self)
         self._handshake_scheduler = HandshakeScheduler(self, self._handshakes, identity.peer_id, self._counts, rng=rng)
         self._verified = self._handshakes.verified
+        users = ConnectionUsers(self.topology, self._tunnels, self._links, self._idle, self._feed)
+        self._connections = VerifiedConnections(host, self._handshakes, users, self._counts)
+        self._dialer = MemberDialer(realm, self._dial_parts(), limits, self._counts)
+        self._problems = MembershipProblems(realm, self._problem_sources())
         self._nursery: trio.Nursery | None = None
         self._scope = trio.CancelScope()
         self._ended = trio.Event()
@@ -205,29 +221,48 @@ class Membership(LedgerStanding):
         self._has_left = False
         self._wake = trio.Event()
         self._armed_at = 0.0
+        """When `_tick` runs next, unless `_wake` is set earlier."""
         self._addrs = AddrsChanged(())
         self._roster_fed: tuple[object, ...] = ()
         self.roster_version: int = 0
         """Rises with each change of members, rights or keys, except when members have only joined."""
-        self._unlinked: dict[int, None] = {}
-        """Verified inbound connections that may have no members stream."""
         self._retained: dict[PeerId, None] = {}
+        """The peers to which the table has asked the host to stay connected."""
         self._introducers = self.topology.introducers
-        self._has_logged_alone = False
         self._announcing: dict[str, Sequence[str]] = {}
-        self._subscribers: dict[int, Callable[[MemberEvent], None]] = {}
-        self._loss_subscribers: dict[int, Callable[[Connection], None]] = {}
-        self._verified_subscribers: dict[int, Callable[[Connection], None]] = {}
-        self._rights_subscribers: dict[int, Callable[[None], None]] = {}
-        self._subscriptions = 0
-        self._introduced: dict[int, None] = {}
-        """Live connections whose peer has proved itself once: the realm is no secret to it."""
+        self._on_member: RealmSubscribers[MemberEvent] = RealmSubscribers(self._counts)
+        self._on_rights: RealmSubscribers[None] = RealmSubscribers(self._counts)
         self.rights: MemberRights = MemberRights(identity.peer_id, self)
         self.subscribe_rights(self.rights.changed)
         self.sealer: Sealer = Sealer(options.sealed or SealedNames(), self, rng)
         self.rights.subscribe(self.sealer.keys_changed)
         host.restrict(self._protocols_part, self)
         self._unwatch_addrs = host.watch_member_addrs(self._announced_addrs)
+
+    def _dial_parts(self) -> DialParts:
+        return DialParts(
+            host=self._host,
+            table=self._table,
+            topology=self.topology,
+            tunnels=self._tunnels,
+            handshakes=self._handshakes,
+            admission=self.admission,
+            existing=self.verified_connection,
+            look_up=self.look_up,
+        )
+
+    def _problem_sources(self) -> ProblemSources:
+        return ProblemSources(
+            host=self._host,
+            table=self._table,
+            topology=self.topology,
+            handshakes=self._handshakes,
+            scheduler=self._handshake_scheduler,
+            files=self._files,
+            admission=self.admission,
+            ledger_core=self._core,
+            standing=self,
+        )
 
     def _announced_addrs(self, peer: PeerId) -> Sequence[str]:
         member = self._table.member(peer)
@@ -251,7 +286,7 @@ class Membership(LedgerStanding):
 
     def is_open(self, connection: Connection) -> bool:
         """For the host: whether this realm's protocols show on the connection."""
-        return connection.id in self._introduced
+        return self._connections.is_introduced(connection)
 
     def is_verified(self, connection: Connection) -> bool:
         """Whether the peer has proved itself on this connection and is still a member. One dict lookup.
@@ -293,14 +328,14 @@ class Membership(LedgerStanding):
         usual_s = self._limits.dial_timeout_s + self._limits.handshake_timeout_s
         limit_s = self.topology.timeout_s(usual_s, CONNECT_ROUND_TRIPS) if timeout_s is None else timeout_s
         with trio.move_on_after(limit_s):
-            connection = await self._connect(peer, addrs)
+            connection = await self._dialer.connect(peer, addrs)
             self._idle.note(connection, ASKED_FOR_S)
             return connection
         raise RequestTimeoutError(f"no verified connection to {peer} within {limit_s:g} s")
 
     def subscribe_unverified(self, on_lost: Callable[[Connection], None]) -> Callable[[], None]:
         """Call ``on_lost`` when a live connection stops being verified; returns a function that ends it."""
-        return self._subscribe(self._loss_subscribers, on_lost)
+        return self._connections.on_lost.add(on_lost)
 
     def subscribe_verified(self, on_verified: Callable[[Connection], None]) -> Callable[[], None]:
         """Call ``on_verified`` for each connection on which the peer proves itself, at once and undamped; and again
@@ -308,11 +343,11 @@ class Membership(LedgerStanding):
 
         Returns a function that ends it.
         """
-        return self._subscribe(self._verified_subscribers, on_verified)
+        return self._connections.on_verified.add(on_verified)
 
     def subscribe_rights(self, on_change: Callable[[], None]) -> Callable[[], None]:
         """Call ``on_change`` in the step in which members, rights or keys change; returns a function that ends it."""
-        return self._subscribe(self._rights_subscribers, lambda _: on_change())
+        return self._on_rights.add(lambda _: on_change())
 
     # For apps
 
@@ -456,46 +491,11 @@ class Membership(LedgerStanding):
 
     def subscribe(self, on_event: Callable[[MemberEvent], None]) -> Callable[[], None]:
         """Call ``on_event`` for each member event; it must not block. Returns a function that ends it."""
-        return self._subscribe(self._subscribers, on_event)
+        return self._on_member.add(on_event)
 
     def problems(self) -> tuple[str, ...]:
-        """Why connected peers are not verified although this node tries, a sentence for each; at most eight."""
-        now = trio.current_time()
-        too_old = self._too_old()
-        refusals = [each for each in self._handshake_scheduler.refusals() if each.peer not in too_old]
-        texts = [
-            f"no realm handshake with {refusal.peer}: {refusal.reason}; "
-            f"retrying in {max(0.0, refusal.retry_at - now):.0f} s"
-            for refusal in refusals[:PROBLEMS_MAX]
-        ]
-        more = len(refusals) - len(texts)
-        texts += [f"the same applies to {more} more peers"] if more else []
-        texts += [
-            f"{peer} sent records of {UNPROVED_PER_INTRODUCER_MAX} members that are down and that this node has never "
-            "connected to, so further ones are listed only when they are up. A realm with a ledger lists them all"
-            for peer in self._table.full_introducers()[:PROBLEMS_MAX]
-        ]
-        texts += map(too_old_text, too_old[:PROBLEMS_MAX])
-        texts += self.topology.problems() + self.topology.unreached.problems()
-        texts += [] if self._files.problem is None else [self._files.problem]
-        own = ledger_problems(self._core, self._host.peer_id, self.admission.time().now_ms)
-        if self.is_removed(self._host.peer_id):
-            return tuple(own)
-        cloned = [] if self._table.own_clone is None else [self._host.peer_id]
-        clones = map(self._clone_problem, [*cloned, *self._table.clone_reports.members(now)][:PROBLEMS_MAX])
-        return (*clones, *own, *self.admission.problems()[:PROBLEMS_MAX], *texts, *self._unreached())
-
-    def _clone_problem(self, peer: PeerId) -> str:
-        remedy = "Stop the copy, run `dep2p id --renew` there, and let it join again"
-        clone = self._table.own_clone
-        if peer != self._host.peer_id or clone is None:
-            who = f"{name} ({peer})" if (name := self.name_of(peer)) else peer
-            return f"two nodes are running with the identity of the member {who}, so each misses messages. {remedy}"
-        at = f", at {printable(clone.addrs[0].removesuffix(f'/p2p/{peer}'))}" if clone.addrs else ""
-        return (
-            f"another node is running with this node's identity{at}, so each misses messages. A data directory or disk "
-            f"image was copied. {remedy}"
-        )
+        """Return a sentence for each problem of this membership, such as a peer with which the handshake fails."""
+        return self._problems.all()
 
     def introduce(self, peers: Iterable[PeerId]) -> None:
         """Name peers that an invite says are members: `problems` says so when none of them is reached."""
@@ -507,39 +507,6 @@ class Membership(LedgerStanding):
     def introducers(self) -> int:
         """How many other peers an invite, or the realm's file, has named as members."""
         return len(self._introducers)
-
-    def _unreached(self) -> list[str]:
-        """While no member is connected: which peers this node has tried, and why each was not reached."""
-        if self._verified:
-            return []
-        others = sum(peer != self._host.peer_id for peer in self._core.roster.valid)
-        if others and all(map(self.is_removed, (*self._introducers, *(entry.peer for entry in self._table.book)))):
-            return [
-                f"the ledger lists {others} other members, but this node knows the address of none. Wait until one "
-                "dials it, or run `dep2p peer connect` with a member's address"
-            ]
-        failures = [(peer, self._host.dial_failure(peer)) for peer in self._introducers]
-        failed = [(peer, why) for peer, why in failures if why is not None]
-        texts = [
-            f"no member of the realm is connected: dialing {peer} failed: {why}; retrying"
-            for peer, why in failed[:PROBLEMS_MAX]
-        ]
-        return (
-            [*texts, f"the same applies to {len(failed) - len(texts)} more peers"]
-            if len(failed) > len(texts)
-            else texts
-        )
-
-    def _log_when_alone(self) -> None:
-        """Log once that no member is connected, when each peer of the invite was tried."""
-        if self._verified:
-            self._has_logged_alone = False
-        elif not self._has_logged_alone and self._introducers:
-            failures = [self._host.dial_failure(peer) for peer in self._introducers]
-            if None not in failures:
-                self._has_logged_alone = True
-                for text in self._unreached():
-                    _logger.warning("realm %r: %s", self.realm.name, one_line(text))
 
     def counters(self) -> dict[str, int]:
         """Monotonic counts, by name."""
@@ -563,8 +530,7 @@ class Membership(LedgerStanding):
             self._feed(ClockObserved(self._wall_clock_s()))
             self._feed(LeaveRequested())
             (farewell,) = encode_records([self._table.own_envelope])
-            connections = [entry.connection for entry in self._verified.values()]
-            await self._links.say_and_end(farewell, connections, timeout_s=LEAVE_TIMEOUT_S)
+            await self._links.say_and_end(farewell, self._connections.all(), timeout_s=LEAVE_TIMEOUT_S)
         finally:
             self._scope.cancel()
         await self._ended.wait()
@@ -586,6 +552,7 @@ class Membership(LedgerStanding):
                 async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
                     stack.callback(self._start_no_more_tasks)
                     self._nursery = nursery
+                    self._connections.use(nursery)
                     self._handshakes.use(nursery)
                     await self.admission.start(nursery)
                     await self._begin()
@@ -634,6 +601,7 @@ class Membership(LedgerStanding):
     def _start_no_more_tasks(self) -> None:
         """The nursery closes a step before `_end` runs, and the host's tasks still bring events in that step."""
         self._nursery = None
+        self._connections.use(None)
         self._handshakes.use(None)
         self._handshake_scheduler.stop()
         self.admission.stop()
@@ -642,87 +610,16 @@ class Membership(LedgerStanding):
         host = self._host
         self._responder.remove(self.realm_id)
         self.admission.end(has_left=self._has_left)
-        self._introduced.clear()
         host.restrict(self._protocols_part, None)
         self._unwatch_addrs()
         host.remove_stream_handler(members_protocol(self.realm_id))
         host.remove_stream_handler(self._tunnels.protocol)
-        for entry in list(self._verified.values()):
-            self._unverify(entry.connection)
-        self._notify(self._loss_subscribers, host.loopback)
+        self._connections.end()
         for peer in list(self._retained):
             self._release(peer)
         self.topology.end()
         self._idle.needs.pop(self.realm_id, None)
         self._files.close(has_left=self._has_left)
-
-    async def _connect(self, peer: PeerId, addrs: Sequence[str]) -> Connection:
-        for _ in range(CONNECT_TRIES):
-            verified = self.verified_connection(peer)
-            if verified is not None:
-                await trio.lowlevel.checkpoint()
-                return verified
-            with self.topology.unreached.dialing(peer):
-                connection = await self._dial(peer, addrs)
-            try:
-                await self._handshakes.settle(connection)
-            except StreamClosedError:
-                # Retry on the surviving connection if both sides have dialed, or else on a new one.
-                await self._wait_ended(connection)
-                continue
-            except (ProtocolNotSupportedError, NotMemberError):
-                refusal = (
-                    too_old_text(peer) if self._has_withdrawn_handshake(peer) else self.admission.refusal(connection)
-                )
-                raise NotMemberError(refusal or f"{peer} is not in the realm {self.realm.name!r}") from None
-            if connection.id in self._verified:
-                return connection
-        raise PeerNotFoundError(f"connections to {peer} end before the realm handshake does")
-
-    async def _dial(self, peer: PeerId, addrs: Sequence[str]) -> Connection:
-        is_known = self._table.dialable_addrs(peer) or self._host.addrs(peer)
-        if not addrs and (self.topology.hubs() or not is_known):
-            self.admission.want([peer])  # a hub has no record of a removed member, but has its removal
-            await self.look_up(MemberQuery("peer", peer))
-        tried = list(dict.fromkeys([*addrs, *self._table.dialable_addrs(peer)]))
-        return await self._tunnels.connect(peer, partial(self._dial_or_be_called, peer, tried))
-
-    async def _dial_or_be_called(self, peer: PeerId, tried: Sequence[str]) -> Connection:
-        try:
-            return await self._host.dial(peer, tried)
-        except PeerNotFoundError:
-            if (connection := await self.topology.call_back(peer, tried)) is None:
-                raise
-            return connection
-
-    def _has_withdrawn_handshake(self, peer: PeerId) -> bool:
-        """Whether identify shows a member of release 0.1.0, with which no handshake begins."""
-        return withdrawn_auth_protocol(self.realm_id) in self._host.peer_protocols(peer)
-
-    def _too_old(self) -> list[PeerId]:
-        """Return the members whose release this node refuses, also those that it only hears of from a hub."""
-        overlay = self._table.overlay
-        unverified = (each.peer for each in self._host.connections() if each.id not in self._verified)
-        reported = {each.peer: each for each in overlay.reported_records()}
-        current = {peer for peer, record in reported.items() if set(record.features).issuperset(REQUIRED_FEATURES)}
-        suspects = [*self._handshakes.too_old(), *filter(self._has_withdrawn_handshake, unverified), *reported]
-        return [peer for peer in dict.fromkeys(suspects) if peer not in current and not self.is_removed(peer)]
-
-    async def _wait_ended(self, connection: Connection) -> None:
-        """Give a connection whose stream was lost the time to end, so that the next dial does not take it again."""
-        ended = trio.Event()
-
-        def look(event: HostEvent) -> None:
-            if isinstance(event, PeerDisconnected) and event.connection.id == connection.id:
-                ended.set()
-
-        unsubscribe = self._host.subscribe(look)
-        try:
-            if not connection.is_closed:
-                with trio.move_on_after(ENDING_S):
-                    await ended.wait()
-        finally:
-            unsubscribe()
 
     async def _tick(self) -> None:
         while True:
@@ -738,8 +635,8 @@ class Membership(LedgerStanding):
             self._perform(self._table.on_deadline(now))
             self._files.note_changes()
             self._look_at_addrs()
-            self._reauthenticate_unlinked(now)
-            self._log_when_alone()
+            self._connections.reauthenticate_unlinked(now, self._handshake_scheduler.reauthenticate)
+            self._problems.log_when_alone()
             self.topology.keep_hubs()
             self._perform(self.topology.probes_of_successors())
             self._seek_admin()
@@ -768,16 +665,6 @@ class Membership(LedgerStanding):
             self._addrs = addrs
             self._feed(addrs)
 
-    def _reauthenticate_unlinked(self, now: float) -> None:
-        """The dialing peer opens the members stream; one that does not may have left the realm."""
-        for number in list(self._unlinked):
-            entry = self._verified.get(number)
-            if entry is None or entry.connection.direction == "outbound" or self._links.of(entry.connection):
-                del self._unlinked[number]
-            elif now - entry.unlinked_since > UNLINKED_S:
-                entry.unlinked_since = now
-                self._handshake_scheduler.reauthenticate(entry.connection)
-
     # Calls of the host, the handshakes and the links
 
     def _on_host_event(self, event: HostEvent) -> None:
@@ -789,12 +676,9 @@ class Membership(LedgerStanding):
             case PeerDisconnected():
                 self._handshake_scheduler.disconnected(event.connection)
                 self.admission.disconnected(event.connection)
-                self._unverify(event.connection)
-                self._idle.ended(event.connection)
-                self._introduced.pop(event.connection.id, None)
+                self._connections.disconnected(event.connection)
             case ConnectionPreferred():
-                if event.connection.id in self._verified:
-                    self._notify(self._verified_subscribers, event.connection)
+                self._connections.preferred(event.connection)
             case PeerDiscovered():
                 if self._dials_discovered and not self._table.overlay.counts_as_up(event.peer):
                     self._handshake_scheduler.discovered(event)
@@ -812,12 +696,9 @@ class Membership(LedgerStanding):
         has_only_grown = self._roster_fed == (core.roster, member_keys, is_member)
         self._roster_fed = (core.roster, member_keys, is_member)
         self.roster_version += not has_only_grown
-        for connection in [] if has_only_grown else [entry.connection for entry in self._verified.values()]:
+        for connection in [] if has_only_grown else self._connections.all():
             if not is_member or self.role_of(connection.peer) is None:
-                self._unverify(connection)
-                self._introduced.pop(connection.id, None)
-                if self._nursery is not None and self.role_of(connection.peer) is None and is_member:
-                    self._nursery.start_soon(self._close_unless_protected, connection)
+                self._connections.expel(connection, close=is_member)
         self._feed(
             RosterChanged(
                 member_keys,
@@ -828,37 +709,15 @@ class Membership(LedgerStanding):
                 has_only_grown,
             )
         )
-        self._notify(self._rights_subscribers, None)
+        self._on_rights.notify(None)
 
     def _carries(self, peer: PeerId) -> bool:
         rights = self.rights_of(peer)
         return rights is not None and rights.allows(RightKind.SUBSCRIBE)
 
-    async def _close_unless_protected(self, connection: Connection) -> None:
-        """End the circuits of a former member, too. The connection stays when another realm needs it."""
-        if not self._host.is_protected(connection):
-            await connection.close()
-
     def admitted(self, connection: Connection, features: tuple[str, ...]) -> None:
         """For `AdmissionService`: the connection is verified from now on."""
-        if connection.is_closed or not self._handshakes.admit(connection, features):
-            return
-        self._introduced[connection.id] = self._unlinked[connection.id] = None
-        self._idle.note(connection)
-        self._host.protect(
-            connection,
-            self.realm_id,
-            leaf="local"
-            if self.topology.is_leaf
-            else "remote"
-            if self.topology.is_leaf_peer(connection.peer)
-            else None,
-        )
-        self._feed(PeerVerified(connection.id, connection.peer, _dialed_addr(connection)))
-        if connection.direction == "outbound" and self._nursery is not None:
-            self._nursery.start_soon(self._links.keep, connection)
-        self._notify(self._verified_subscribers, connection)
-        self.topology.verified(connection.peer)
+        self._connections.verify(connection, features)
 
     def is_up(self, peer: PeerId) -> bool:
         """Whether the peer is a member that is up, as far as this node knows."""
@@ -897,10 +756,7 @@ class Membership(LedgerStanding):
 
     def link_closed(self, link: int, connection: Connection) -> None:
         """For `MemberLinks`."""
-        entry = self._verified.get(connection.id)
-        if entry is not None:
-            entry.unlinked_since = trio.current_time()
-            self._unlinked[connection.id] = None
+        self._connections.link_closed(connection)
         self._feed(LinkClosed(link))
 
     def link_message(self, link: int, message: MembersMessage, *, has_more: bool) -> list[SendFrames]:
@@ -914,7 +770,7 @@ class Membership(LedgerStanding):
 
     def link_refused(self, connection: Connection, *, is_gone: bool) -> None:
         """For `MemberLinks`."""
-        self._unverify(connection)
+        self._connections.unverify(connection)
         if not is_gone and not self._is_leaving:
             self._handshake_scheduler.reauthenticate(connection)
 
@@ -943,10 +799,10 @@ class Membership(LedgerStanding):
                     self.admission.want([effect.peer])
                 case MemberChanged():
                     self._perform(self.topology.member_changed(effect))
-                    self._notify(self._subscribers, MemberEvent(effect.kind, effect.peer))
+                    self._on_member.notify(MemberEvent(effect.kind, effect.peer))
                 case MembershipEnded():
                     for connection in self._handshakes.connections(effect.peer):
-                        self._unverify(connection)
+                        self._connections.unverify(connection)
                 case CloseLink():
                     self._links.end(effect.link, effect.error)
                 case RetainPeer():
@@ -955,23 +811,14 @@ class Membership(LedgerStanding):
                 case ReleasePeer():
                     self._release(effect.peer)
                 case CloneNoticed():
-                    _logger.warning("realm %r: %s", self.realm.name, one_line(self._clone_problem(effect.peer)))
+                    self._problems.log_clone(effect.peer)
                 case ProbePeer():
                     if self._nursery is not None:
                         self._nursery.start_soon(self.probe, effect.peer, effect.addrs)
 
     async def probe(self, peer: PeerId, addrs: Sequence[str]) -> None:
         """Dial a member once; success shows as a verified connection."""
-        if await self.topology.is_dial_needless():
-            return
-        self._counts["probes"] += 1
-        try:
-            with trio.move_on_after(self._limits.dial_timeout_s + self._limits.handshake_timeout_s):
-                connection = await self._host.dial(peer, addrs)
-                await self._handshakes.settle(connection)
-        except Dep2pError as error:
-            self._counts["probes_failed"] += 1
-            _logger.debug("%s is not met: %s", peer, error)
+        await self._dialer.probe(peer, addrs)
 
     def _retain(self, peer: PeerId) -> None:
         """The realm needs a connection to the peer."""
@@ -981,44 +828,3 @@ class Membership(LedgerStanding):
     def _release(self, peer: PeerId) -> None:
         if self._retained.pop(peer, peer) is None:
             self._host.forget(peer, self.realm_id)
-
-    def _unverify(self, connection: Connection) -> None:
-        if not self._handshakes.revoke(connection):
-            return
-        self._host.unprotect(connection, self.realm_id)
-        self._tunnels.end_on(connection)
-        self._feed(PeerUnverified(connection.id, connection.peer))
-        for link in self._links.of(connection):
-            self._links.end(link, NotMemberError("not a member any more"))
-        if not connection.is_closed:
-            self._counts["unverified_live"] += 1
-            self._notify(self._loss_subscribers, connection)
-
-    def _notify(self, subscribers: dict[int, Callable[[_T], None]], what: _T) -> None:
-        for on_event in list(subscribers.values()):
-            try:
-                on_event(what)
-            except Exception:
-                # An app's mistake must not end the realm for other subscribers.
-                self._counts["subscriber_failures"] += 1
-                _logger.exception("a subscriber to member events failed")
-
-    def _subscribe(self, subscribers: dict[int, _T], subscriber: _T) -> Callable[[], None]:
-        self._subscriptions += 1
-        key = self._subscriptions
-        subscribers[key] = subscriber
-
-        def end() -> None:
-            subscribers.pop(key, None)
-
-        return end
-
-
-def _dialed_addr(connection: Connection) -> str | None:
-    """Return the address at which this node has reached the peer directly, unless a hole punch found it.
-
-    A lone dial of a punched address leaves an entry in this node's router that spoils punches for two minutes.
-    """
-    if connection.direction != "outbound" or connection.is_punched or "/p2p-circuit" in connection.remote_addr:
-        return None
-    return f"{connection.remote_addr.partition('/p2p/')[0]}/p2p/{connection.peer}"

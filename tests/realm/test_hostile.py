@@ -266,7 +266,7 @@ async def test_a_peer_that_does_not_count_us_is_asked_again_after_the_hour_of_ma
         for _ in range(AGAIN_PER_CONNECTION_MAX):
             scheduler.reauthenticate(connection)
             await trio.sleep(2)
-        node.membership._unverify(inbound)  # pyright: ignore[reportPrivateUsage]
+        node.membership._connections.unverify(inbound)  # pyright: ignore[reportPrivateUsage]
         await trio.sleep(120)
         assert not node.membership.is_verified(inbound)
         await trio.sleep(AGAIN_WINDOW_S)
