@@ -148,7 +148,7 @@ class MemberDialer:
             unsubscribe()
 
     async def probe(self, peer: PeerId, addrs: Sequence[str]) -> None:
-        """Dial a member once and do the handshake. A failure is only counted and logged."""
+        """Dial a member once and do the handshake. A failure is only counted and logged, and a timeout is silent."""
         if await self._topology.is_dial_needless():
             return
         self._counts["probes"] += 1

@@ -286,7 +286,7 @@ class Membership(LedgerStanding):
 
     def is_open(self, connection: Connection) -> bool:
         """For the host: whether this realm's protocols show on the connection."""
-        return self._connections.is_introduced(connection)
+        return self._connections.shows_protocols(connection)
 
     def is_verified(self, connection: Connection) -> bool:
         """Whether the peer has proved itself on this connection and is still a member. One dict lookup.

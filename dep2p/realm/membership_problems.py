@@ -91,6 +91,7 @@ class MembershipProblems:
         texts += [
             f"{peer} sent records of {UNPROVED_PER_INTRODUCER_MAX} members that are down and that this node has never "
             "connected to, so further ones are listed only when they are up. A realm with a ledger lists them all"
+            # Members that have used up their quota of records about others; not the peers of an invite.
             for peer in self._table.full_introducers()[:PROBLEMS_MAX]
         ]
         texts += map(too_old_text, too_old[:PROBLEMS_MAX])

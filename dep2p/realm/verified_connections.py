@@ -5,10 +5,11 @@ One connection can serve several realms. In each, it is in one of these states:
 - *Unknown*: its peer has proved nothing, and the host hides the realm's protocols from it.
 - *Verified*: its peer has proved the realm's secret, and the realm's ledger, if there is one, lists it. Only now are
   its frames handled. The host protects it from being closed to make room for strangers.
-- *Introduced only*: it was verified, and is not any more, because the peer has left or must prove itself again. The
-  protocols stay visible, since the peer knows of the realm anyway. It can be verified again.
+- *Formerly verified*: the peer has left, or must prove itself again. Its frames are not handled, but the protocols stay
+  visible, since the peer knows of the realm anyway. It can be verified again.
 
-A connection becomes unknown again when it closes, or when the ledger no longer lists its peer or this node.
+A connection becomes unknown again when it closes or the membership ends. A verified one also does when the ledger no
+longer lists its peer or this node.
 
 The side that dialed keeps a *members stream* open on a verified connection, on which both exchange member records. An
 inbound connection without one is *unlinked*. Its peer may have left the realm, so it soon has to prove itself again.
@@ -24,18 +25,9 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from dep2p.errors import (
-    NotMemberError,
-)
-from dep2p.host.interface import (
-    Connection,
-    Host,
-)
-from dep2p.protocols.realm.table_events import (
-    PeerUnverified,
-    PeerVerified,
-    TableEvent,
-)
+from dep2p.errors import NotMemberError
+from dep2p.host.interface import Connection, Host
+from dep2p.protocols.realm.table_events import PeerUnverified, PeerVerified, TableEvent
 from dep2p.realm.handshakes import Handshakes
 from dep2p.realm.idle_connections import IdleConnections
 from dep2p.realm.member_links import MemberLinks
@@ -74,8 +66,8 @@ class VerifiedConnections:
         self._users = users
         self._counts = counts
         self._nursery: trio.Nursery | None = None
-        self._introduced: dict[int, None] = {}
-        """The ids of the connections that are verified or introduced only."""
+        self._showing: dict[int, None] = {}
+        """The ids of the connections that are verified or formerly verified."""
         self._unlinked: dict[int, None] = {}
         """The ids of the connections that may be unlinked; `reauthenticate_unlinked` removes those that are not."""
 
@@ -87,16 +79,16 @@ class VerifiedConnections:
         """Return the verified connections."""
         return [entry.connection for entry in self._verified.values()]
 
-    def is_introduced(self, connection: Connection) -> bool:
+    def shows_protocols(self, connection: Connection) -> bool:
         """Whether the realm's protocols show on the connection."""
-        return connection.id in self._introduced
+        return connection.id in self._showing
 
     def verify(self, connection: Connection, features: tuple[str, ...]) -> None:
         """Count a connection as verified from now on. ``features`` are those that its peer offered in the handshake."""
         if connection.is_closed or not self._handshakes.admit(connection, features):
             return
         users, topology = self._users, self._users.topology
-        self._introduced[connection.id] = self._unlinked[connection.id] = None
+        self._showing[connection.id] = self._unlinked[connection.id] = None
         users.idle.note(connection)
         self._host.protect(
             connection,
@@ -115,7 +107,7 @@ class VerifiedConnections:
             self.on_verified.notify(connection)
 
     def unverify(self, connection: Connection) -> None:
-        """Make a verified connection introduced only, and end its tunnels and members streams."""
+        """Make a verified connection formerly verified, and end its tunnels and members streams."""
         if not self._handshakes.revoke(connection):
             return
         users = self._users
@@ -131,7 +123,7 @@ class VerifiedConnections:
     def expel(self, connection: Connection, *, close: bool) -> None:
         """Make a connection unknown, because the ledger no longer lists one of its ends."""
         self.unverify(connection)
-        self._introduced.pop(connection.id, None)
+        self._showing.pop(connection.id, None)
         if close and self._nursery is not None:
             self._nursery.start_soon(self._close_unless_protected, connection)
 
@@ -144,7 +136,7 @@ class VerifiedConnections:
         """Forget a connection that has closed."""
         self.unverify(connection)
         self._users.idle.ended(connection)
-        self._introduced.pop(connection.id, None)
+        self._showing.pop(connection.id, None)
 
     def link_closed(self, connection: Connection) -> None:
         """Note that a members stream of the connection has ended, which may leave it unlinked."""
@@ -165,7 +157,7 @@ class VerifiedConnections:
 
     def end(self) -> None:
         """Make all connections unknown, and report the node's connection to itself as lost too."""
-        self._introduced.clear()
+        self._showing.clear()
         for connection in self.all():
             self.unverify(connection)
         self.on_lost.notify(self._host.loopback)

@@ -16,9 +16,10 @@ The session itself is in one of these states:
 
 - *Opening*: the server has not answered yet, and `_opened` is not set.
 - *Running*: it has answered. A link may or may not exist at the moment.
-- *Ended* (`core.ended`): no more items arrive, and no request can be made. The app still gets the queued items. After
-  them, `receive` raises if `_error` is set, which means that the session has *failed*, and otherwise returns None.
-  `is_left` says that this side has ended it.
+- *Ended* (`core.ended`): END has arrived, or this side has left or failed. No more items arrive, and no request can be
+  made. The app still gets the queued items. After them, `receive` raises if `_error` is set, which means that the
+  session has *failed*, and otherwise returns None. A node that stops or leaves the realm fails its sessions. `is_left`
+  says that this side has ended it.
 """
 
 from __future__ import annotations
@@ -270,7 +271,7 @@ class OpenSession(BaseOpenSession):
         return encode_token(SessionToken(self.core.session_id, epoch, handled, peer_id_bytes(self.peer), self.name))
 
     def handled(self) -> None:
-        """Mark all received pushes as handled without asking for the next one; `token` includes them immediately."""
+        """Mark all taken pushes as handled without asking for the next one; `token` includes them immediately."""
         self.core.done()
         if self.core.ack_now:
             self._wake_writer()

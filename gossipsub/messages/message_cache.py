@@ -8,9 +8,10 @@ Most messages are never asked for, and many come in a *signed batch*: consecutiv
 signature. To spend little on those, the cache keeps a message in one of three forms:
 
 - *Plain*: `_entries` maps its id to the message, and a window lists the id. `put` stores this form.
-- *Folded*: as plain, but all ids of a batch map to one `_FoldedBatch`, from which `get` rebuilds a message. This node's
-  own messages begin plain, since their batch is not signed yet. `put_own` folds them when the next message is not of
-  that batch. A folded batch is never unfolded, and its messages must leave from first to last.
+- *Folded*: as plain, but all ids of a batch map to one `_FoldedBatch`, from which `get` rebuilds a message. Messages
+  given to `put_own` begin plain, since their batch is not signed yet. It folds them when the next message is not of
+  that batch, if they are still the newest ids of their route. A folded batch is never unfolded, and its messages must
+  leave from first to last.
 - *Unindexed*: the message waits in `_unindexed`, and neither `_entries` nor a window has its id. `put_all` stores this
   form for a whole batch, and for a lone message whose signature is not checked yet. When a lookup misses, or ids are
   needed for IHAVE, `_index_all` makes each batch folded and each lone message plain, in the window in which it came. It
@@ -18,7 +19,8 @@ signature. To spend little on those, the cache keeps a message in one of three f
 
 A plain message outside a batch can also be *renewed*: `renew` lists its id once more in the newest window, without
 announcing it, and counts that in `_renewals`. Each listing that leaves uses up one renewal, and the message leaves
-with the last listing.
+with the last listing. The router renews a message when it goes to a neighbour that may drop it and ask for it again,
+since it may have aged in that neighbour's send queue.
 """
 
 from collections import deque

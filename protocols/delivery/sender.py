@@ -3,7 +3,7 @@
 A *lane* is one ordered flow of messages to one receiver, and a *link* is the stream that carries it at the moment. The
 sender writes a HELLO and then messages. The receiver answers with ACKs, which say up to which number messages have
 arrived (DELIVERED), and which ones it has handled (ACKNOWLEDGED) or rejected (FAILED). A message is *settled* once it
-is acknowledged, failed or expired. Numbers are contiguous from 1, and each HELLO says up to which number all are
+is acknowledged, failed or expired. Numbers rise, with rare gaps, and each HELLO says up to which number all are
 settled, so the receiver has to remember only an ack floor and a few ranges.
 
 Invariants, which hold between calls:
@@ -33,8 +33,8 @@ A message in flight is sent again in three cases:
 
 An *epoch* here is the id of one numbering, and with a number it identifies a message. A new message is never sent under
 an epoch that was read from disk: the disk may hold a backup, and the receiver may know the next numbers already. So
-restored messages finish under their epoch, while new ones are held back until `begin_epoch`. The numbers go on counting
-across that change.
+restored messages are sent under their epoch, while new ones are held back until `begin_epoch`. Restored ones that only
+wait for a program at the receiver then move to the new epoch. All keep their numbers, which go on counting.
 """
 
 from collections import deque

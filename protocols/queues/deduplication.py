@@ -6,8 +6,8 @@ consecutive sequence numbers in a partition. The queue remembers each recent pub
 
 - `PendingPublish`: the queue has taken it since it started. A repeat waits for its commit, or gets its answer at once
   if it is done. The entry remains this object after the commit.
-- `_NotWritten`: its commit has failed (`forget`), or had not begun when the producer's state was last stored. A repeat
-  counts as new, and becomes a `PendingPublish` again (`remember`).
+- `_NotWritten`: its commit has failed (`forget`), or `restore` has found it stored without an answer, because its
+  commit had not begun. A repeat counts as new, and becomes a `PendingPublish` again (`remember`).
 - `_Restored`: an earlier run has committed it, and only its answer was read from the store (`restore`). A repeat gets
   that answer.
 

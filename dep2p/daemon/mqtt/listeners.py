@@ -20,7 +20,10 @@ from dep2p.errors import ConfigError
 
 
 def listeners_of(config: MqttConfig) -> dict[str, MqttListenerConfig]:
-    """Return all listeners by their keys. Those of the short form have no name, and no address if they are off."""
+    """Return all listeners by their keys. Those of the short form have no name, and no address if they are off.
+
+    They also lack ``password_file``, ``acl_file``, ``allow_anonymous`` and ``prefix``: read those from [mqtt].
+    """
     short = {
         key: MqttListenerConfig(
             name="",

@@ -2,6 +2,6 @@
 
 `service` is a realm's entry, and answers other members. A publish goes through `writing`, and a subscription through
 `reading`; both ask the members that `keepers` finds. A keeper holds its values in a `table`, which `value_copy` stores.
-`exchange` keeps the copies of keepers equal, and gives a leaf its `leaf_share`. Whatever another member sends passes
+`exchange` keeps the copies of keepers equal, and gives a leaf its `leaf_share`. A value from another member passes
 `checks` first. `site_tags` are the headers by which MQTT sites get each value once.
 """

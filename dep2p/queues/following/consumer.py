@@ -16,8 +16,11 @@ program's task calls `receive`, and `run` searches for the channel in the backgr
     _Found       `run` ends                                          _Ended
 
 `run` ends when the consumer is closed, when access is denied, when a failure turns out not to be a move, or after a
-move if the option ``ends_on_move`` is set. It also searches in `_Consuming`, while the home is unreachable or in doubt.
-Only `receive` replaces the present consumer, so that the results of the last batch still go to the copy that sent it.
+move if the option ``ends_on_move`` is set. A channel that is missing at its home is opened anew instead. `run` also
+searches in `_Consuming`, while the home is unreachable or in doubt.
+
+Only `receive` replaces the present consumer, so that the results of the last batch never reach another copy. After a
+move the old consumer is closed, and refuses them.
 """
 
 import logging

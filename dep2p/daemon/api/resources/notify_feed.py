@@ -81,7 +81,7 @@ class _Reader:
 
 
 class NotifyFeed:
-    """One handler for each name in use, and its readers. Each notify is encoded once, however many read it."""
+    """One handler for each name in use, and its readers. A plain notify is encoded once for each format."""
 
     def __init__(self, node: NodeInterface, subscriptions: SubscriptionRegistry, bounds: ControlBounds) -> None:
         self._node = node
