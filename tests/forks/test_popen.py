@@ -52,6 +52,13 @@ def test_dep2p_is_loaded_unless_the_interpreter_gets_other_settings(script):
     assert run_forked(script(IS_LOADED), timeout_s=60, env=os.environ | {"PYTHONHASHSEED": "77"}).stdout == "False\n"
 
 
+def test_captures_and_retained_values_are_loaded(script):
+    """A node loads them with their first use, which each forked daemon would otherwise pay for."""
+    modules = "dep2p.history.capture.recording.recorder, dep2p.history.retained.value_copy"
+    code = f"import sys; before = set(sys.modules); import {modules}; print(*set(sys.modules) - before)"
+    assert run_forked(script(code), timeout_s=60).stdout == "\n"
+
+
 def test_it_runs_on_its_machine_of_a_laboratory(script, lab):  # noqa: F811
     host = lab.machine("ann")
     command = host.command(*script(f"{IS_LOADED}; import os; print(os.readlink('/proc/self/ns/net'))"))
