@@ -45,8 +45,9 @@ class Event:
     """Something that happened on the node.
 
     ``kind``: ``peer_connected``, ``peer_disconnected``, ``peer_discovered``, ``member_joined``, ``member_up``,
-    ``member_down``, ``member_left`` or ``member_expired``. ``fields`` has the rest: ``peer``, ``addr``, ``direction``,
-    ``reason``, ``last``, ``addrs``, ``source``, ``realm``, ``realm_id``, depending on the kind.
+    ``member_down``, ``member_left``, ``member_expired``, ``member_removed`` or ``member_changed``. ``fields`` has the
+    rest, depending on the kind: ``peer``, ``addr``, ``direction``, ``reason``, ``last``, ``addrs``, ``source``,
+    ``realm``, ``realm_id``, and a member's new ``state``, ``fields`` and ``services``.
     """
 
     id: int

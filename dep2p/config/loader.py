@@ -59,7 +59,8 @@ class NodeConfig:
     appear later, and may be deleted once the node is admitted. "" uses none."""
     member_name: str = ""
     """The name that the node proposes when its invite gives none; it gets a suffix if it is in use. "auto" is the
-    machine's host name, and "" proposes none."""
+    machine's host name, and "" proposes none. A realm's founder uses no invite, so it takes a name with
+    `dep2p realm admit self --name NAME`."""
     listen: tuple[str, ...] = ("/ip4/0.0.0.0/tcp/4001", "/ip6/::/tcp/4001")
     """Addresses to listen on. Port 0 picks any free port, so the addresses change with every start. With [] the node
     only dials out. A machine without IPv6 skips /ip6/::. Other transports: /udp/4001/quic-v1, /tcp/80/ws and

@@ -54,7 +54,8 @@ class QueueOptions:
     retention_bytes: int = 0
     """Like ``retention_items``, but in bytes of bodies. 0: ``bytes_max``, if another retention option is set."""
     dedup_window_s: float = 120.0
-    """How long the queue remembers the id of a `publish_once`; the default is JetStream's duplicate window."""
+    """How long the queue remembers the id of a `publish_once`; the default is JetStream's duplicate window.
+    A capture for which neither this nor `dedup_items_max` is set remembers its last 20,000 ids for 30 days."""
     dedup_items_max: int = 1_000_000
     """The maximum number of ids to remember; beyond it, the oldest are forgotten early and counted."""
     message_bytes_max: int = 1_048_576

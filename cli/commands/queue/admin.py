@@ -134,7 +134,9 @@ def create(
     dedup_window: Annotated[
         str | None,
         typer.Option(
-            "--dedup-window", help="Remember the ids of `put --id` for this long (default: 2m).", metavar="TIME"
+            "--dedup-window",
+            help="Remember the ids of `put --id` for this long (default: 2m, and 30d for a capture).",
+            metavar="TIME",
         ),
     ] = None,
     partitions: Annotated[

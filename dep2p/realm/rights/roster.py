@@ -51,7 +51,10 @@ class NodeRoster:
         if not found and any(each.has_removed_name(peer) for each in realms):
             raise PeerNotFoundError(f"no member has the name {peer!r}: that member was removed from the realm")
         if realms and not found:
-            raise PeerNotFoundError(f"no member has the name {peer!r}: `dep2p realm ledger` lists the names")
+            raise PeerNotFoundError(
+                f"no member has the name {peer!r}: `dep2p realm ledger` lists the names, and "
+                "`dep2p realm admit PEER --name NAME` gives one"
+            )
         return found[0] if found else PeerId(peer)
 
     def must_ask(self, peer: str, realm: RealmChoice = None) -> bool:

@@ -288,7 +288,8 @@ class QueueRegistry:
         """Return a queue. Raises QueueNotFoundError."""
         found = self.queues.get((namespace, name))
         if found is None:
-            elsewhere = "use queues.find if another member hosts it" if namespace else "name its realm if it is in one"
+            at_member = "use queues.find if another member hosts it (in HTTP, add ?peer=MEMBER)"
+            elsewhere = at_member if namespace else "name its realm if it is in one"
             remedy = f"{elsewhere}, or create it first"
             raise QueueNotFoundError(f"there is no queue {name[:80]!r} here: {remedy} (`dep2p queue create`)")
         return found
