@@ -39,7 +39,11 @@ def previous_daemon():
 
 def _rename_package(tree):
     package = (tree / "dep2p").rename(tree / PACKAGE)
-    (tree / "tests/simulation/virtual.py").rename(package / "simulated.py")
+    # Its simulated daemon imports the helpers of this tree's tests, some of which have moved since.
+    simulated = (tree / "tests/simulation/virtual.py").read_text()
+    (package / "simulated.py").write_text(
+        simulated.replace("from tests.pubsub.capture.", "from tests.history.capture.")
+    )
     for folder in (package, tree / "protocols", tree / "gossipsub"):
         for path in folder.rglob("*.py"):
             pattern = _MODULE_NAME if path.parent.name in ("loading", "aliases") else None
