@@ -407,7 +407,7 @@ class Excuses:
         holds = {
             OUTBOX_BOUND: meets_bound,
             SESSION_BOUND: self._is_session_full(message, group),
-            SEAT: self._may_leave_seat(message, group[0], handled_s),
+            SEAT: self._may_leave_seat(message, group[0], handled_s) or self._may_miss_empty_seat(message, group[0]),
             EXPIRY: age_s >= _ttl_s(sender),
             RETENTION: any(each and age_s >= each for each in retentions_s),
             RIGHTS: any(each.step.machine in path and tried_s <= self._spread_s(each.ended_s) for each in denials),
@@ -424,6 +424,26 @@ class Excuses:
             restarts = self._during(got_s, until_s, set(DAEMON_STEPS) - {"freeze"})
             if all(reader.machine in (each.step.machine for each in faults) for faults in (disks, restarts)):
                 return True
+        return False
+
+    def _may_miss_empty_seat(self, message, reader):
+        """Whether an MQTT message may have come to an ended program's seat on a full disk, before its node restarted.
+
+        The node cannot tell a program that will be back from one that has ended for good, so only the seat keeps it.
+        """
+        sender = self._actors[message[0]]
+        if not sender.is_mqtt or reader.kind != "program":
+            return False
+        tried_s, accepted_s = self._sent_s(message)
+        there_s = self.paths.due_s(self.machines(sender, (reader,)), accepted_s)
+        returns_s = [each.at_s for each in self._events[reader.name, "subscribed"]]
+        for left_s in (each.at_s for each in self._events[reader.name, "interrupted"]):
+            back_s = min((each for each in returns_s if each > left_s), default=math.inf)
+            for restart in self._during(left_s, back_s, set(DAEMON_STEPS) - {"freeze"}):
+                from_s, until_s = max(left_s, tried_s), min(there_s, restart.began_s)
+                disks = self._during(from_s, until_s, ["full-disk"]) if from_s < until_s else []
+                if any(each.step.machine == restart.step.machine == reader.machine for each in disks):
+                    return True
         return False
 
     def was_stored_in_absence(self, message, reader, acknowledged_s):

@@ -24,6 +24,8 @@ def cause_in(state, reason):
     """Return the cause that a receipt or a report gives."""
     if "backlog_bytes_max" in reason:
         return SESSION_BOUND
+    if "backlog of a slow subscription" in reason:
+        return SEAT
     if REJECTION in reason:
         return REJECTION
     if "retention" in reason:
@@ -50,6 +52,8 @@ class LossReports:
                 fitting = [(each, Report(cause), None) for each in sites]
             elif cause == RETENTION:
                 fitting = [(group[0].machine, Report(cause), None)]
+            elif cause == SEAT:
+                fitting = [(group[0].machine, Report(cause), group[0])]
             else:  # it is lost for all readers on the receiver
                 fitting = [(one, Report(cause, other, sender.address), group[0]) for one, other in ways]
                 for machine in dict.fromkeys(one for one, _ in ways):

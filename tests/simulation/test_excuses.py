@@ -32,6 +32,7 @@ STATED = {
     "_may_have_held": ["a job that has moved from a worker which had not confirmed it"],
     "was_unconfirmed": ["messages whose confirmation never reached their author"],
     "_may_leave_seat": ["A seat that finds no room on the disk does not survive a restart of its node"],
+    "_may_miss_empty_seat": ["A seat that finds no room on the disk does not survive a restart of its node"],
     "was_stored_in_absence": ["does not wait for a program that has ended"],
     "_may_be_in_twins_backlog": ["Each gets the union of their backlogs"],
     "gap_sharers": ["Each gets the largest of their gaps, even one that missed nothing"],

@@ -1,0 +1,54 @@
+"""The checker, on an MQTT message that comes to the seat of an ended program while the disk of its node is full."""
+
+import pytest
+
+from dep2p import Lagged
+from tests.simulation.history import Fault
+from tests.simulation.loss_reports import EXPIRY, SEAT, Report
+from tests.simulation.plan import Actor, Step
+from tests.simulation.test_contract import FIRST, rules_broken
+
+FULL, CUT = Fault(Step(0, "full-disk", 1), 0, 20), Fault(Step(0, "power-cut", 1), 15, 25)
+GAP = 30, "r", "gap", None, Lagged(1)
+REPORT = 900, 1, "losses", None, {Report(SEAT): 1}
+
+
+def judge(events, faults, *, sender="mqtt1", left_s=10):
+    away = [(left_s, "r", "interrupted"), (30, "r", "subscribed")]
+    return rules_broken([FIRST, *away, *events], faults, senders=(Actor("s", sender, 0, "topic0"),))
+
+
+@pytest.mark.parametrize(
+    ("events", "rules"),
+    [
+        ([GAP, REPORT], []),
+        ([GAP], ["silent loss"]),
+        ([GAP, (900, 1, "losses", None, {Report(EXPIRY): 1})], ["silent loss"]),
+        ([REPORT], ["loss without a gap"]),
+    ],
+)
+def test_the_loss_needs_its_gap_and_its_report(events, rules):
+    assert judge(events, [FULL, CUT]) == rules
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [
+        [FULL],
+        [CUT],
+        [Fault(Step(0, "full-disk", 0), 0, 20), CUT],
+        [Fault(Step(0, "full-disk", 1), 0, 9), CUT],
+        [Fault(Step(0, "full-disk", 1), 16, 28), CUT],
+        [FULL, Fault(Step(0, "power-cut", 0), 15, 25)],
+    ],
+)
+def test_the_loss_needs_a_full_disk_and_then_a_restart_of_that_node(faults):
+    assert judge([GAP, REPORT], faults) == ["needless loss"]
+
+
+def test_a_program_that_ends_with_its_node_may_lose_nothing():
+    assert judge([GAP, REPORT], [FULL, CUT], left_s=15) == ["needless loss"]
+
+
+def test_a_publish_with_a_receipt_waits_at_its_author():
+    assert judge([GAP, REPORT], [FULL, CUT], sender="publish") == ["needless loss"]
