@@ -104,3 +104,23 @@ def test_clients_keep_their_lanes_through_a_restart_and_a_capture_its_one_order(
             assert not site.delivery().outbox() + site.delivery().lost()
 
     in_a_fleet(story)(tmp_path)
+
+
+@in_a_fleet
+async def test_an_alarm_passes_a_large_burst_at_once_but_not_a_small_one(fleet):
+    await fleet.leave_subscribed("reader", "a.>")
+    async with fleet.running("site") as site:
+        while not site.delivery().topics.discovery.knows("a.>"):  # noqa: ASYNC110  (no client passes a backfill)
+            await trio.sleep(1)
+        began_s, frames = trio.current_time(), [bytes([number]) * 100_000 for number in range(24)]
+        for body in frames[:8]:
+            await publish(site, "camera", "a.frame", body)
+        assert await publish(site, "sensor", "a.temp", b"20") == CLIENT_LANE
+        for body in frames[8:]:
+            assert await publish(site, "camera", "a.frame", body) == CLIENT_LANE
+        assert await publish(site, "door", "a.alarm", b"open") == PASSING_LANES[0]
+        assert trio.current_time() - began_s < 1
+        async with fleet.running("reader") as reader, reader.subscribe("a.>") as messages:
+            got = await read(messages)
+        assert got.count(b"open") == 1
+        assert [each for each in got if each != b"open"] == [*frames[:8], b"20", *frames[8:]]

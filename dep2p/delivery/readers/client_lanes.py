@@ -25,9 +25,14 @@ from dep2p.types import PeerId
 
 _NOTE: Final = "senders "
 _JAM_S: Final = 2.0
-"""A lane counts as congested only if its oldest message is older than this."""
+"""A lane within `_BURST_BYTES` counts as congested only if its oldest message is older than this."""
 _JAM_ITEMS: Final = 64
 _JAM_BYTES: Final = 262_144
+_BURST_BYTES: Final = 2 << 20
+"""A lane with more counts as congested at once, because a message that joins it can never change its lane.
+
+A client can queue minutes of a thin link's transfer within `_JAM_S`.
+"""
 _ITEMS_PER_CLIENT: Final = 4
 """A lane of small messages counts as congested only if it has more than this many pending messages per MQTT client.
 
@@ -109,7 +114,10 @@ class ClientLanes:
         return any(row.kind in (ReaderKind.PROGRAM, ReaderKind.SESSIONS) for row in rows_of_topic(listing.rows, topic))
 
     def _is_jammed(self, lane: PeerSender) -> bool:
-        is_large = lane.size_bytes + lane.tail.size_bytes > _JAM_BYTES
+        size_bytes = lane.size_bytes + lane.tail.size_bytes
+        if size_bytes > _BURST_BYTES:
+            return True
+        is_large = size_bytes > _JAM_BYTES
         if not is_large and lane.backlog < _JAM_ITEMS:
             return False
         first = next(iter(lane.core.unsettled.values()), None)
