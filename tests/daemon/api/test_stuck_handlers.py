@@ -6,6 +6,7 @@ import trio
 from dep2p import Realm
 from dep2p.client import Client
 from dep2p.daemon.api.monitor import service
+from dep2p.pubsub.unconfirmed import Unconfirmed
 from dep2p.testing import MemoryNetwork
 
 FOREVER = 1e6
@@ -116,3 +117,12 @@ async def test_a_hung_reader_of_plain_messages_is_named_once_a_reliable_one_wait
     await give(client, "publish", 1)
     assert "'work'" in await warnings_after(client, 70)
     is_free.set()
+
+
+async def test_nobody_waits_for_a_stored_value_whose_late_message_is_not_passed_on():
+    unconfirmed = Unconfirmed(outcomes=None)
+    unconfirmed.add(b"value")
+    unconfirmed.expect(b"value")  # the subscription then drops it as a repeat, and reports it as handled
+    assert unconfirmed.wait_of("watcher", "state") is None
+    unconfirmed.want(b"value")
+    assert unconfirmed.wait_of("watcher", "state") is not None
