@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from dep2p.base.topic_patterns import PatternSet, has_wildcard
 from dep2p.daemon.mqtt.headers import FOLLOWER_TTL_S, comes_by_link, mqtt_message, mqtt_topic, will_id_of
 from dep2p.delivery.arrival import Arrival
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
@@ -56,6 +57,9 @@ class SiteValues:
         """For each marked value that the sessions have got: the commit that stores it."""
         self._for_next_broker: set[str] | None = None
         """Once this broker has closed: the topics whose values have come since."""
+        self._restored_names: set[str] = set()
+        self._restored_patterns = PatternSet[str]()
+        """What the sessions of an earlier run had subscribed to. The door does not know what they got then."""
         self.door: ValueDoor = ValueDoor(broker.dispatch.table, self, self._send)
 
     def _send(self, route: TopicRoute, message: MqttMessage, now: float) -> None:
@@ -63,6 +67,11 @@ class SiteValues:
 
     def start(self) -> None:
         """Take the values that came while no broker ran, or that the last one has not delivered."""
+        for name in self._dispatch.table.unshared_names():
+            if has_wildcard(name):
+                self._restored_patterns.add(tuple(name.split(".")), name)
+            else:
+                self._restored_names.add(name)
         for name in sorted(self._values.owed):
             if (value := self._stored(name)) is not None and value.sender is not None:
                 self.take_value(ValueNews(name, value.sender, value.headers, has_message=False, is_change=True))
@@ -100,7 +109,7 @@ class SiteValues:
         name, is_local = news.topic, news.has_message and news.author == self._own
         if is_local and not self.door.has_delivered(name):  # the sessions have it from its client
             return False
-        if not (news.is_change or self.door.is_ahead(name)):
+        if not (news.is_change or self._may_be_ahead(name)):
             return name in self._values.owed
         if self._for_next_broker is not None:
             self._for_next_broker.add(name)
@@ -118,6 +127,10 @@ class SiteValues:
         if name in self.door.held:  # a record needs no mark, since its lane repeats it after a crash
             return not news.has_message and any(each.qos and each.session.is_stored for each in route.targets)
         return self._journal.appended != appended
+
+    def _may_be_ahead(self, name: str) -> bool:
+        """Whether a session may have a value that the copy never had, and so needs its removal."""
+        return self.door.is_ahead(name) or name in self._restored_names or bool(self._restored_patterns.match(name))
 
     def _awaited_site(self, news: ValueNews) -> PeerId | None:
         headers, author = news.headers, news.author

@@ -79,8 +79,11 @@ class RetainedValues:
         self._store = store
         self._is_able = limits.retained_items_max > 0 and not store.is_shared
         self._must_keep = False
-        self.on_value: Callable[[ValueNews], bool] = self._is_owed_to_next_broker
-        """Takes each value that this node's copy stores, and returns whether its topic is now `owed`."""
+        self.on_value: Callable[[ValueNews], bool] = lambda _news: True
+        """Takes each value that this node's copy stores, and returns whether its topic is now `owed`.
+
+        Until a broker runs, all are: its stored sessions may even need the removal of a value that the copy lacked.
+        """
         self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
         """Called with the topic and headers of a received value, while `current` still has the one before."""
         self._kept: tuple[ValueCopy, ValueExchange] | None = None
@@ -257,9 +260,6 @@ class RetainedValues:
     def owed(self) -> Collection[str]:
         """The topics whose values stored MQTT sessions may lack. They outlast a restart."""
         return () if self._kept is None else self._kept[0].owed
-
-    def _is_owed_to_next_broker(self, news: ValueNews) -> bool:
-        return news.is_change or news.topic in self.owed
 
     def clear_owed(self, topic: str) -> None:
         """Remove a topic from `owed`."""

@@ -5,6 +5,7 @@ import trio
 
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.history.retained.service import RetainedValues
+from dep2p.history.retained.value_copy import ValueCopy
 from dep2p.protocols.capture.retained_wire import PutValues
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.test_sites import isolate
@@ -141,3 +142,35 @@ async def test_a_removal_comes_once_with_or_without_a_partition(autojump_clock, 
             await trio.sleep(200)
             network.heal()
             assert await watcher.payloads(wait_s=120) == [b""]
+
+
+@pytest.mark.parametrize("text", ["badges/1", "badges/#"])
+async def test_a_value_that_only_gossip_brought_before_a_restart_is_removed(autojump_clock, monkeypatch, text):
+    def store_only_removals(copy, value, *args, store=ValueCopy.store, **options):
+        if not value.data:
+            store(copy, value, *args, **options)
+
+    monkeypatch.setattr(ValueCopy, "store", store_only_removals)
+    network = MemoryNetwork()
+    async with open_sites(2, network=network) as sites:
+        watcher, values = await sites[1].subscriber(text, "watcher", **PERSISTENT), sites[0].node.services().retained
+        await trio.sleep(5)
+        await values.publish("badges.1", b"valid")
+        assert await watcher.payloads(wait_s=60) == [b"valid"]
+        await sites[1].restart()
+        watcher, newcomer = await sites[1].connect("watcher", **PERSISTENT), await sites[1].subscriber("doors/1")
+        isolate(network, sites[0], sites)
+        await trio.sleep(60)
+        await values.publish("badges.1", b"")
+        await values.publish("doors.1", b"")
+        await trio.sleep(60)
+        network.heal()
+        assert await watcher.payloads(wait_s=60) == [b""]
+        assert not await newcomer.payloads()
+
+
+async def test_a_removal_that_comes_before_the_broker_starts_is_left_to_it(autojump_clock):
+    async with open_sites(0, natives=1) as (node,):
+        values = node.services().retained
+        await values.publish("badge", b"")
+        assert set(values.owed) == {"badge"}
