@@ -251,3 +251,37 @@ async def test_a_reader_waits_for_the_certificate_of_an_unknown_author_and_not_o
         await trio.sleep(20)
         assert not fleet.hub.delivery().outbox()
         assert b"" not in await read(messages, 1)
+
+
+@in_a_fleet
+async def test_a_job_that_a_leaf_has_moved_is_recalled_from_its_hub(fleet):
+    async with fleet.running("device", is_leaf=True) as device:
+        async with fleet.running("first", is_leaf=True) as first, first.subscribe("a", group="g"):
+            await trio.sleep(5)
+            first.host.kill()
+            await device.publish_reliably("a", b"0", ttl_s=WEEK_S)
+            await trio.sleep(1)
+            assert [each.peer for each in fleet.hub.delivery().outbox()] == [first.peer_id]
+        async with fleet.hub.subscribe("a", group="g") as jobs:
+            assert await read(jobs, 90) == [b"0"]
+    async with fleet.running("first") as first, first.subscribe("a", group="g") as jobs:
+        assert await read(jobs, 30) == []
+
+
+@in_a_fleet
+async def test_a_recall_of_jobs_spares_the_other_messages_of_a_connected_reader(fleet):
+    async with fleet.running("device", is_leaf=True) as device, fleet.running("first", is_leaf=True) as first:
+        async with first.subscribe("b") as messages:
+            async with first.subscribe("a", group="g"):
+                await trio.sleep(5)
+                for body in numbers(5):
+                    await device.publish_reliably("a", body, ttl_s=WEEK_S)
+                    await device.publish_reliably("b", body, ttl_s=WEEK_S)
+                await trio.sleep(1)
+            async with fleet.hub.subscribe("a", group="g") as jobs:
+                assert await read(jobs, 60) == numbers(5)
+            await device.publish_reliably("b", b"5", ttl_s=WEEK_S)
+            assert await read(messages) == numbers(6)
+        async with first.subscribe("a", group="g") as jobs:
+            assert await read(jobs) == []
+        assert not device.delivery().outbox() + device.delivery().lost() + fleet.hub.delivery().outbox()

@@ -80,7 +80,7 @@ class LeafUploads:
             self.parcels.route(lane)
 
     def recall(self, lane: PeerSender) -> None:
-        """Ask the hub to delete a lane's parcels because messages were dropped, and upload the rest again."""
+        """Ask the hub to delete a lane's parcels after a drop or a move, and upload the rest again."""
         self.parcels.recall(lane)
 
     def paged_in(self, lane: PeerSender) -> None:

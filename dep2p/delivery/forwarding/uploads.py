@@ -116,7 +116,7 @@ class ParcelUploads:
         self.offer(lane)
 
     def recall(self, lane: PeerSender) -> None:
-        """Ask the holder to delete a lane's parcels because messages were dropped, and upload the rest again."""
+        """Ask the holder to delete a lane's parcels after a drop or a move, and upload the rest again."""
         self._log.recalls.add(lane)
         self.state(lane).held = None  # so a page that was read before is not uploaded
         self.offer(lane)

@@ -138,7 +138,10 @@ class JobMoves:
             entries = {job: self._append_copy(job, heirs) for job in page}
             ended = [job for job, entry in entries.items() if entry is None] if is_final else []
             self._log.context.drops.lose("messages_dropped_site_gone", len(ended))
-            self._log.release(lane, ended + await self._stored(entries.values()))
+            moved = await self._stored(entries.values())
+            self._log.release(lane, ended + moved)
+            if moved and self._log.uploads is not None and self._log.recalls.was_uploaded(lane):
+                self._log.uploads.recall(lane)  # or a leaf's hub gives its copies to the old worker when that returns
 
     async def _stored(self, entries: Iterable[MovedEntry | None]) -> list[Receipt]:
         """Wait for the commits of moved jobs, and return the originals that can now be removed."""

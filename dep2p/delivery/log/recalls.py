@@ -1,4 +1,4 @@
-"""Tracks recalls: requests that a holder delete a lane's parcels, because the author has dropped messages in them.
+"""Tracks recalls: requests that a holder delete a lane's parcels, because their author has dropped or moved messages.
 
 Invariant: a recall stays stored until a holder has answered it, so it survives a restart of either node.
 """
@@ -34,6 +34,10 @@ class ParcelRecalls:
     def _uploaded(self, lane: PeerSender) -> _Uploaded | None:
         stored = self._context.notes.get(_HOLDER_NOTE + lane.key)
         return None if stored is None else msgpack.decode(stored, type=_Uploaded)
+
+    def was_uploaded(self, lane: PeerSender) -> bool:
+        """Whether any message of a lane has ever been uploaded to a holder."""
+        return self._uploaded(lane) is not None
 
     def note_upload(self, lane: PeerSender, holder: PeerId) -> None:
         """Record that a lane's parcels are now uploaded to ``holder``, and whether an earlier holder may have some."""

@@ -56,7 +56,7 @@ class LaneUploads(Protocol):
         """Upload a lane's new messages if the lane uses a holder, and end the lane's own link if that is not needed."""
 
     def recall(self, lane: "PeerSender") -> None:
-        """Ask the holder to delete a lane's parcels because messages were dropped, and upload the rest again."""
+        """Ask the holder to delete a lane's parcels after a drop or a move, and upload the rest again."""
 
     def paged_in(self, lane: "PeerSender") -> None:
         """Acknowledge the messages just read from disk that the reader's cursor has already confirmed."""

@@ -89,6 +89,22 @@ async def test_a_leaf_moves_the_jobs_of_a_lost_leaf(autojump_clock, qos):
         assert await (await hub.connect("spare", **PERSISTENT)).payloads(wait_s=90) == JOBS[:10]
 
 
+async def test_a_returning_site_gets_only_the_jobs_that_a_leaf_has_not_moved(autojump_clock, tmp_path):
+    network = MemoryNetwork()
+    async with hub_and_leaves(2, network, folder=tmp_path) as (hub, here, lost):
+        first = await lost.subscriber(SHARE)
+        await trio.sleep(5)
+        isolate(network, lost, [hub, here])
+        await publish_natively(here.node, JOBS[:5])
+        await publish_at(here, JOBS[5:10], 2)
+        await trio.sleep(1)
+        assert hub.node.delivery().counters()["parcels_stored"]
+        second = await here.subscriber(SHARE)
+        assert await second.payloads(wait_s=60) == JOBS[:5]
+        network.heal()
+        assert await first.payloads(wait_s=90) == JOBS[5:10]
+
+
 async def test_the_jobs_of_a_site_that_never_returns_are_reported_if_they_must_not_move(autojump_clock, monkeypatch):
     monkeypatch.setattr("dep2p.delivery.jobs.moves.SITE_GONE_S", 60)
     network = MemoryNetwork()
