@@ -37,7 +37,7 @@ def as_0_3_saves(position):
 
 @pytest.mark.long_except("False-True")
 @pytest.mark.parametrize(("kill", "is_away"), [(False, False), (True, False), (False, True)])
-def test_a_rolling_restart_of_copies_with_different_starts_is_no_gap(kill, is_away):
+def test_a_restart_of_copies_with_different_starts_is_no_gap_beyond_their_outage(kill, is_away):
     async def run(driver):
         realm = Realm.generate("test")
         for node in range(3):
@@ -69,7 +69,8 @@ def test_a_rolling_restart_of_copies_with_different_starts_is_no_gap(kill, is_aw
                     await restart_one_and_stop_the_other(1)
                     await publish_with_holes(device, numbered(80, 85))
                     await driver.start_node(0)
-                    assert await all_of(messages, 20) == numbered(80, 85)
+                    outage, *later = await all_of(messages, 20)  # for a moment, both copies were down
+                    assert "all capturing members were down" in outage.reason and later == numbered(80, 85)
             await restart_one_and_stop_the_other(int(is_away))
             await device.publish("sensors.a", b"next")
             async with device.subscribe("sensors.>", durable="x") as messages:
