@@ -7,6 +7,7 @@ import subprocess
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
@@ -81,6 +82,9 @@ class Fleet:
 
         try:
             return run_in(self.hub.host.namespace, ask)
+        except HTTPError as unready:
+            unready.close()  # or the warning about its socket fails a later test
+            return []
         except OSError:  # it is still starting
             return []
 

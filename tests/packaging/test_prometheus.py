@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
+from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 import anyio
@@ -47,6 +48,9 @@ def test_prometheus_scrapes_a_daemon_and_has_the_metrics_of_each_panel_and_alert
     def is_scraped() -> bool:
         try:
             return bool(ask("query?query=dep2p_ready")["result"])
+        except HTTPError as unready:
+            unready.close()  # or the warning about its socket fails a later test
+            return False
         except OSError:
             return False
 
