@@ -159,6 +159,8 @@ except TimeoutError as error:
 def test_an_embedded_node_stays_with_the_parent_and_ends_at_its_exit(tmp_path):
     program = """
 from dep2p import Realm
+from dep2p.host import loop_watch
+loop_watch.LOGGED_S = float("inf")  # a busy machine may hold up the loop, which is no fault of the fork
 client = Client.embedded(Realm.generate("inside"), listen=["/ip4/127.0.0.1/tcp/0"])
 me = client.peer_id()
 if not (child := os.fork()):
