@@ -4,9 +4,9 @@ It generates the history, 30 million readings by default, and lets the hub index
 for each step. The temporary folder needs three times the size of the history, which is 3.3 GB by default.
 """
 
+import argparse
 import resource
 import sqlite3
-import sys
 import tempfile
 import time
 from contextlib import closing
@@ -22,6 +22,7 @@ from bench.hub.hub_process import HubProcess
 from bench.hub.past import FleetPast
 from bench.hub.readings import QUEUE, REALM
 
+_READINGS_MIN: Final = 20_000
 _READINGS_PER_S: Final = 500
 _HISTORY_S_MIN: Final = 6_000
 """Fewer readings come more slowly, since one step reads their last hour."""
@@ -84,11 +85,16 @@ async def show_costs(root: Path, readings: int) -> None:
         await hub.stop(kill=True)
 
 
-def main(readings: str = "30000000") -> None:
+def main(words: list[str] | None = None) -> None:
     """Measure in a temporary folder. Raises WorkerError."""
+    parser = argparse.ArgumentParser(prog="python -m bench.hub.costs", description=__doc__)
+    parser.add_argument("readings", nargs="?", type=int, default=30_000_000, help="the length of the history")
+    readings: int = parser.parse_args(words).readings
+    if readings < _READINGS_MIN:
+        parser.error(f"give at least {_READINGS_MIN} readings, since a short history has no stored index")
     with tempfile.TemporaryDirectory(prefix="dep2p-bench-") as root:
-        trio.run(show_costs, Path(root), int(readings))
+        trio.run(show_costs, Path(root), readings)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()
