@@ -103,15 +103,15 @@ def _behind_slow_links(found: Analysis, named: set[str]) -> list[Finding]:
     """
     links, outages = found.tables["links"], found.tables["outages"]
     mean_us = links["delay_sum"] / links["firsts"]
-    usual_us = links["sender"].map(mean_us.groupby(links["sender"]).quantile(0.5, interpolation="lower"))
-    is_slow = (links["delay_max"] >= LATE_US) & (mean_us >= _SLOW_LINK_US + 3 * usual_us.clip(lower=0))
+    of_sender_us = links["sender"].map(mean_us.groupby(links["sender"]).quantile(0.5, interpolation="lower"))
+    # A stall of the whole network delays most receivers, but only on the links that carried messages just then.
+    of_all = links.groupby("receiver")[["delay_sum", "firsts"]].sum()
+    of_receivers_us = (of_all["delay_sum"] / of_all["firsts"]).quantile(0.5, interpolation="lower")
+    usual_us = of_sender_us.clip(lower=max(0, of_receivers_us))
+    is_slow = (links["delay_max"] >= LATE_US) & (mean_us >= _SLOW_LINK_US + 3 * usual_us)
     sums = links.assign(slow=links["firsts"] * is_slow).groupby("receiver")[["firsts", "slow", "delay_sum"]].sum()
     explained = {*named, *returning_readers(found), *outages.loc[outages["delayed"] > 0, "node"]}
     sums = sums[(sums["firsts"] >= DELIVERIES_MIN) & (2 * sums["slow"] > sums["firsts"]) & ~sums.index.isin(explained)]
-    # When the whole network has stalled, all receivers have such delays.
-    of_all = links.groupby("receiver")[["delay_sum", "firsts"]].sum()
-    typical_us = (of_all["delay_sum"] / of_all["firsts"]).quantile(0.5, interpolation="lower") if len(sums) else 0
-    sums = sums[sums["delay_sum"] / sums["firsts"] >= 2 * typical_us]
     result = [
         Finding(
             "look",

@@ -76,6 +76,13 @@ def test_a_bad_downlink_names_its_site_and_not_its_publishers(tmp_path, flows, f
     assert named(report) == {(kind, "north")}
 
 
+def test_a_stall_at_all_sites_does_not_name_the_site_with_the_most_links_in_use(tmp_path):
+    flows = [(publisher, f"news.{publisher}", SITES) for publisher in "abcd"]
+    stalled = [*((publisher, "north") for publisher in "abc"), ("a", "east"), ("b", "south"), ("c", "west")]
+    report = report_of_flows(tmp_path, flows, dict.fromkeys(stalled, BAD_LINKS["late"]))
+    assert "north" not in {subject for _, subject in named(report)}
+
+
 @pytest.mark.parametrize("fault", BAD_LINKS)
 @pytest.mark.parametrize("flows", [READINGS, READINGS[:1]], ids=["all alike", "one pair"])
 def test_no_publisher_is_named_if_its_only_reader_may_be_at_fault(tmp_path, flows, fault):
