@@ -163,13 +163,17 @@ def test_connected_hubs_get_one_copy_of_a_message_and_agree_who_is_absent():
     assert [realm.routers[hub].make_interest().absent_subscribers("t", 1) for hub in realm.hubs] == [readers[1:]] * 4
 
 
+def report_mesh(realm, hub, member, mesh):
+    report = ReaderReport("t", tuple((each, ReaderState.PRESENT) for each in mesh))
+    realm.handle(hub, RpcReceived(member, Rpc(reports=(report,))))
+
+
 def add_mesh(realm, hub, size):
     """Add subscribers of ``t`` that report each other as their mesh."""
     members = [realm.add(hub) for _ in range(size)]
     for member in members:
         realm.handle(member, Join("t"))
-        report = ReaderReport("t", tuple((each, ReaderState.PRESENT) for each in members if each != member))
-        realm.handle(hub, RpcReceived(member, Rpc(reports=(report,))))
+        report_mesh(realm, hub, member, [each for each in members if each != member])
     return set(members)
 
 
@@ -184,6 +188,16 @@ def test_a_hub_between_two_meshes_feeds_both_within_d_hi():
     for peer in sorted(near - hops):
         realm.handle(hub, SetDirect(peer))
         assert peer in realm.routers[hub].next_hops("t", author, 0)
+
+
+def test_a_hub_exceeds_d_hi_if_its_meshes_need_more_entrances():
+    realm = Routers(1)
+    (hub,), author = realm.hubs, realm.add(*realm.hubs)
+    realm.handle(hub, Join("t"))
+    meshes = [add_mesh(realm, hub, PARAMS.d_hi) for _ in range(PARAMS.d_hi // PARAMS.d_lo + 1)]
+    hops = set(realm.routers[hub].next_hops("t", author, 0))
+    assert [len(hops & mesh) for mesh in meshes] == [PARAMS.d_lo] * len(meshes)
+    assert len(hops) > PARAMS.d_hi
 
 
 def test_a_hub_stays_within_d_hi_beside_a_wildcard_reader():
@@ -209,6 +223,23 @@ def test_an_author_stays_within_d_hi_beside_a_wildcard_reader():
     (skipped,) = members - set(hops)
     realm.handle(skipped, JoinMatching(">"))
     assert skipped in realm.routers[author].next_hops("t", None, 0), "it may be the only way into the pattern's mesh"
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="both skip it, so the author must serve it directly")
+def test_a_reader_that_only_its_author_and_a_hub_can_feed_gets_a_parcel_from_one_of_them():
+    realm = Routers(1)
+    (hub,), author = realm.hubs, realm.add(*realm.hubs)
+    realm.handle(hub, Join("t"))
+    add_mesh(realm, hub, PARAMS.d_hi - PARAMS.d_lo - 1)  # the author and its first readers fill the hub's mesh
+    realm.handle(author, Join("t"))
+    readers = [realm.add(author, hub) for _ in range(PARAMS.d_hi - 1)]
+    realm.handle(realm.add(author), JoinMatching(">"))  # one more than the author's mesh has room for
+    for reader in readers:
+        realm.handle(reader, Join("t"))
+        report_mesh(realm, hub, reader, [author])
+    report_mesh(realm, hub, author, readers)
+    hops = {*realm.routers[author].next_hops("t", None, 0), *realm.routers[hub].next_hops("t", author, 0)}
+    assert hops >= set(readers)
 
 
 def test_a_leaf_with_ever_new_topics_leaves_bounded_state_and_none_when_it_is_gone():
