@@ -566,6 +566,29 @@ async def test_a_delivered_line_waits_for_room_and_comes_again_when_it_was_pushe
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("confirms", [False, True])
+async def test_a_reliable_message_that_waits_for_room_stays_pending_when_its_reader_withdraws(autojump_clock, confirms):
+    node, bounds = FakeNode(), ControlBounds(subscription_items_max=1)
+    feed = NotifyFeed(node, SubscriptionRegistry(bounds, Counter()), bounds)
+    queue, _ = feed.subscribe("orders", None, confirms=confirms)
+    handler = node.messaging().notifies["orders"]
+
+    async def deliver():
+        with pytest.raises(HandlerAwayError):
+            await handler(Message("orders", b"late", is_reliable=True))
+
+    await handler(Message("orders", b"fills the queue"))
+    with trio.fail_after(1):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(deliver)
+            await trio.testing.wait_all_tasks_blocked()
+            queue.withdraw()
+    _, last = (await queue.take()).splitlines()
+    assert json.loads(last) == {"withdrawn": True}
+    await trio.testing.wait_all_tasks_blocked()
+    assert queue.queued_bytes == 0 and feed.unconfirmed_count == 0
+
+
 def test_a_daemon_that_stops_takes_no_new_subscriptions(served: Served) -> None:
     served.do(served.control.subscriptions.end_all)
     problem(served.http.get("/v1/notifies?name=a"), 503, "D3006")

@@ -2,6 +2,7 @@
 
 A *reader* is one program's subscription to a name, in one realm or in all. It has a queue of lines, from which its
 response is written. The node has a handler for a name from the first reader's arrival until the last one leaves.
+A reader can also *withdraw*: it gets no new messages, but stays connected to confirm those that it has.
 
 A plain notify is put into the queue of every reader. A reliable message is acknowledged to its sender when the node's
 handler returns, so the handler waits for the oldest reader, while the others get a copy that nothing waits for. If that

@@ -116,8 +116,11 @@ class LineQueue:
             self._wake.unpark_all()
 
     async def deliver(self, line: bytes) -> bool:
-        """Add a line when there is room for it. Return true when it was written, false when the reader is gone."""
-        while not self._closed:
+        """Add a line when there is room for it. Return true when it was written.
+
+        Return false when the reader is gone, or has withdrawn before the line found room.
+        """
+        while not (self._closed or self.is_withdrawn):
             if self._lines and not self.has_room(line):
                 await self._room.park()
                 continue
@@ -135,6 +138,7 @@ class LineQueue:
             self.detach()
             line = self.form.encode(WithdrawnLine())
             self._add(line, len(line))
+            self._room.unpark_all()
 
     def close(self, last: bytes = b"") -> None:
         """Take no more lines after ``last``."""
