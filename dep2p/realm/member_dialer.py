@@ -93,6 +93,7 @@ class MemberDialer:
         """Return a verified connection, trying ``addrs`` besides the known addresses. The caller sets the timeout.
 
         Raises PeerNotFoundError if the peer is not reached, and NotMemberError if either side refuses the other.
+        The handshake can also raise RequestTimeoutError, or NotInRealmError if this node leaves meanwhile.
         """
         for _ in range(CONNECT_TRIES):
             verified = self._existing(peer)

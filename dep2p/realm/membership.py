@@ -128,7 +128,7 @@ TICK_S: Final = 15.0
 """How often the wall clock and the listen addresses are checked."""
 LEAVE_TIMEOUT_S: Final = 2.0
 INTRODUCERS_MAX: Final = 128
-"""Peers that `problems` names one by one."""
+"""The most peers that `introduce` remembers."""
 _LOAD_BATCH: Final = 32
 
 _logger = logging.getLogger("dep2p.realm")
@@ -181,7 +181,7 @@ class Membership(LedgerStanding):
         self.is_loaded: bool = False
         """Whether the members of the last run are known again."""
         self.on_loaded: Callable[[], None] = lambda: None
-        """Called then, before any connection is verified. The realm's services start earlier."""
+        """Called then, before this node answers handshakes. The realm's services start earlier, and may dial."""
         self._files = MemberFiles(
             options.records_path, self._table, self._counts, records_max=limits.members_per_realm_max
         )
@@ -498,7 +498,11 @@ class Membership(LedgerStanding):
         return self._problems.all()
 
     def introduce(self, peers: Iterable[PeerId]) -> None:
-        """Name peers that an invite says are members: `problems` says so when none of them is reached."""
+        """Remember peers that an invite or the realm's file names as members. That does not admit them.
+
+        This node then expects other members, so some features wait for a first one. If none is reached, `problems`
+        says why.
+        """
         for peer in peers:
             if peer != self._host.peer_id and len(self._introducers) < INTRODUCERS_MAX:
                 self._introducers[peer] = None

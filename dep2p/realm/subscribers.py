@@ -40,4 +40,4 @@ class RealmSubscribers(Generic[_T]):
             except Exception:
                 # An app's mistake must not end the realm for other subscribers.
                 self._counts["subscriber_failures"] += 1
-                _logger.exception("a subscriber to member events failed")
+                _logger.exception("a subscriber to a realm's events failed")

@@ -5,8 +5,8 @@ One connection can serve several realms. In each, it is in one of these states:
 - *Unknown*: its peer has proved nothing, and the host hides the realm's protocols from it.
 - *Verified*: its peer has proved the realm's secret, and the realm's ledger, if there is one, lists it. Only now are
   its frames handled. The host protects it from being closed to make room for strangers.
-- *Formerly verified*: the peer has left, or must prove itself again. Its frames are not handled, but the protocols stay
-  visible, since the peer knows of the realm anyway. It can be verified again.
+- *Formerly verified*: the peer has left, has refused this node, or has failed to prove itself again. Its frames are not
+  handled, but the protocols stay visible, since the peer knows of the realm anyway. It can be verified again.
 
 A connection becomes unknown again when it closes or the membership ends. A verified one also does when the ledger no
 longer lists its peer or this node.

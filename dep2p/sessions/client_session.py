@@ -16,10 +16,10 @@ The session itself is in one of these states:
 
 - *Opening*: the server has not answered yet, and `_opened` is not set.
 - *Running*: it has answered. A link may or may not exist at the moment.
-- *Ended* (`core.ended`): END has arrived, or this side has left or failed. No more items arrive, and no request can be
-  made. The app still gets the queued items. After them, `receive` raises if `_error` is set, which means that the
-  session has *failed*, and otherwise returns None. A node that stops or leaves the realm fails its sessions. `is_left`
-  says that this side has ended it.
+- *Ended* (`core.ended`): END has arrived, or this side has left or failed. No request can be made, and no new link is
+  opened. The app still gets the queued items, and those that arrive until the link closes. When none is queued,
+  `receive` raises if `_error` is set, which means that the session has *failed*, and otherwise returns None. A node
+  that stops or leaves the realm fails its sessions. `is_left` says that this side has ended it.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ signature. To spend little on those, the cache keeps a message in one of three f
 
 A plain message outside a batch can also be *renewed*: `renew` lists its id once more in the newest window, without
 announcing it, and counts that in `_renewals`. Each listing that leaves uses up one renewal, and the message leaves
-with the last listing. The router renews a message when it goes to a neighbour that may drop it and ask for it again,
-since it may have aged in that neighbour's send queue.
+with the last listing. The router renews each message that it writes to a paced neighbour on a public topic. Such a
+neighbour may drop the message and ask for it again, and the message may have aged in its send queue.
 """
 
 from collections import deque
