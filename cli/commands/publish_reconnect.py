@@ -48,7 +48,7 @@ class Reconnection:
         self._run = run
         self._feed = f"publish {topic}"
         self._lost_s: float | None = None
-        self.retrying = 0
+        self.retrying: int = 0
         """The number of calls that have failed, and are not over."""
 
     async def retry(self, call: Callable[[], Awaitable[T]], before_retry: BeforeRetry | None = None) -> T:
@@ -120,7 +120,7 @@ class PlainLines:
         self._run = run
         self._reconnection = reconnection
         self._publish_from = publish_from
-        self.in_doubt = 0
+        self.in_doubt: int = 0
         """The number of lines whose call was interrupted. They are not sent again."""
 
     async def publish(self, batches: AsyncGenerator[list[bytes], None]) -> "PublishedMany":

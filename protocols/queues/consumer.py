@@ -114,9 +114,9 @@ class ChannelConsumer:
         """Messages that it may hold; 0 pauses it."""
         self.bytes_max: int = window.bytes_max
         self.msg_timeout_s: float = window.msg_timeout_s
-        self.on_deliver = on_deliver
+        self.on_deliver: Callable[[list[HeldRun]], None] = on_deliver
         """Called when deliveries may be delivered: their attempts are committed."""
-        self.on_closed = on_closed
+        self.on_closed: Callable[[str], None] = on_closed
         """Called with the reason when queue or channel is deleted."""
         self.held: dict[tuple[int, int], HeldRun] = {}
         """The run of each message, by (partition, seq), in the order of their deadlines."""

@@ -23,9 +23,9 @@ class WaitingPublish:
     __slots__ = ("decided", "error", "keys", "queue", "take")
 
     def __init__(self, queue: Queue, messages: Sequence[NewMessage], take: Callable[[bool], None]) -> None:
-        self.queue = queue
+        self.queue: Queue = queue
         self.keys: dict[str, None] = {each.key: None for each in messages if each.key}
-        self.take = take
+        self.take: Callable[[bool], None] = take
         self.decided: Latch = Latch()
         """Set when the queue has taken it, or has refused it for good."""
         self.error: Exception | None = None
