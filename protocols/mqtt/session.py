@@ -138,8 +138,8 @@ class MqttSession:
         """The `BrokerSpace.traced_id` and the topic of entries, by their numbers."""
         self._state_bytes = self._missed_bytes = 0
         self._missed: dict[bytes, BacklogEntry] = {}
-        """The last retained message of QoS 0 that each topic has had while the client was away. It follows the backlog,
-        so that a will there is not the last word."""
+        """Of the retained messages that the client would have got at QoS 0 while it was away, the last of each topic.
+        It follows the backlog, so that a will there is not the last word."""
 
     def has_room(self, more_bytes: int) -> bool:
         """Whether the will, the status and the received ids may take more memory."""
@@ -267,7 +267,7 @@ class MqttSession:
     def _keeps_as_missed(self, entry: BacklogEntry) -> bool:
         """Let a retained message replace the missed one of its topic, and return whether it waits in its place."""
         older = self._missed.pop(entry.message.topic, None)
-        if older is None and (self.outlet is not None or entry.message.qos):
+        if older is None and (self.outlet is not None or entry.qos):
             return False
         self._missed_bytes -= 0 if older is None else older.size_bytes
         if is_kept := not entry.qos and self._space.has_room(self._missed_bytes, entry.size_bytes, self.record.token):

@@ -114,6 +114,24 @@ async def test_a_missed_value_of_qos_2_is_not_repeated_after_a_restart(autojump_
         assert await watcher.payloads(wait_s=60) == [b"busy"]
 
 
+@pytest.mark.parametrize("qos", [0, 1])
+async def test_an_absent_subscription_of_qos_0_gets_the_last_value_or_removal_of_any_qos(autojump_clock, qos):
+    async with open_sites(2) as (one, other):
+        device = await one.connect()
+        await device.publish("removed", b"on", qos, retain=True)
+        await trio.sleep(5)
+        panel = await other.subscriber("+", "panel", options=0, **PERSISTENT)
+        assert await panel.payloads() == [b"on"]
+        await panel.stream.aclose()
+        await trio.sleep(5)
+        for topic, payload in (("changed", b"on"), ("changed", b"off"), ("removed", b"")):
+            await device.publish(topic, payload, qos, retain=True)
+        await trio.sleep(5)
+        panel = await other.connect("panel", **PERSISTENT)
+        got = [(each.topic, each.payload, each.qos) for each in await panel.messages()]
+        assert got == [("changed", b"off", 0), ("removed", b"", 0)]
+
+
 @pytest.mark.long_except("1")
 @pytest.mark.parametrize("qos", [0, 1, 2])
 async def test_a_retained_will_reaches_a_subscription_that_its_site_did_not_know(autojump_clock, qos):
