@@ -363,7 +363,7 @@ def input_figures(found: Analysis, topics: list[TopicFigures], rpcs: RpcFigures 
         and not any(topic["expected"] for topic in topics),
         f"latency and loss of {unpublished:,} messages: their publishes are not in the trace": unpublished,
         f"what {untraced:,} peers received: they have no trace here": untraced,
-        "gossip, floods of control messages and broken promises: RPCs are not traced": topics and not has_rpcs(found),
+        "gossip, floods of control messages and broken promises: the trace has no RPC": topics and not has_rpcs(found),
         f"whether {unlisted:,} peers censor their gossip: the trace lacks ids of their IHAVEs": unlisted,
         "the share of control bytes: messages have no sizes": rpcs
         and rpcs["sent"]
