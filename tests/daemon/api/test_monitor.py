@@ -28,6 +28,8 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.feeds import SAMPLE_ITEMS, topic_samples
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory
 from dep2p.daemon.api.monitor.service import HISTORY_S, NodeMonitor
+from dep2p.delivery.types import OutboxItem
+from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.operations.offsets import FindOffsets
 from dep2p.testing import open_nodes
@@ -252,6 +254,16 @@ def test_a_removed_node_is_told_to_leave_the_realm_instead_of_checking_its_netwo
     assert (finding.level, finding.kind) == ("fail", "cut_off")
     assert "removed this node" in finding.text
     assert "dep2p realm leave" in finding.todo
+
+
+def test_a_member_with_several_late_readers_is_named_once_and_this_node_as_such():
+    def oldest(peer, age_s, backlog):
+        return OutboxItem("", peer, "jobs", "", DeliveryState.SENDING, 1, 1, age_s, "", backlog=backlog)
+
+    readers = [oldest("own", 360, 2), oldest("12D3", 420, 1), oldest("own", 600, 3), oldest("own", 5, 7)]
+    [finding] = attention_of(NodeCondition(peer="own", members=[member("up")], readers=readers))
+    assert finding.text == "Reliable messages are waiting for this node (5 for 10 min), …12D3 (1 for 7 min)"
+    assert "restart a program that hangs" in finding.todo
 
 
 def test_an_observer_sees_neither_log_nor_settings_nor_payloads_and_makes_no_login(served: Served) -> None:

@@ -14,6 +14,7 @@ from dep2p.delivery.types import AWAITS_CAPTURE, OutboxItem
 from dep2p.protocols.capture.condition import CaptureCondition, ChannelTrouble
 from dep2p.protocols.queues.hosts import HostedQueue
 from dep2p.pubsub.unconfirmed import HandlerWait
+from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.history.capture.positions.crash_loops import CrashLoop
@@ -35,6 +36,8 @@ _LOOP_BLOCKED_MS: Final = 1_000
 class NodeCondition:
     """The facts that the rules judge."""
 
+    peer: PeerId | None = None
+    """This node."""
     state: str = "running"
     figures: NodeFigures = field(default_factory=NodeFigures)
     problems: Sequence[str] = ()
@@ -237,6 +240,26 @@ def _handlers(node: NodeCondition) -> Iterator[Attention]:
         yield _warn("delays", text, todo, "log")
 
 
+def _late_readers(node: NodeCondition) -> Iterator[Attention]:
+    """Name each member once, since each of its handlers and topics is a reader."""
+    late: dict[PeerId, list[OutboxItem]] = {}
+    for each in sorted(node.readers, key=lambda each: -each.age_s):
+        if each.age_s > _BEHIND_S and each.last_error != AWAITS_CAPTURE:
+            late.setdefault(each.peer, []).append(each)
+    if not late:
+        return
+    labels = {member.peer: _label(member) for member in node.members} | {node.peer: "this node"}
+    names = [
+        f"{labels.get(peer, f'…{peer[-4:]}')} ({sum(each.backlog for each in items):,} for {_age(items[0].age_s)})"
+        for peer, items in late.items()
+    ]
+    todo = (
+        "Start these members and their programs, restart a program that hangs, "
+        "or give the messages up with `dep2p outbox drop --peer`."
+    )
+    yield _warn("delays", f"Reliable messages are waiting for {_some(names)}", todo, "outbox")
+
+
 def _jobs(node: NodeCondition) -> Iterator[Attention]:
     retire = "If it has ended for good, run `dep2p queue forget-job`."
     if names := [f"{job.name} on {queue}" for queue, job in node.jobs if job.is_overtaken]:
@@ -292,15 +315,7 @@ def _messages(node: NodeCondition) -> Iterator[Attention]:
         yield _warn(
             "delays", f"{count} for a capture that has ended, such as on {uncaptured[0].topic!r}", todo, "outbox"
         )
-    waiting = [each for each in node.readers if each.age_s > _BEHIND_S and each.last_error != AWAITS_CAPTURE]
-    if behind := sorted(waiting, key=lambda each: -each.age_s):
-        labels = {member.peer: _label(member) for member in node.members}
-        names = [
-            f"{labels.get(each.peer, f'…{each.peer[-4:]}')} ({each.backlog:,} for {_age(each.age_s)})"
-            for each in behind
-        ]
-        todo = "Start these members and their programs, or give the messages up with `dep2p outbox drop --peer`."
-        yield _warn("delays", f"Reliable messages are waiting for {_some(names)}", todo, "outbox")
+    yield from _late_readers(node)
     if slow := [each for each in node.bridges if each.age_s > _BEHIND_S]:
         names = [f"{each.peer} ({each.backlog:,} for {_age(each.age_s)})" for each in slow]
         todo = "Check the other broker and its rate limit; `dep2p outbox ls` has the last error."

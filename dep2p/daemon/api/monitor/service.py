@@ -332,6 +332,7 @@ class NodeMonitor:
             cpu_percent=self._node_rates.per_s("cpu", time.process_time() * 100, now),
         )
         condition = NodeCondition(
+            peer=node.peer_id,
             state=control.lifecycle.state,
             figures=figures,
             problems=[
