@@ -168,9 +168,11 @@ async def test_cancelled_while_it_waits_for_a_full_link(autojump_clock: trio.abc
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(notify)
+            await trio.sleep(1)  # a request that came first would find room
+            for _ in range(10):
                 nursery.start_soon(request)
         assert len(outcomes) == 20
-        assert outcomes.count("cancelled") >= 5
+        assert outcomes.count("cancelled") > 10 and "answered" not in outcomes
         twin_paused.set()
         await trio.sleep(1)
         assert a.link_to(b) is link

@@ -7,7 +7,7 @@ import trio
 from libp2p.relay.circuit_v2.pb import circuit_pb2
 from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage
 
-from dep2p import Limits, Realm, StreamClosedError
+from dep2p import Identity, Limits, Realm, StreamClosedError
 from dep2p.base.encoding.length_prefixed import read_length_prefixed
 from dep2p.host.resources.capacity import circuit_bounds
 from dep2p.host.resources.ledger import CIRCUIT_BYTES_MAX, CIRCUITS_BYTES_MAX, MEMBER_CIRCUIT_BYTES_MAX, Ledger
@@ -124,9 +124,12 @@ async def test_a_peer_that_dials_as_soon_as_it_reaches_the_relay_hears_its_own_l
 async def test_a_newcomer_keeps_the_circuit_over_which_it_has_joined(autojump_clock):
     async with open_wires() as wires:
         hub = await wires.start()
-        ann = await wires.start(Realm.from_invite(await hub.governance().invite()).realm)
+        # If both dial at once, the connection that the smaller id has dialed stays.
+        of_bob, of_ann = sorted((Identity.generate() for _ in range(2)), key=lambda each: each.peer_id)
+        ann = await wires.start(Realm.from_invite(await hub.governance().invite()).realm, identity=of_ann)
         await trio.sleep(10)
-        bob = await wires.start(Realm.from_invite(await hub.governance().invite()).realm, bootstrap=[])
+        invited = Realm.from_invite(await hub.governance().invite()).realm
+        bob = await wires.start(invited, identity=of_bob, bootstrap=[])
         connection = await bob.host.dial(ann.peer_id, [relayed_addr(ann)])
         for node, other in ((ann, bob), (bob, ann)):
             node.host.keep_connected(other.peer_id, "test")

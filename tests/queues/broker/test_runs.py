@@ -73,7 +73,9 @@ async def test_a_joined_publish_fails_alone(autojump_clock: MockClock) -> None:
         assert await _at_once(engine, [b"c", bytes(11), b"d"]) == {bytes(11): MessageTooLargeError}
         assert list((await _at_once(engine, [b"e", b"f", b"g"])).values()) == [QueueFullError]
         queue = engine.registry.find("", "jobs")
-        assert (queue.items, queue.counts["refused_full"], engine.statistics()["pending_items"]) == (6, 1, 0)
+        assert (queue.items, engine.statistics()["pending_items"]) == (6, 0)
+        # Each try counts, and the commit of the other two retries the refused one if its task has not woken yet.
+        assert queue.counts["refused_full"] in (1, 2), "the batch of three must not count"
 
 
 @pytest.mark.parametrize(
