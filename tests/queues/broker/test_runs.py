@@ -14,6 +14,7 @@ from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.queues.broker.engine import QueueEngine
+from dep2p.queues.broker.waiting_publishes import WaitingPublishes
 from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from tests.protocols.queues.world import World, seqs
@@ -66,16 +67,16 @@ async def test_publishes_of_one_moment_are_joined_and_take_partitions_in_turn(pa
         assert {log.items for log in engine.registry.find("", "jobs").logs.values()} == {600 // partitions}
 
 
-async def test_a_joined_publish_fails_alone(autojump_clock: MockClock) -> None:
+async def test_a_joined_publish_fails_alone(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Each try counts as a refusal, and a commit would retry the refused publish if its task has not woken yet.
+    monkeypatch.setattr(WaitingPublishes, "admit_all", lambda _: None)
     async with running_engine(PickyStore()) as engine:
         await engine.create_queue("", "jobs", QueueOptions(items_max=6, message_bytes_max=10))
         assert await _at_once(engine, [b"a", b"bad", b"b"]) == {b"bad": StoreError}
         assert await _at_once(engine, [b"c", bytes(11), b"d"]) == {bytes(11): MessageTooLargeError}
         assert list((await _at_once(engine, [b"e", b"f", b"g"])).values()) == [QueueFullError]
         queue = engine.registry.find("", "jobs")
-        assert (queue.items, engine.statistics()["pending_items"]) == (6, 0)
-        # Each try counts, and the commit of the other two retries the refused one if its task has not woken yet.
-        assert queue.counts["refused_full"] in (1, 2), "the batch of three must not count"
+        assert (queue.items, queue.counts["refused_full"], engine.statistics()["pending_items"]) == (6, 1, 0)
 
 
 @pytest.mark.parametrize(
