@@ -107,6 +107,11 @@ def test_whole_daemons_name_the_bad_site_alone(tmp_path, seed, fault):
     assert (kinds, others) == (expected[fault], {})
 
 
+def test_a_trace_without_rpcs_does_not_claim_that_their_tracing_was_off(tmp_path):
+    unknown = report_of_flows(tmp_path, READINGS, {}).figures["input"]["unknown"]
+    assert any(text.endswith("the trace has no RPC") for text in unknown)
+
+
 def test_the_map_of_delays_names_each_column(tmp_path):
     (picture,) = re.findall(r'aria-label="to by from">.*?</svg>', report_of_flows(tmp_path, READINGS, {}).html())
     assert re.findall(r'rotate\(-90\)" text-anchor="end">(\w+)<', picture) == sorted(["hub", *SITES])

@@ -266,6 +266,20 @@ def test_a_member_with_several_late_readers_is_named_once_and_this_node_as_such(
     assert "restart a program that hangs" in finding.todo
 
 
+async def test_messages_that_wait_for_a_hung_handler_of_their_own_node_name_this_node(autojump_clock):
+    async with watched() as (ann, _, control):
+
+        @ann.on_message("jobs")
+        async def hang(_message):
+            await trio.sleep_forever()
+
+        await trio.sleep(5)
+        await ann.publish_reliably("jobs", b"x", ttl_s=3_600)
+        await trio.sleep(400)
+        view = await NodeMonitor(control).view(MonitorQuery())
+        assert any("are waiting for this node (1 for " in each.text for each in view.attention), view.attention
+
+
 def test_an_observer_sees_neither_log_nor_settings_nor_payloads_and_makes_no_login(served: Served) -> None:
     secret = served.http.post("/v1/tokens", json={"name": "wall", "rights": ["observe"]}).json()["secret"]
     served.http.headers["authorization"] = f"Bearer {secret}"
