@@ -60,6 +60,32 @@ async def test_a_setting_can_be_added_and_removed(start, setting):
             await queues.create("before", setting)
 
 
+@pytest.mark.parametrize("setting", [{"msg_timeout_s": 120}, {"ttl_s": 3_600}], ids="-".join)
+async def test_a_default_time_may_be_a_whole_number(start, setting):
+    for _ in range(2):
+        async with start(setting) as queues:
+            await queues.create("jobs")
+            await queues.create("fractions", dict.fromkeys(setting, 1.5))
+            assert (await queues.info("jobs")).options == QueueOptions(**setting)
+
+
+async def test_a_size_from_the_nodes_limit_is_no_difference_from_an_options_object(start):
+    for limit in (4 * MIB, 8 * MIB, MIB):
+        async with start(limits=Limits(message_bytes_max=limit)) as queues:
+            await queues.create("jobs", {"max_attempts": 3})
+            await queues.create("jobs", QueueOptions(max_attempts=3))
+            assert (await queues.info("jobs")).options.message_bytes_max == 4 * MIB
+
+
+async def test_a_size_that_a_program_has_named_still_differs_from_an_options_object(start):
+    async with start(limits=Limits(message_bytes_max=4 * MIB)) as queues:
+        await queues.create("named", {"message_bytes_max": 2 * MIB})
+        await queues.create("unnamed")
+        for name, options in (("named", QueueOptions()), ("unnamed", QueueOptions(message_bytes_max=2 * MIB))):
+            with pytest.raises(QueueExistsError, match="different message_bytes_max"):
+                await queues.create(name, options)
+
+
 async def test_an_option_that_no_setting_has_decided_still_differs(start):
     async with start({"max_attempts": 10}) as queues:
         await queues.create("jobs", {"ttl_s": 60})
