@@ -18,7 +18,6 @@ from dep2p.client import Client
 DEP2P = str(Path(sys.executable).with_name("dep2p"))
 PATIENCE_S = 120
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
-REALM = Realm.generate("team")
 
 
 async def widened_queue(client):
@@ -35,10 +34,11 @@ async def widened_queue(client):
 
 
 async def transient_member(client):
-    async with Client.embedded(REALM, listen=[LOOPBACK], port_mapping="off") as script:
+    realm = Realm.from_invite(await client.invite()).realm
+    async with Client.embedded(realm, listen=[LOOPBACK], port_mapping="off") as script:
         await script.connect((await client.status()).listen[0])
         peer = await script.peer_id()
-        while not (found := [each for each in await client.members("team") if each.peer == peer]):  # noqa: ASYNC110
+        while not (found := [each for each in await client.members("team") if each.peer == peer]):
             await asyncio.sleep(0.1)
         assert found[0].is_transient
 
@@ -56,7 +56,8 @@ async def reconnecting_lines(client):
 
 async def main():
     async with asyncio.timeout(PATIENCE_S), Client.open(startup_wait_s=PATIENCE_S) as client:
-        await client.join_realm(REALM)
+        async with client.subscribe("start"):  # a subscription waits for the daemon
+            pass
         await widened_queue(client)
         await transient_member(client)
         await reconnecting_lines(client)
@@ -67,6 +68,7 @@ if __name__ == "__main__":
         del os.environ[name]
     with tempfile.TemporaryDirectory(prefix="dep2p-") as root, contextlib.ExitStack() as stack:
         os.environ.update(HOME=root, DEP2P_DATA_DIR=f"{root}/node")
+        subprocess.run([DEP2P, "realm", "new", "team"], check=True, capture_output=True)
         command = [DEP2P, "daemon", f"--listen={LOOPBACK}", "--set=node.port_mapping=off"]
         daemon = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
         stack.callback(daemon.kill)
