@@ -1,1 +1,1 @@
-"""py-libp2p's own muxers and streams behind our interfaces (QUIC, relayed connections)."""
+"""py-libp2p's own muxers and streams behind our interfaces. Only QUIC uses them."""

@@ -1,7 +1,7 @@
-"""`ByteStream` over any py-libp2p muxed stream: QUIC, relayed connections and stock muxers.
+"""`ByteStream` over a stream that py-libp2p multiplexes, as it does for QUIC.
 
-TCP and WebSocket connections use the streams of `dep2p.host.yamux.connection` directly; this slower path exists because
-those other streams tear a write when its caller is cancelled. Here callers never touch the muxed stream: one task per
+Other connections use the streams of `dep2p.host.yamux.connection` directly. This slower path exists because
+py-libp2p's streams tear a write when its caller is cancelled. Here callers never touch the muxed stream: one task per
 stream writes what was queued, so that cancelling a caller can never leave half a frame behind.
 """
 

@@ -1,4 +1,7 @@
-"""Connections multiplexed by py-libp2p itself (QUIC, relayed) behind our `Muxer`."""
+"""A connection that py-libp2p multiplexes, behind our `Muxer`.
+
+Only QUIC has such connections. TCP, WebSocket and relayed ones use our own yamux, in `dep2p.host.yamux`.
+"""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -20,7 +23,7 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 class UpstreamMuxer:
     """Runs a py-libp2p muxed connection and its streams."""
 
-    def __init__(self, muxed: "IMuxedConn", stream_type: Callable[..., MuxedByteStream] = MuxedByteStream) -> None:
+    def __init__(self, muxed: "IMuxedConn", stream_type: Callable[..., MuxedByteStream]) -> None:
         self._muxed = muxed
         self._stream_type = stream_type
         self._streams: dict[int, MuxedByteStream] = {}
