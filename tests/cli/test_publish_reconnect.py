@@ -13,6 +13,7 @@ import trio
 
 from dep2p.cli.commands import daemon_end, publish_reconnect
 from dep2p.cli.commands.daemon_end import DaemonLock
+from dep2p.cli.commands.publish import _Place, _PublishSource, _retain_many
 from dep2p.cli.commands.publish_reconnect import PATIENCE_S, PlainLines, Reconnection
 from dep2p.cli.commands.reliable_publish import Critical, publish_many
 from dep2p.cli.framework.errors import CliError
@@ -46,15 +47,17 @@ class RestartingDaemon:
         self._take([body])
         return SimpleNamespace(receipts=[], missing={})
 
+    publish = publish_reliably
+
 
 async def each_of(*items):
     for item in items:
         yield item
 
 
-def plain_lines(daemon):
-    run = Mock(json=False)
-    return run, PlainLines(run, Reconnection(run, "logs"), daemon.publish_from)
+def plain_lines(daemon, *, json=False):
+    run = Mock(json=json)
+    return run, PlainLines(Reconnection(run, "logs"), daemon.publish_from)
 
 
 async def test_refused_lines_wait_for_the_daemon_and_then_for_a_subscriber(autojump_clock):
@@ -73,6 +76,49 @@ async def test_plain_lines_that_may_be_published_are_reported_and_not_repeated(a
     await plain.publish(each_of([b"1", b"2", b"3"], [b"4"]))
     assert (daemon.published, plain.in_doubt) == ([b"1", b"4"], 2)
     assert "2 lines" in run.warn.call_args.args[0]
+
+
+@pytest.mark.parametrize(
+    ("errors", "lost"),
+    [
+        ({b"1": [KILLED], b"2": [AWAY, NOBODY, NOBODY]}, [b"1"]),
+        ({b"2": [AWAY, NOBODY]}, []),
+        ({b"2": [DRAINING, NOBODY]}, []),
+    ],
+)
+async def test_lines_that_were_never_sent_wait_for_a_subscriber(autojump_clock, errors, lost):
+    daemon, lines = RestartingDaemon(errors), [b"1", b"2", b"3", b"4"]
+    _run, plain = plain_lines(daemon)
+    total = await plain.publish(each_of(lines))
+    assert lost + daemon.published == lines
+    assert (plain.in_doubt, total.messages, total.peers) == (len(lost), len(daemon.published), 2)
+
+
+async def test_json_reports_lines_in_doubt_at_once(autojump_clock):
+    run, plain = plain_lines(RestartingDaemon({b"2": [KILLED]}), json=True)
+    await plain.publish(each_of([b"1", b"2", b"3"]))
+    run.emit.assert_called_once_with({"event": "in_doubt", "feed": "publish logs", "lines": 2})
+    run.warn.assert_not_called()
+
+
+@pytest.mark.parametrize("json", [False, True])
+@pytest.mark.parametrize("is_retained", [False, True])
+def test_a_line_that_may_arrive_twice_is_reported(monkeypatch, is_retained, json):
+    monkeypatch.setattr(publish_reconnect, "_RETRY_S", 0)
+    daemon, run, lines = RestartingDaemon({b"2": [KILLED, AWAY], b"3": [AWAY]}), Mock(json=json), [b"1", b"2", b"3"]
+    reconnection = Reconnection(run, "logs")
+    if is_retained:
+        place = _Place(None, False, "error", None, True, None, reconnection)
+        asyncio.run(_retain_many(run, daemon, "logs", _PublishSource("", (), each_of(lines), None, 0), place))
+    else:
+        wanted = Critical([], "all", 30, None, None, None, 1, reconnection)
+        asyncio.run(publish_many(run, daemon, "logs", each_of(*lines), wanted))
+    assert daemon.published == lines
+    if json:
+        event, summary = (each.args[0] for each in run.emit.call_args_list)
+        assert (event, summary["repeated"]) == ({"event": "repeated", "feed": "publish logs", "line": 2}, 1)
+    else:
+        run.advise.assert_called_once_with("line 2 was on its way and is sent again, so it may arrive twice")
 
 
 @pytest.mark.parametrize(("error", "after_s"), [(NOBODY, PATIENCE_S), (MessageTooLargeError("large"), 0)])
