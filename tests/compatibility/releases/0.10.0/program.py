@@ -1,6 +1,6 @@
 """A program that uses what release 0.10.0 added. It must run, unchanged, on every later release.
 
-It widens a queue, tells a transient member from a lasting one, publishes lines with `--reconnect`, and waits for a stop.
+It widens a queue, tells a transient member from a lasting one, publishes with `--reconnect`, and waits for a stop.
 Do not adapt it to a release.
 """
 
