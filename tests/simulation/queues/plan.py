@@ -1,0 +1,89 @@
+"""What a seed chooses: the queue, its workers and the faults. The jobs are drawn while the story plays."""
+
+from dataclasses import dataclass, replace
+from random import Random
+
+MACHINES = 4
+"""The queue is created on machine 0, and its shards on 1 and 2. The producers run on 3."""
+BUSY_S = 300
+"""Jobs are published during this time, and faults begin in its first half."""
+ATTEMPTS = 5
+TICK_S = 40
+"""The interval of the queue's schedule."""
+RETRY_S = 15
+INVISIBLE_S = 60
+"""How long a message stays hidden after a poller has received it."""
+ROOMY = 1_000
+"""An ``items_max`` that no story reaches."""
+
+KINDS = ("push", "fifo", "exec", "exec-fifo", "loop", "poll")
+"""The workers: handlers, `queue consume --exec`, a `consume` loop, or `receive`."""
+EXTRAS = {
+    "filter": "the channel has a filter, which some jobs do not pass",
+    "reminder": "one job is delayed for a week",
+    "unread": "a second channel has no consumer",
+    "threads": "handlers work as in a thread, which cannot be cancelled, and read `expired` before their side effect",
+}
+MACHINE_FAULTS = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
+WORKER_FAULTS = ("crash", "deploy")
+FAULTS = (*MACHINE_FAULTS, *WORKER_FAULTS, "expand", "move", "pause", "rate")
+_CHOICES = {"kind": KINDS, "extras": EXTRAS, "faults": FAULTS}
+
+
+@dataclass(frozen=True)
+class QueuePlan:
+    seed: int
+    kind: str
+    shards: int
+    """0 for a queue on one node."""
+    partitions: int
+    slots: int
+    """How many jobs a worker runs at a time, unless it is a loop or a poller."""
+    timeout_s: int
+    items_max: int
+    skew: int
+    """The percentage of jobs that have one key."""
+    extras: tuple[str, ...]
+    faults: tuple[str, ...]
+    old_machines: tuple[int, ...] = ()
+    """The machines that run the previous release."""
+
+    @property
+    def is_fifo(self):
+        return "fifo" in self.kind
+
+    @property
+    def has_threads(self):
+        return "threads" in self.extras and self.kind in ("push", "fifo")
+
+    def changed(self, assignment):
+        """Return the plan with a field set by a text such as ``faults=kill,stop``. Raises ValueError."""
+        name, _, text = assignment.partition("=")
+        if name not in vars(self):
+            raise ValueError(f"a plan has no field {name!r}: use one of {', '.join(vars(self))}")
+        words = [each for each in text.split(",") if each]
+        if name in _CHOICES and not set(words) <= set(_CHOICES[name]):
+            raise ValueError(f"{text!r} is no value of {name}: choose from {', '.join(_CHOICES[name])}")
+        if name == "old_machines":
+            return replace(self, old_machines=tuple(map(int, words)))
+        kind = type(getattr(self, name))
+        return replace(self, **{name: tuple(words) if kind is tuple else kind(text)})
+
+
+def queue_plan_of(seed):
+    """Any twelve consecutive seeds have each kind of worker, on one node and on shards."""
+    rng = Random(f"setup {seed}")
+    shards = seed // len(KINDS) % 2 * 2
+    return QueuePlan(
+        seed=seed,
+        kind=KINDS[seed % len(KINDS)],
+        shards=shards,
+        partitions=rng.choice([2, 4] if shards else [1, 2]),
+        slots=rng.choice([2, 4]),
+        timeout_s=rng.choice([60, 300]),
+        items_max=rng.choice([ROOMY, ROOMY, 8]),
+        skew=rng.choice([0, 0, 50]),
+        # Each extra has a generator of its own, so that a new one does not change what a seed has drawn so far.
+        extras=tuple(each for each in EXTRAS if Random(f"{each} {seed}").random() < 0.35),
+        faults=tuple(rng.choices(FAULTS, k=rng.choice([0, 2, 3, 4, 4]))),
+    )

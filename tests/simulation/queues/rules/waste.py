@@ -1,0 +1,46 @@
+"""Work and attempts are spent only on a job's own failures, and on faults that hit its worker or its broker."""
+
+import itertools
+
+from tests.simulation.queues.history import Outcome
+from tests.simulation.queues.plan import RETRY_S
+
+_WASTED = (Outcome.CANCELLED, Outcome.SKIPPED, Outcome.REFUSED)
+
+
+def cancelled(history):
+    """No healthy run is cancelled, told that it has expired, or refused."""
+    for job in history.jobs.values():
+        for run in job.runs:
+            is_wasted = run.outcome in _WASTED and run.ended_s < history.ended_s
+            if is_wasted and not history.faults_that_hit(job, run.worker, run.began_s, run.ended_s):
+                yield f"{job.name} is {run.outcome} at {run.ended_s:.0f}, after {run.ended_s - run.began_s:.0f} s"
+
+
+def miscounted(history):
+    """A job's ``attempts`` count its runs."""
+    for job, before, run in _undisturbed_runs(history):
+        if run.attempts != (before.attempts if before else 0) + 1:
+            yield f"{job.name} has attempt {run.attempts} in run {job.runs.index(run) + 1}"
+
+
+def early_retry(history):
+    """A retry waits for its delay."""
+    for job, before, run in _undisturbed_runs(history):
+        if before and before.outcome is Outcome.FAILED and run.began_s < before.ended_s + RETRY_S - 0.1:
+            yield f"{job.name} after {run.began_s - before.ended_s:.0f} s"
+
+
+RULES = (cancelled, miscounted, early_retry)
+
+
+def _undisturbed_runs(history):
+    """Yield each job with a run and the one before it, or None, if no fault has come between them."""
+    for job in history.jobs.values():
+        for before, run in itertools.pairwise([None, *job.runs]):
+            if history.faults_that_hit(job, None, before.began_s if before else job.tried_s, run.began_s):
+                continue
+            # Any fault can make a FIFO partition change hands, and its worker alone has counted the retries.
+            may_change_hands = before and any(each.may_affect(before.began_s, run.began_s) for each in history.faults)
+            if not (history.plan.is_fifo and may_change_hands):
+                yield job, before, run
