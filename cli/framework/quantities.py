@@ -1,11 +1,15 @@
 """Times and sizes as people write them on a command line."""
 
 import math
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, cast
 
 import typer
 
 from dep2p.base.text.quantities import HISTORY_MAX_S, bytes_of, seconds_of
 from dep2p.cli.framework.errors import CliError
+
+_EXACT_MAX: Final = 2**53
 
 
 def parse_seconds(text: str, option: str) -> float:
@@ -32,6 +36,21 @@ def parse_bytes(text: str, option: str) -> int:
     if size is None:
         raise CliError(f"{option} {text!r} is not a size: write it like 65536, 64k, 10M or 2G", "D1001")
     return size
+
+
+def huge_number(parameters: Iterable[Any], values: Mapping[str, object]) -> str:
+    """Return the first option or argument whose number or size some calls refuse, with its value; "" for none.
+
+    A command that only counts up to such a number works with it, so it is not refused in advance.
+    """
+    for parameter in parameters:
+        value = values.get(parameter.name)
+        for given in cast("list[object]", value) if isinstance(value, list | tuple) else [value]:
+            number = bytes_of(given) if isinstance(given, str) and parameter.metavar == "SIZE" else given
+            if isinstance(number, int | float) and abs(number) > _EXACT_MAX:
+                is_option = parameter.param_type_name == "option"
+                return f"{parameter.opts[0] if is_option else parameter.metavar or parameter.name.upper()} {given}"
+    return ""
 
 
 class TimeParser:

@@ -40,6 +40,8 @@ def convert_fields(fields: Mapping[str, object], kind: type[S], label: str) -> S
         return msgspec.convert(fields, kind)
     except msgspec.ValidationError as error:
         raise _field_error(str(error), kind, label) from None
+    except UnicodeEncodeError:  # JSON can spell half of a surrogate pair, and msgspec does not say where it is
+        raise FieldError(f"{label}: a field is not valid Unicode", "") from None
 
 
 def _field_error(text: str, kind: type[Struct], label: str) -> FieldError:

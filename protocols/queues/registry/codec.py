@@ -2,10 +2,11 @@
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from dep2p.base.encoding.cbor import BYTES, Bounds, item_end
 from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.filters import Filter
 from dep2p.protocols.queues.flow.limits import (
@@ -19,7 +20,7 @@ from dep2p.protocols.queues.flow.limits import (
 from dep2p.protocols.queues.flow.moves import NO_MOVES, NOT_MOVED, QueueMoves, ShardMove
 from dep2p.protocols.queues.flow.schedule import StoredSchedule
 from dep2p.protocols.queues.names import is_ephemeral
-from dep2p.protocols.queues.options import QueueOptions, options_as_dict, options_from, portable_options
+from dep2p.protocols.queues.options import COUNT_STORED_MAX, QueueOptions, options_as_dict, portable_options
 from dep2p.protocols.queues.ordering.placement import Served, ShardLocation, locations_from
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.queues.queue import Queue
@@ -28,6 +29,7 @@ from dep2p.protocols.wire.cbor import decode_bounded, encode_canonical
 
 _OPTIONS_KEY: Final = encode_canonical("options")
 _EMPTY_MAP: Final = encode_canonical({})
+_BIG_NUMBER_TAG: Final = b"\xc2"
 _OPTIONS_TRIED: Final = 16
 _T = TypeVar("_T")
 _OPTIONS: Final = options_as_dict(QueueOptions())
@@ -127,20 +129,16 @@ def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions])
     that thousands of queues do not slow the start. Raises ProtocolError and ``ValueError``."""
     # Options are most of a definition. No text holds these bytes: the head of a map after a letter is not UTF-8.
     as_written = next((each for each in islice(known_options, _OPTIONS_TRIED) if _OPTIONS_KEY + each in raw), b"")
-    value = decode_value(
-        raw.replace(_OPTIONS_KEY + as_written, _OPTIONS_KEY + _EMPTY_MAP, 1) if as_written else raw, key
-    )
+    if as_written:
+        value = decode_value(raw.replace(_OPTIONS_KEY + as_written, _OPTIONS_KEY + _EMPTY_MAP, 1), key)
+    else:
+        value = decode_value(_without_big_numbers(raw), key)
     stored = _as_type(value, key, _StoredQueue)
     unknown = _unknown_fields(cast("dict[str, object]", value), stored)
     as_written = as_written or encode_canonical(stored.options)
     options = known_options.get(as_written)
     if options is None:
-        known = {
-            name: float(value) if isinstance(_OPTIONS[name], float) else value
-            for name, value in stored.options.items()
-            if name in _OPTIONS
-        }
-        options = options_from(known)
+        options = _stored_options(stored.options)
         if not unknown.options:  # the next queue with these options must see the unknown ones, too
             known_options[as_written] = options
     return QueueDefinition(
@@ -159,6 +157,30 @@ def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions])
         _from_json(stored.flow, key, FlowDefinition) if stored.flow else None,
         unknown if any(unknown) else None,
     )
+
+
+def _without_big_numbers(raw: bytes) -> bytes:
+    """Replace each option of more than 64 bits, which releases up to 0.10.0 stored with a tag, by the largest count."""
+    if _BIG_NUMBER_TAG not in raw:
+        return raw
+    for name in _OPTIONS:
+        before, found, after = raw.partition(encode_canonical(name) + _BIG_NUMBER_TAG)
+        # Only a tag can follow a key like this: no text has that byte before the head of a byte string.
+        if found and after[:1] and after[0] >> 5 == BYTES:
+            end = item_end(after, 0, len(after), Bounds(0, 0), f"the option {name}")
+            raw = before + encode_canonical(name) + encode_canonical(COUNT_STORED_MAX) + after[end:]
+    return raw
+
+
+def _stored_options(stored: Mapping[str, bool | int | str]) -> QueueOptions:
+    """Releases up to 0.10.0 stored a node's default with the type that its program gave it, such as 1e6 for a count."""
+    known: dict[str, Any] = {name: value for name, value in stored.items() if name in _OPTIONS}
+    for name, value in known.items():
+        if isinstance(_OPTIONS[name], str) and not isinstance(value, str):
+            raise ValueError(f"the option {name} is {value!r}: it must be a text")
+        if isinstance(value, str) and not isinstance(_OPTIONS[name], str):
+            known[name] = float(value)
+    return QueueOptions(**known)
 
 
 def _unknown_fields(value: dict[str, object], stored: _StoredQueue) -> UnknownFields:
