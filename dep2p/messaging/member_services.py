@@ -10,9 +10,10 @@ from typing import Final
 from zlib import crc32
 
 import trio
-from msgspec import Struct
+from msgspec import Struct, json
 
 from dep2p.base.arguments import as_bytes
+from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.concurrency.shared_nursery import shared_nursery
 from dep2p.base.limits import Limits
 from dep2p.errors import (
@@ -20,6 +21,7 @@ from dep2p.errors import (
     HandlerError,
     NoHandlerError,
     OverloadedError,
+    ProtocolError,
     RateLimitedError,
     RequestTimeoutError,
     ServiceNotFoundError,
@@ -28,8 +30,10 @@ from dep2p.errors import (
 )
 from dep2p.errors.outside_text import one_line
 from dep2p.messaging.any_call import SURELY_NOT_RUN, TRIES_MAX, AnyCall, failure_of
+from dep2p.messaging.broadcast import to_each
 from dep2p.messaging.context import MessageCall
 from dep2p.messaging.message_stream import MessageStream
+from dep2p.messaging.request_moves import RequestMoves, SentRequest
 from dep2p.messaging.service import Messaging
 from dep2p.messaging.service_streams import ServiceStreams
 from dep2p.protocols.messaging.incoming import Request
@@ -43,6 +47,7 @@ from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.choice import Failure, MemberChoice, MemberStanding
 from dep2p.protocols.services.info import INFO_NAME, ServiceInfo, ServiceInfos, decode_infos, encode_infos
 from dep2p.protocols.services.options import AnyOptions, AnyStreamOptions
+from dep2p.protocols.services.waiting import WAITING_NAME, WaitingQuery, WaitingReport, decode_waiting
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.protocols.wire.payload import check_name
 from dep2p.realm.membership import Membership
@@ -100,6 +105,8 @@ class MemberServices:
         self._own = own
         self._choice = MemberChoice(rng)
         self._streams = ServiceStreams(messaging, self, self._choice)
+        self._moves: dict[tuple[str | None, ...], RequestMoves] = {}
+        """By what their requests want."""
         self._retry = RetryPolicy(limits, rng)
         self._rng = rng
         self._counts: Counter[str] = Counter()
@@ -114,12 +121,14 @@ class MemberServices:
         unregister = self._messaging.on_request(
             INFO_NAME, self._answer_infos, concurrency=INFO_CONCURRENCY, rate_per_s=INFO_RATE_PER_S
         )
+        unregister_waiting = self._messaging.on_request(WAITING_NAME, self._answer_waiting)
         try:
             async with shared_nursery(self._serve_in):
                 task_status.started()
                 await trio.sleep_forever()
         finally:
             unregister()
+            unregister_waiting()
 
     def _serve_in(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
@@ -145,6 +154,14 @@ class MemberServices:
             raise HandlerError("the name of a service is text in UTF-8") from None
         await trio.lowlevel.checkpoint()
         return encode_infos(ServiceInfos(services=self._messaging.offered.infos(name)))
+
+    async def _answer_waiting(self, request: Request) -> bytes:
+        try:
+            query = decode_waiting(request.body, WaitingQuery)
+        except ProtocolError as error:
+            raise HandlerError(str(error)) from None
+        is_allowed = self._membership.rights.request_denial(request.peer, query.name) is None
+        return json.encode(self._messaging.report_waiting(request.peer, query) if is_allowed else WaitingReport())
 
     # Who offers what
 
@@ -248,19 +265,57 @@ class MemberServices:
         except Dep2pError as error:
             _logger.debug("%s offers a service and is not reached: %s", peer, one_line(str(error)))
 
-    async def try_one(self, call: AnyCall, candidates: list[PeerId], timeout_s: float) -> "AnyAnswer | _FailedTry":
-        """Choose a member and ask it. Raises what is an answer: HandlerError, and errors of the request itself."""
-        choice, name = self._choice, call.name
-        peer = choice.choose(name, candidates, trio.current_time(), self._spare(call))
+    def _moves_of(self, call: AnyCall) -> RequestMoves:
+        """Return the moves of the requests that want the same as this one. Their task runs while any may be waiting."""
+        key = call.name, call.group, call.version, call.schema
+        if (moves := self._moves.get(key)) is not None:
+            return moves
+        moves = RequestMoves(self._messaging, call, self._least_busy_first)
+
+        async def run() -> None:
+            try:
+                await run_contained(moves.run, "the moves of waiting requests")
+            finally:
+                del self._moves[key]
+
+        if self._nursery is not None:
+            self._moves[key] = moves
+            self._nursery.start_soon(run)
+        return moves
+
+    def _least_busy_first(self, call: AnyCall) -> list[PeerId]:
+        return self._choice.least_busy_first(call.name, self.providers(call), trio.current_time())
+
+    def choose(self, call: AnyCall, candidates: list[PeerId]) -> PeerId:
+        """Choose the member for a try."""
+        return self._choice.choose(call.name, candidates, trio.current_time(), self._spare(call))
+
+    async def try_one(self, call: AnyCall, peer: PeerId, timeout_s: float) -> "AnyAnswer | _FailedTry | _MovedTry":
+        """Ask a member. Raises what is an answer: HandlerError, and errors of the request itself."""
+        choice, name, moves = self._choice, call.name, self._moves_of(call)
         choice.began(name, peer)
         began = trio.current_time()
+        sent = SentRequest(peer, began)
+        moves.may_wait[sent] = None
         try:
-            once = MessageCall(name, call.body, max(0.0, timeout_s), call.idempotent, call.headers, is_one_try=True)
+            once = MessageCall(
+                name,
+                call.body,
+                max(0.0, timeout_s),
+                call.idempotent,
+                call.headers,
+                is_one_try=True,
+                movable=moves.movable,
+            )
             data = await self._messaging.request_once(peer, once)
         except HandlerError:
             choice.answered(name, peer, trio.current_time() - began, trio.current_time(), is_error=True)
             raise
         except Dep2pError as error:
+            if isinstance(error, OverloadedError) and (target := moves.target_for(peer)) is not None:
+                choice.given_up(name, peer)  # a busy member may be the next free one, so it is not avoided
+                self._counts["requests_moved"] += 1
+                return _MovedTry(target)
             failure = failure_of(error)
             if failure is None:
                 choice.given_up(name, peer)
@@ -272,6 +327,8 @@ class MemberServices:
         except BaseException:
             choice.given_up(name, peer)
             raise
+        finally:
+            moves.may_wait.pop(sent, None)
         choice.answered(name, peer, trio.current_time() - began, trio.current_time())
         return AnyAnswer(peer, data)
 
@@ -290,8 +347,6 @@ class MemberServices:
 
         Raises ServiceNotFoundError when none offers it.
         """
-        from dep2p.messaging.broadcast import to_each
-
         check_name(name)
         await self._membership.look_up(MemberQuery("service", name))
         peers = list(self._offers(name))
@@ -343,6 +398,12 @@ class _FailedTry(Struct, frozen=True):
     error: Dep2pError
 
 
+class _MovedTry(Struct, frozen=True):
+    """A try that a busy member has given back before it ran, because ``target`` has a free handler."""
+
+    target: PeerId
+
+
 class _AnyRequest:
     """One request, which tries each member at most once per round until one answers."""
 
@@ -372,8 +433,7 @@ class _AnyRequest:
             if not left or len(self._in_round) >= TRIES_MAX:
                 await self._wait_for_round()
                 continue
-            began = trio.current_time()
-            result = await services.try_one(call, left, self._try_timeout_s(len(left)))
+            result, began = await self._try(left)
             if isinstance(result, AnyAnswer):
                 return result
             if result.failure == "absent":  # an answer, so its time is a round trip
@@ -385,6 +445,21 @@ class _AnyRequest:
             if trio.current_time() >= self._deadline:
                 raise self._error()
             _logger.debug("request %r to any member is tried again: %s", call.name, one_line(str(result.error)))
+
+    async def _try(self, left: list[PeerId]) -> tuple[AnyAnswer | _FailedTry, float]:
+        """Make one try, which may move between members until it runs. Also return when it went to the last one."""
+        services, call = self._services, self._call
+        peer, timeout_s = services.choose(call, left), self._try_timeout_s(len(left))
+        while True:
+            began = trio.current_time()
+            # A move does not shorten the time for the work, as far as the deadline allows.
+            result = await services.try_one(call, peer, min(timeout_s, self._deadline - began))
+            if not isinstance(result, _MovedTry):
+                return result, began
+            may_have_run = any(
+                each.peer == result.target and each.failure not in SURELY_NOT_RUN for each in self._failed
+            )
+            peer = services.choose(call, left) if may_have_run and result.target not in left else result.target
 
     def _try_timeout_s(self, left: int) -> float:
         """Return half of the remaining time if another member could still be tried."""

@@ -155,6 +155,11 @@ class OfferedServices:
         """Return all offers of this node."""
         return () if self._is_withdrawn else tuple(group.service.offer for group in self._groups.values())
 
+    def free_handlers(self, name: str) -> int:
+        """Return how many further requests the handlers of a service could run now."""
+        group = None if self._is_withdrawn else self._groups.get(name)
+        return 0 if group is None else max(0, group.turns.places - group.turns.jobs)
+
     def infos(self, name: str = "") -> tuple[ServiceInfo, ...]:
         """Describe this node's services, or the one of that name."""
         return tuple(group.info() for own, group in self._groups.items() if name in ("", own))

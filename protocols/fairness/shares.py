@@ -14,6 +14,8 @@ class MemberShares(Generic[Member]):
     """Counts the places that each member holds.
 
     >>> shares = MemberShares[str](64)
+    >>> shares.room_for("alice")
+    56
     >>> while shares.may_take("alice"):
     ...     shares.take("alice")
     >>> shares.held("alice"), shares.may_take("bob")
@@ -35,6 +37,12 @@ class MemberShares(Generic[Member]):
         """Whether this many places are free, and the member's share is not used up before the last of them."""
         free_for_last = self._places - self.taken - amount + 1
         return free_for_last > 0 and self._held.get(member, 0) + amount - 1 < SHARE_OF_FREE * free_for_last
+
+    def room_for(self, member: Member) -> int:
+        """Return the largest amount that the member may take."""
+        free = self._places - self.taken
+        share = (SHARE_OF_FREE * (free + 1) - self._held.get(member, 0)) // (SHARE_OF_FREE + 1)
+        return max(0, min(free, share))
 
     def take(self, member: Member, amount: int = 1) -> None:
         """Take places; the caller has asked `may_take`, or takes more than there are for once."""

@@ -19,10 +19,11 @@ REQUESTS_OF_EVERY_MEMBER: Final = (
     "$dep2p/retained",
     "$dep2p/services",
     "$dep2p/viewer",
+    "$dep2p/waiting",
 )
 """dep2p's own requests that need no right: the answer to a gather, which brings the gather's secret, the questions of
-`netcheck` and `service info`, the offer of a member's own jobs, and those that check the rights of their topic or queue
-instead."""
+`netcheck` and `service info`, the offer of a member's own jobs, and those that check the rights of their topic, queue
+or service instead."""
 REQUESTS_OF_OBSERVERS: Final = ("$dep2p/nsq", "$dep2p/seen", "$dep2p/vitals")
 """The questions of NSQ's look-ups, of the dashboard and of `doctor --realm`, which the right ``observe`` allows."""
 

@@ -30,6 +30,7 @@ from dep2p.protocols.queues.hosts import ANNOUNCED_AS
 from dep2p.protocols.rights.member_rights import REQUESTS_OF_EVERY_MEMBER
 from dep2p.protocols.rights.roles import Role
 from dep2p.protocols.services.info import INFO_NAME
+from dep2p.protocols.services.waiting import WAITING_NAME
 from dep2p.pubsub.missed_messages import PUBLISHED_BY_NAME, PUBLISHED_NAME
 from dep2p.pubsub.topic_readers import VIEWER_NAME
 from dep2p.testing import MemoryNetwork, open_nodes
@@ -53,6 +54,7 @@ async def test_a_denied_request_names_the_right_and_shows_no_handler(autojump_cl
         RETAINED,
         INFO_NAME,
         VIEWER_NAME,
+        WAITING_NAME,
     )
     async with open_nodes(2) as (ann, mallory):
         for name in ("shop.list", "wipe"):
