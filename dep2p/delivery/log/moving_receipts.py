@@ -28,6 +28,10 @@ class MovingReceipt(Receipt, eq=False, kw_only=True):
         part.watch(partial(self._review, part))
         self._review(part)
 
+    def hurry(self) -> None:
+        for part in self.parts:
+            part.hurry()
+
     def let_go(self, part: Receipt) -> None:
         """Stop waiting for one part, and complete this receipt if that was the last."""
         self.parts = [each for each in self.parts if each.id != part.id]
