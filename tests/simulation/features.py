@@ -88,6 +88,7 @@ FEATURES = {
     "slow-handler": Feature(days.slow_handler, rules=("true-failures",), share=0.1),
     "concurrent-handler": Feature(days.concurrent_handler, share=0.15),
     "scripts": Feature(scripts, rules=("seats",), share=0.08),
+    "loop": Feature(workloads.loop, share=0.1),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),

@@ -196,6 +196,23 @@ def many_topics(draft):
         draft.alter(each, only_topic="")
 
 
+def loop(draft):
+    """A loop awaits no receipt, so its lane batches. Its daemon is killed in one run, and stopped in another."""
+    source, target = draft.machines(2)
+    if draft.rng.random() < 0.75:
+        sender = draft.sender("publish", source, draft.channel(), ttl_s=DAY_S, awaits_late=True)
+        draft.subscriber(target, sender)
+    else:
+        sender = draft.sender("send", source, draft.channel("direct"), peer=target, ttl_s=DAY_S, awaits_late=True)
+        draft.reader("listener", target, sender)
+    draft.send(sender, 0)
+    first_s = draft.moment_s()
+    for at_s, kind in zip((first_s, first_s + 20), draft.rng.sample(["kill", "stop"], 2), strict=True):
+        draft.send(sender, at_s - 1, count=1)  # it opens the link
+        draft.send(sender, at_s, count=40)
+        draft.step(at_s + draft.rng.uniform(0.02, 0.09), kind, source, 4)
+
+
 def mqtt3(draft):
     """Most clients speak MQTT 3.1.1, which has no reason codes and no receive maximum."""
     source, target = draft.machines(2)
