@@ -2,7 +2,8 @@
 
 A round ends when the reader has handled all of it. In `captured`, each publish also waits for the capture's receipt;
 in `accepted`, only for its own daemon's disk. Ours signs and waits for two disks; the peers' defaults do neither.
-In the rows `synced`, JetStream waits for its one disk too.
+In the rows `synced`, JetStream waits for its one disk too. The rows with one task also give the median delay from
+the call to the reader's handler.
 """
 
 import shutil
@@ -94,10 +95,14 @@ async def _device(stack: AsyncExitStack, port: int) -> trio.abc.SendStream:
 
 
 async def _measure(pair: Pair, call: str, tasks: int, run: Run) -> Sample:
+    if is_timed := tasks == 1:  # with many tasks, a delay would only show the length of their backlog
+        await pair.server.call("note_delays")
     before_s = pair.cpu_s()
-    done = await pair.client.call("repeat", call=call, tasks=tasks, seconds=run.effort.seconds)
+    done = await pair.client.call("repeat", call=call, tasks=tasks, seconds=run.effort.seconds, is_timed=is_timed)
     ended_s = await reached(pair.server, count := int(done["count"]))
-    return Sample(count / (ended_s - done["began_s"]), cpu_us=(pair.cpu_s() - before_s) / count * 1e6)
+    cpu_us = (pair.cpu_s() - before_s) / count * 1e6
+    p50_ms = (await pair.server.call("median_delay"))["p50_ms"] if is_timed else None
+    return Sample(count / (ended_s - done["began_s"]), p50_ms=p50_ms, cpu_us=cpu_us)
 
 
 async def _mqtt(pair: Pair, device: trio.abc.SendStream, count: int) -> Sample:

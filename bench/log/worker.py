@@ -1,6 +1,8 @@
 """One program of `python -m bench log`, on a daemon or on JetStream, driven by JSON lines."""
 
 import asyncio
+import statistics
+import struct
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -14,6 +16,8 @@ from dep2p.client import Client, TopicMessage
 
 PATTERN: Final = "sensors.>"
 BODY_BYTES: Final = 100
+_SENT_S: Final = struct.Struct("d")
+"""The beginning of a timed body: when its call began, on the clock that all processes of a machine share."""
 
 
 class LogProgram:
@@ -23,6 +27,7 @@ class LogProgram:
         self._is_nats = is_nats
         self._stack = AsyncExitStack()
         self._arrived = self._next = self._misplaced = 0
+        self._delays_s: list[float] | None = None
         self._calls: dict[str, Callable[[str, bytes], Awaitable[object]]] = {}
 
     async def hello(self) -> None:
@@ -33,8 +38,20 @@ class LogProgram:
 
         return (await nats.connect(place)).jetstream()
 
-    async def _count(self, _message: object) -> None:
+    async def _count(self, message: Any) -> None:
         self._arrived += 1
+        if self._delays_s is not None:
+            (sent_s,) = _SENT_S.unpack_from(message.data if self._is_nats else message.body)
+            self._delays_s.append(time.monotonic() - sent_s)
+
+    async def note_delays(self) -> None:
+        """Note the delay of each message, until `median_delay`. The publisher must time its messages."""
+        self._delays_s = []
+
+    async def median_delay(self) -> dict[str, float]:
+        """Return the median time from a publisher's call to this reader's handler."""
+        delays_s, self._delays_s = self._delays_s, None
+        return {"p50_ms": statistics.median(delays_s or ()) * 1e3}
 
     async def _check(self, message: TopicMessage) -> None:
         self._arrived += 1
@@ -76,14 +93,14 @@ class LogProgram:
 
         self._calls = {"accepted": client.publish_reliably, "captured": captured}
 
-    async def repeat(self, call: str, tasks: int, seconds: float) -> dict[str, float]:
+    async def repeat(self, call: str, tasks: int, seconds: float, is_timed: bool = False) -> dict[str, float]:
         """Publish again and again, in so many tasks with a topic each."""
         publish, body, count, began_s = self._calls[call], bytes(range(BODY_BYTES)), 0, time.monotonic()
 
         async def one_after_another(topic: str) -> None:
             nonlocal count
             while time.monotonic() < began_s + seconds or not count:
-                await publish(topic, body)
+                await publish(topic, _SENT_S.pack(time.monotonic()) + body[_SENT_S.size :] if is_timed else body)
                 count += 1
 
         await asyncio.gather(*[one_after_another(f"sensors.{each}.temp") for each in range(tasks)])
