@@ -30,3 +30,16 @@ def test_an_export_has_the_new_due_time_and_a_cut_one_imports_nothing(tmp_path):
         ann.run("queue", "import", "new", "-", data=json.dumps(first))
         again = [json.loads(line) for line in ann.run("queue", "export", "new").stdout.splitlines()]
         assert [(each["text"], each["due_s"] > first["due_s"] - 1) for each in again] == [(first["text"], True)] * 2
+
+
+def test_an_export_names_what_it_leaves_out(tmp_path):
+    with Person(tmp_path, "ann") as ann:
+        ann.start()
+        ann.run("queue", "create", "jobs", "--max-attempts", "1")
+        ann.run("queue", "put", "jobs", "x")
+        assert "leaves out" not in ann.run("queue", "export", "jobs").stderr
+        ann.run("queue", "consume", "jobs", "c", "--exec", "false", "-n1", expect=1)
+        ann.run("queue", "schedule", "set", "jobs", "nightly", "x", "--every", "1d")
+        warnings = ann.run("queue", "export", "jobs").stderr
+        assert "dead letters (1)" in warnings
+        assert "schedules (1)" in warnings

@@ -18,6 +18,7 @@ from dep2p.protocols.queues.operations import (
     limits,
     moves,
     offsets,
+    replays,
     schedules,
     stats,
 )
@@ -75,6 +76,8 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     admin.ListDeadLetters: Operation(f"GET {CHANNEL}/dead-letters", Right.CONSUME, Pacing.FREE),
     admin.ReplayDeadLetters: Operation(f"POST {CHANNEL}/dead-letters/replay", Right.ADMINISTER, Pacing.LIMITED, 600),
     admin.DeleteDeadLetters: Operation(f"POST {CHANNEL}/dead-letters/delete", Right.ADMINISTER, Pacing.LIMITED, 600),
+    replays.ReadDeadLetter: Operation(None, Right.CONSUME, Pacing.FREE),
+    replays.AdoptDeadLetter: Operation(None, Right.ADMINISTER, Pacing.FREE),  # and the right to publish
     admin.ReceiveMessages: Operation(f"POST {CHANNEL}/receive", Right.CONSUME, Pacing.FREE),
     admin.AckMessages: Operation(f"POST {CHANNEL}/ack", Right.CONSUME, Pacing.FREE),
     admin.ChangeInvisible: Operation(f"POST {CHANNEL}/invisible", Right.CONSUME, Pacing.FREE),

@@ -77,6 +77,8 @@ BETWEEN_NODES: Final = {
     "trail",
     "copy",
     "read_shard",
+    "read_dead",
+    "adopt_dead",
 }
 """Operations that the control API does not have."""
 

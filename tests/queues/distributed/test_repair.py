@@ -203,6 +203,7 @@ async def test_a_restored_controller_names_an_expansion_that_it_has_forgotten(au
         await _restore(nodes, 0, backup)
         queues = nodes.sides[0].queues
         assert "expand" in (await _problems(queues))[0]
+        assert (await queues.route("jobs")).partitions[0].problem_code == "narrowed"
         await queues.expand("jobs", 2, nodes=[other])
         assert not any(await _problems(queues))
         await put(queues, 6, 2, 2)
