@@ -165,6 +165,12 @@ async def test_consumers_and_producers(ann, bob):
     async with running("consumers", "concurrency=8", client=bob, charge=charge):
         await until(lambda: queues.publish("orders", b"17"))
         assert await charged.get() == b"17"
+    handle = (await run("consumers", "message.expired", render=bytes.upper, charge=charge)).handle
+    await handle(SimpleNamespace(body=b"lost", expired=True))
+    await handle(SimpleNamespace(body=b"held", expired=False))
+    while (bill := await charged.get()) == b"17":
+        continue
+    assert bill == b"HELD"
     orders = await queues.create("polled")
     await run("consumers", "orders.producer", orders=orders)
     assert (await run("consumers", "simple_consumer", orders=orders)).message.body in (b"paid", b"sent")

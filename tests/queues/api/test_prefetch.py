@@ -12,13 +12,13 @@ pytestmark = pytest.mark.parametrize("kind", ["node", "client"])
 
 
 @asynccontextmanager
-async def remote_queue(kind):
+async def remote_queue(kind, **options):
     if kind == "node":
         async with queue_sides(2) as (broker, other):
-            yield await other.at(broker).create("jobs")
+            yield await other.at(broker).create("jobs", options)
     else:
         async with two_clients() as (broker, other):
-            yield await other.queues.at(await broker.peer_id()).create("jobs")
+            yield await other.queues.at(await broker.peer_id()).create("jobs", options)
 
 
 def worker(jobs, begun, **options):

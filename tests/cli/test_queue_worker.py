@@ -1,0 +1,61 @@
+"""The worker of `queue consume --exec` outlives a store that does not answer."""
+
+import sys
+from collections import Counter
+from types import SimpleNamespace
+
+import anyio
+
+from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
+from dep2p.errors import StoreUnknownError
+
+
+class UnansweredMessage:
+    """Its command ends only after a touch has failed, and its result fails too."""
+
+    id, queue, channel, key, tags, priority, attempts, published_s, body = "1", "q", "c", "", (), 0, 1, 0.0, b""
+
+    def __init__(self, touched):
+        self.headers, self.deadline_s, self._touched = {}, 0.0, touched
+
+    def scope(self):
+        return anyio.CancelScope()
+
+    async def touch(self):
+        await self._touched.touch()
+        raise StoreUnknownError("no answer")
+
+    async def finish(self, durable):
+        raise StoreUnknownError("no answer")
+
+
+class Messages:
+    def __init__(self, *messages):
+        self._messages = messages
+
+    async def __aiter__(self):
+        for each in self._messages:
+            yield each
+
+    async def stop(self):
+        self._messages = ()
+
+
+def test_a_store_that_does_not_answer_ends_no_command_and_not_the_worker(tmp_path):
+    touched, warnings, results = anyio.Path(tmp_path / "touched"), [], Counter()
+    wait = f"import os, time\nwhile not os.path.exists({str(touched)!r}): time.sleep(0.01)"
+    plan = WorkerPlan(
+        command=[sys.executable, "-c", wait],
+        jobs=1,
+        requeue_delay_s=0,
+        reject_status=None,
+        timeout_s=600,
+        drain_timeout_s=0,
+    )
+
+    async def work():
+        messages = Messages(UnansweredMessage(touched), UnansweredMessage(touched))
+        return await CommandWorker(SimpleNamespace(warn=warnings.append), plan, messages, results).work()
+
+    assert anyio.run(work) == 0
+    assert (results, len(warnings)) == ({"not confirmed": 2}, 2)

@@ -1,0 +1,77 @@
+"""Jobs that wait in a FIFO worker neither lose their time nor hold up other keys."""
+
+import itertools
+
+import pytest
+import trio
+
+from dep2p import RetryMessage
+from tests.queues.api.test_prefetch import remote_queue
+
+pytestmark = pytest.mark.parametrize("kind", ["node", "client"])
+
+
+@pytest.mark.parametrize("cache_items", [0, 16])
+async def test_long_jobs_get_their_whole_time_however_long_they_have_waited(autojump_clock, kind, cache_items):
+    done = []
+
+    async def handle(message):
+        await trio.sleep(50)
+        done.append((int(message.body), message.attempts))
+
+    async with remote_queue(kind, msg_timeout_s=20.0, msg_timeout_max_s=60.0) as jobs:
+        for number in range(6):
+            await jobs.publish(b"%d" % number, key=f"customer {number}")
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1, cache_items=cache_items):
+            await trio.sleep(310)
+    assert sorted(done) == [(number, 1) for number in range(6)]
+
+
+async def test_a_retry_beyond_the_longest_hold_keeps_its_delay_and_its_count(autojump_clock, kind):
+    runs = []
+
+    async def handle(message):
+        runs.append((message.attempts, trio.current_time()))
+        raise RetryMessage("closed", delay_s=100)
+
+    async with remote_queue(kind, msg_timeout_s=20.0, msg_timeout_max_s=60.0, max_attempts=4) as jobs:
+        await jobs.publish(b"job", key="a")
+        async with jobs.consumer("billing", handle, mode="fifo"):
+            await trio.sleep(450)
+        assert (await jobs.info()).dead == 1
+    assert [attempts for attempts, _at in runs] == [1, 2, 3, 4]
+    assert [round(after[1] - before[1]) for before, after in itertools.pairwise(runs)] == [100] * 3
+
+
+@pytest.mark.parametrize(("delay_s", "passes"), [(120, True), (5, False)])
+async def test_only_long_retries_leave_their_room_to_other_keys(autojump_clock, kind, delay_s, passes):
+    healthy = []
+
+    async def handle(message):
+        if message.body == b"failing":
+            raise RetryMessage("closed", delay_s=delay_s)
+        healthy.append(message.key)
+
+    async with remote_queue(kind) as jobs:
+        for number in range(40):
+            await jobs.publish(b"failing", key=f"customer {number}")
+        await jobs.publish(b"healthy", key="another")
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
+            await trio.sleep(4)
+    assert bool(healthy) is passes
+
+
+async def test_the_next_worker_knows_that_a_job_has_failed(autojump_clock, kind):
+    runs = []
+
+    async def handle(message):
+        runs.append((message.body, message.attempts))
+        if message.body == b"created" and len(runs) == 1:
+            raise RetryMessage("closed", delay_s=600)
+
+    async with remote_queue(kind) as jobs:
+        await jobs.publish_many([b"created", b"paid"], key="a")
+        for _ in range(2):
+            async with jobs.consumer("billing", handle, mode="fifo"):
+                await trio.sleep(1)
+    assert runs == [(b"created", 1), (b"created", 2), (b"paid", 1)]
