@@ -80,7 +80,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "trail": {"queue": "jobs", "target": PEER},
     "copy": {"queue": "jobs", "source": PEER, "secret": "0" * 32, "is_frozen": True},
     "read_shard": {"queue": "jobs", "secret": "0" * 32, "part": "dead", "after": 0, "channel": "a"},
-    "read_dead": {"queue": "jobs", "channel": "a", "id": 1},
+    "read_dead": {"queue": "jobs", "channel": "a", "dead_id": 1},
     "adopt_dead": {"queue": "jobs", "channel": "a", "meta": "AA==", "size": 1, "at": 0, "piece": "AA=="},
     "serve": {"queue": "jobs", "low": 0, "high": 512},
     "floors": {"queue": "jobs"},

@@ -93,7 +93,7 @@ class KeyedReplay:
         channel, target = self._channel, self._queue.locations[partition]
         try:
             letter = await self._shards.ask(
-                source.node, ReadDeadLetter(queue=source.shard, channel=channel, id=letter_id)
+                source.node, ReadDeadLetter(queue=source.shard, channel=channel, dead_id=letter_id)
             )
             size = len(letter.body)
             for at in range(0, max(1, size), PIECE_BYTES):

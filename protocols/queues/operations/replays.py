@@ -20,7 +20,7 @@ class StoredDeadLetter(AdminReply, frozen=True, kw_only=True):
 class ReadDeadLetter(ChannelRequest[StoredDeadLetter], frozen=True, kw_only=True, tag="read_dead"):
     """Read one dead letter."""
 
-    id: DeadId
+    dead_id: DeadId
 
 
 class AdoptDeadLetter(ChannelRequest[Done], frozen=True, kw_only=True, tag="adopt_dead"):
