@@ -5,6 +5,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import trio
+from cachetools import FIFOCache
 
 from dep2p.gossipsub.effects import Deliver, Effect, Send
 from dep2p.gossipsub.router import Router
@@ -18,6 +19,7 @@ from dep2p.tracing.event_log import PENDING_MAX, LocalDelivery, TraceLog
 from dep2p.types import PeerId, RealmId
 
 _AT_ONCE: Final = 2
+_UNREAD_MAX: Final = 65_536
 
 
 class ReaderTrace:
@@ -69,6 +71,8 @@ class RouterTrace:
         self._numbers = itertools.count(1)
         self._readers: dict[Hashable, IndirectReader] = {}
         self._is_removed = False
+        self._unread: FIFOCache[bytes, PeerId] = FIFOCache(_UNREAD_MAX)
+        """The sender of each reliable message that has come while it had no reader here, by the message's id."""
         self._router = router
         self._buffer = buffer
         self.log: TraceLog | None = None
@@ -82,6 +86,7 @@ class RouterTrace:
     def to(self, log: TraceLog | None) -> None:
         """Give the router's events to a node's trace, which begins with the present state; None ends that."""
         self.log = log
+        self._unread.clear()
         keeps = self._buffer is not None
         rpcs = log is not None and log.rpcs
         state = self._router.trace(on=keeps or log is not None, rpcs=keeps or rpcs, implied=keeps)
@@ -189,8 +194,18 @@ class RouterTrace:
     def delivered_directly(self, message_id: bytes, topic: str, data: bytes, sender: PeerId, now: float) -> None:
         """Record a message that came past the router: otherwise it would count as lost."""
         if self.log is not None:
+            self._unread.pop(message_id, None)
             self.log.enter(self.realm)
             self.log.pubsub(DeliverMessage(RpcMessage(message_id, b"", b"", topic, data), sender), now)
+
+    def came_unread(self, message_id: bytes, sender: PeerId) -> None:
+        """Put off the event of a delivery until `given`, because the message's program may never return."""
+        self._unread[message_id] = sender
+
+    def given(self, message: RpcMessage) -> None:
+        """Record the delivery of a message that a program gets now, if it had no reader when it came."""
+        if self.log is not None and (sender := self._unread.get(message.id)) is not None:
+            self.delivered_directly(message.id, message.topic, message.data, sender, trio.current_time())
 
     def not_accepted(self, message_id: bytes, topic: str) -> None:
         """Record that the outbox could not store a message whose publish is recorded."""
