@@ -42,6 +42,7 @@ FAULTS = {
     "crash-loop": _at("hazel", "crash-loop", "restarted"),
     "publisher-crash-loop": _at("cedar", "crash-loop", "restarted"),
     "restart": _at("ash", "restart", "restarted"),
+    "rolling-restart": Fault({"rolling-restart": NAMES}, NAMES, "restarted", ("",)),
     "pause": _at("elm", "pause", "silent"),
     "stall": _at("elm", "stall", _OUTAGE),
     "network-stall": Fault({"network-stall": NAMES}, (), "partition stalled", ("",)),

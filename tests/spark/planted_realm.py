@@ -25,7 +25,7 @@ START_S = 5
 FAULT_S = 12
 """When a fault begins, unless it is there from the start."""
 PARTITION_S = 45
-_SLOW_TO_SHOW = {"jobs-hang", "orders-hang", "orders-slow", "partition"}
+_SLOW_TO_SHOW = {"jobs-hang", "orders-hang", "orders-slow", "partition", "rolling-restart"}
 _SILENCE_S = Limits().liveness_interval_s + Limits().liveness_timeout_s
 
 
@@ -272,6 +272,13 @@ class _World:
         self._ends[name][1].cancel()
         await trio.sleep(15)
         await self._nursery.start(self._member, name)
+
+    async def _plant_rolling_restart(self, names):
+        for name in names:
+            self._ends[name][1].cancel()
+            await trio.sleep(4)
+            await self._nursery.start(self._member, name)
+            await trio.sleep(3)
 
     async def _plant_clock_jump(self, names):
         for name in names:

@@ -207,6 +207,28 @@ def test_a_planted_fault_is_named_and_no_healthy_member_is_blamed(tmp_path, name
         assert found.evidence["seconds"] == pytest.approx(PARTITION_S, abs=8)
 
 
+def test_a_restart_excuses_a_short_low_score_and_no_lasting_one(tmp_path):
+    low_until_s = {"restarted": 140, "restarted and bad": 600, "bad": 140}
+    trace = Trace(["judge", "bad"], end_s=600)
+    for at_s in range(0, 600, 5):
+        scores = [schema.PeerScore(peer, -10.0 * (100 <= at_s < until_s)) for peer, until_s in low_until_s.items()]
+        trace.add(schema.ScoresEvent, "judge", at_s, scores)
+    for node in ("restarted", "restarted and bad"):
+        for first_s, last_s in ((0, 95), (100, 600)):
+            beats = [schema.RttsEvent(1, node, 0, START_US + at_s * 10**6, []) for at_s in range(first_s, last_s, 5)]
+            write_node(tmp_path, node, beats, start_us=START_US + first_s * 10**6)
+    assert {each.subject for each in trace.findings(tmp_path, "low-score")} == {"restarted and bad", "bad"}
+
+
+@pytest.mark.long
+def test_a_rolling_restart_gives_no_member_a_low_score(tmp_path, spark_engine):
+    traces = traces_of("rolling-restart", 1, tmp_path)
+    report = analyze(traces)
+    assert report.tables["link_scores"]["milli"].min() < 0
+    assert "low-score" not in {each.kind for each in report.findings}
+    assert analyze(traces, engine=spark_engine).findings == report.findings
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", HEALTHY_SEEDS)
 def test_a_healthy_realm_has_no_alarm(tmp_path, seed):

@@ -22,7 +22,7 @@ MESSAGES = 100
 BAD_LINKS = {"late": 3_000_000, "lost": None}
 
 
-def report_of_flows(folder, flows, bad_links, *, extra=()):
+def report_of_flows(folder, flows, bad_links, *, extra=(), engine=None):
     """Each flow is (publisher, topic, readers). Every fourth message on a bad link takes its delay, or is lost."""
     events = defaultdict(list)
     for node, topic in {(reader, topic) for _, topic, readers in flows for reader in readers}:
@@ -40,7 +40,7 @@ def report_of_flows(folder, flows, bad_links, *, extra=()):
     for node, written in events.items():
         beats = [schema.DepthsEvent(V, node, 0, START_US + at_s * 1_000_000, []) for at_s in range(0, 75, 5)]
         write_node(folder, node, [*beats, *written], start_us=START_US)
-    return analyze(folder)
+    return analyze(folder, engine=engine)
 
 
 def named(report):
@@ -76,6 +76,25 @@ def test_a_bad_downlink_names_its_site_and_not_its_publishers(tmp_path, flows, f
     assert named(report) == {(kind, "north")}
 
 
+def report_after_a_change_of_mesh(folder, engine=None):
+    """Four former neighbours got one message each from north, before its uplink became slow."""
+    at_us, extra = START_US + 9_000_000, []
+    for former in "abcd":
+        extra.append(schema.PublishEvent(V, "north", 0, at_us, former.encode(), f"to.{former}"))
+        extra.append(schema.DeliverEvent(V, former, 0, at_us + 2_000, former.encode(), f"to.{former}", "north"))
+    slow = {("north", other): BAD_LINKS["late"] for other in SITES}
+    return report_of_flows(folder, CHAT, slow, extra=extra, engine=engine)
+
+
+def test_former_neighbours_do_not_clear_a_slow_uplink(tmp_path):
+    assert named(report_after_a_change_of_mesh(tmp_path)) == {("slow-publisher", "north")}
+
+
+@pytest.mark.long
+def test_spark_names_that_uplink_too(tmp_path, spark_engine):
+    assert named(report_after_a_change_of_mesh(tmp_path, spark_engine)) == {("slow-publisher", "north")}
+
+
 def test_a_stall_at_all_sites_does_not_name_the_site_with_the_most_links_in_use(tmp_path):
     flows = [(publisher, f"news.{publisher}", SITES) for publisher in "abcd"]
     stalled = [*((publisher, "north") for publisher in "abc"), ("a", "east"), ("b", "south"), ("c", "west")]
@@ -105,6 +124,14 @@ def test_whole_daemons_name_the_bad_site_alone(tmp_path, seed, fault):
     kinds, others, _ = blamed(fault, seed, tmp_path)
     expected = {"uplink": {"slow-publisher"}, "downlink": {"slow-receiver"}, "stall": {"silent"}, "none": set()}
     assert (kinds, others) == (expected[fault], {})
+
+
+def test_a_newline_in_a_topic_does_not_split_the_line_of_a_finding(tmp_path):
+    report_of_flows(tmp_path / "traces", [("north", "a\nbad   forged", ["hub"])], {("north", "hub"): None})
+    words = ["trace", "analyze", tmp_path / "traces", "--out", tmp_path / "out"]
+    lines = subprocess.run([sys.executable, "-m", "dep2p", *words], capture_output=True, text=True).stdout.splitlines()
+    assert any(line.startswith("bad") and "a\\nbad   forged" in line for line in lines), lines
+    assert not any(line.startswith("bad   forged") for line in lines)
 
 
 def test_a_trace_without_rpcs_does_not_claim_that_their_tracing_was_off(tmp_path):
