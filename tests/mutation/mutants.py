@@ -26,8 +26,8 @@ class Mutant(NamedTuple):
         return mutate_code(Path(self.path).read_text(), get_operator(self.operator)(), self.occurrence)
 
     def is_valid(self):
-        """A new unary operator can break the syntax, as in ``a & not b``."""
-        if "Unary" not in self.operator:
+        """A new unary operator can break the syntax, as in ``a & not b``, and so can replacing a pattern's ``|``."""
+        if "Unary" not in self.operator and "Operator_BitOr_" not in self.operator:
             return True
         try:
             ast.parse(self.source())
