@@ -12,8 +12,9 @@ from dep2p.types import PeerId
 TTL_MAX_S: Final = 30 * 86_400.0
 """The longest time to live that a program may ask for: 30 days. MQTT messages take theirs from a setting instead."""
 AWAITS_CAPTURE: Final = "its capture has ended: it is kept until a member captures its topic"
+AWAITS_WORKER: Final = "its member was removed: it is kept until its group has a worker on another member"
 AWAITS_SUCCESSOR: Final = "its member was replaced: it is kept until the successor subscribes to its topic"
-"""This text and `AWAITS_CAPTURE` appear in `OutboxItem.last_error`, to explain why a message is still pending."""
+"""These three texts appear in `OutboxItem.last_error`, to explain why a message is still pending."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,8 @@ from zlib import crc32
 
 from msgspec import Struct
 
+SENDERS_NOTE: Final = "senders "
+"""With a lane's key appended, the key under which the lane's `StoredSenders` are stored."""
 KEYS: Final = 1 << 15
 
 

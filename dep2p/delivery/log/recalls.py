@@ -55,6 +55,16 @@ class ParcelRecalls:
         """Whether a request to delete a lane's parcels still awaits the holder's answer."""
         return _RECALL_NOTE + lane.key in self._context.notes
 
+    def due_keys(self) -> list[str]:
+        """Return the keys of the lanes for which `is_due` holds."""
+        return [key.removeprefix(_RECALL_NOTE) for key in self._context.notes if key.startswith(_RECALL_NOTE)]
+
+    def forget(self, key: str) -> None:
+        """Delete what is stored for the lane with this key, which no longer exists."""
+        self._forgotten_by.pop(key, None)
+        self._context.note(_RECALL_NOTE + key, None)
+        self._context.note(_HOLDER_NOTE + key, None)
+
     def answered(self, lane: PeerSender, holder: PeerId, *, has_forgotten: bool) -> None:
         """Record a holder's answer to a request to delete a lane's parcels, and wake the tasks that wait for it.
 

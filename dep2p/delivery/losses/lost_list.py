@@ -41,6 +41,10 @@ class LostList:
         """Return the messages that are in memory, in the order in which they were lost."""
         return self._latest.all()
 
+    def peers(self) -> set[str]:
+        """Return the receivers of all lost messages, in memory and on disk."""
+        return {*self._shelved, *(each.peer for each in self.all())}
+
     def restore(self, latest: Iterable[LostMessage], shelved: Counter[str]) -> None:
         """Load the latest lost messages after a restart, and the counts of those that stay on disk."""
         self._shelved = shelved

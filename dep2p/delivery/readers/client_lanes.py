@@ -20,10 +20,9 @@ from dep2p.protocols.delivery.lanes import CLIENT_LANE, CLIENT_LANES, PASSING_LA
 from dep2p.protocols.delivery.readers.directory import ReaderDirectory
 from dep2p.protocols.delivery.readers.rows import ReaderKind, rows_of_topic
 from dep2p.protocols.delivery.records import CopyPurpose, decode_topic_record
-from dep2p.protocols.delivery.sender_keys import KEYS, LaneSenders, SenderKeys, StoredSenders, key_of
+from dep2p.protocols.delivery.sender_keys import KEYS, SENDERS_NOTE, LaneSenders, SenderKeys, StoredSenders, key_of
 from dep2p.types import PeerId
 
-_NOTE: Final = "senders "
 _JAM_S: Final = 2.0
 """A lane within `_BURST_BYTES` counts as congested only if its oldest message is older than this."""
 _JAM_ITEMS: Final = 64
@@ -63,7 +62,7 @@ class ClientLanes:
         """Load which clients and topics have messages waiting in each lane after a restart."""
         for lane in [each for each in self._log.lanes.values() if each.lane in CLIENT_LANES]:
             if not lane.backlog:
-                self._context.note(_NOTE + lane.key, None)
+                self._context.note(SENDERS_NOTE + lane.key, None)
                 continue
             self._senders[lane.key] = self._restored(lane)
             if lane.lane in PASSING_LANES:
@@ -71,7 +70,7 @@ class ClientLanes:
 
     def _restored(self, lane: PeerSender) -> LaneSenders:
         last = lane.core.next_number - 1
-        if (stored := self._context.notes.get(_NOTE + lane.key)) is not None:
+        if (stored := self._context.notes.get(SENDERS_NOTE + lane.key)) is not None:
             return LaneSenders.restored(msgpack.decode(stored, type=StoredSenders), last)
         senders = LaneSenders(unknown_until=last if lane.tail.items else 0)
         for each in lane.core.unsettled.values():
@@ -138,10 +137,10 @@ class ClientLanes:
         for keys in all_keys:
             senders.add(keys, lane.core.next_number + count - 1)
             if must_store and senders.store(keys):
-                self._context.note(_NOTE + lane.key, msgpack.encode(senders.stored))
+                self._context.note(SENDERS_NOTE + lane.key, msgpack.encode(senders.stored))
         if not must_store:
             senders.stored = None
-            self._context.note(_NOTE + lane.key, None)
+            self._context.note(SENDERS_NOTE + lane.key, None)
         elif is_passing and lane not in self._passing.setdefault(lane.peer, []):
             self._passing[lane.peer].append(lane)
 
@@ -151,4 +150,4 @@ class ClientLanes:
         if lane.lane == CLIENT_LANE:
             senders = self._senders_of(lane)
             senders.unknown_until, senders.stored = lane.core.next_number - 1, None
-            self._context.note(_NOTE + lane.key, None)
+            self._context.note(SENDERS_NOTE + lane.key, None)

@@ -23,6 +23,7 @@ from dep2p.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import LANE_SPAN, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.late_readers import LateGroup, LateReaders, UnnamedReaders
 from dep2p.protocols.delivery.lost import LostMessage
+from dep2p.protocols.delivery.readers.absences import TransientAbsences
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS, ReaderKind, ReaderRow, RowState, rows_of_topic
 from dep2p.protocols.delivery.readers.scope import is_in_scope, widened
@@ -87,8 +88,15 @@ class OfflinePublishes:
     """
 
     def __init__(
-        self, log: MessageLog, known: KnownReaders, discovery: ReaderDiscovery, lanes: ReaderLanes, backfill: Backfill
+        self,
+        log: MessageLog,
+        known: KnownReaders,
+        discovery: ReaderDiscovery,
+        lanes: ReaderLanes,
+        backfill: Backfill,
+        absences: TransientAbsences,
     ) -> None:
+        self._absences = absences
         self._log = log
         self._context = log.context
         self._known = known
@@ -226,7 +234,8 @@ class OfflinePublishes:
         if not (before or after or member in period.served):
             return
         self._give_named(period, member)
-        served = period.served.get(member) or _Served(_addressed(old.rows), old.away_since_s)
+        vanished = self._absences.rows_of_member(member)  # these readers have a backfill of their own
+        served = period.served.get(member) or _Served(_addressed(old.rows or vanished), old.away_since_s)
         was_seen_later = new.away_since_s is None or new.away_since_s > (served.away_since_s or 0.0)
         if self._has_lapsed(served) and was_seen_later:
             self._give(period, member, _addressed(after), served)
@@ -236,6 +245,8 @@ class OfflinePublishes:
         for row in new.rows:
             if row.is_worker and row.group_key not in period.groups:
                 period.groups.append(row.group_key)
+                if row in vanished:
+                    continue
                 period.late_filters.add(row.filter)
                 target = self._lanes.job_lane(member, row.group_key)
                 self._backfill.plan(self._lane(period.lane), target, LateGroup(row), first=period.first)
