@@ -28,7 +28,7 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.feeds import SAMPLE_ITEMS, topic_samples
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory
 from dep2p.daemon.api.monitor.service import HISTORY_S, NodeMonitor
-from dep2p.delivery.types import OutboxItem
+from dep2p.delivery.types import AWAITS_SUCCESSOR, AWAITS_WORKER, OutboxItem
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.operations.offsets import FindOffsets
@@ -264,6 +264,14 @@ def test_a_member_with_several_late_readers_is_named_once_and_this_node_as_such(
     [finding] = attention_of(NodeCondition(peer="own", members=[member("up")], readers=readers))
     assert finding.text == "Reliable messages are waiting for this node (5 for 10 min), …12D3 (1 for 7 min)"
     assert "restart a program that hangs" in finding.todo
+
+
+@pytest.mark.parametrize(("reason", "advice"), [(AWAITS_WORKER, "another member"), (AWAITS_SUCCESSOR, "successor")])
+def test_nobody_is_told_to_start_a_member_that_was_removed(reason, advice):
+    waiting = OutboxItem("", "12D3", "jobs", "jobs", DeliveryState.SENDING, 1, 1, 480, reason, backlog=2)
+    [finding] = attention_of(NodeCondition(peer="own", readers=[waiting]))
+    assert finding.text.endswith("…12D3 (2 for 8 min)") and "Start these members" not in finding.todo
+    assert advice in finding.todo and "`dep2p outbox drop --peer 12D3`" in finding.todo
 
 
 async def test_messages_that_wait_for_a_hung_handler_of_their_own_node_name_this_node(autojump_clock):
