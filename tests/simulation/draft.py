@@ -45,7 +45,7 @@ class Draft:
     def lasting_machines(self):
         """Return the members that keep their identity, rights and disk from the start to the end."""
         changes = (*DEPARTURES, *ROLLBACKS, "replace", "forget", "install", "rights", "small-disk")
-        changed = {each.machine for each in self.plan.steps if each.kind in changes}
+        changed = {each.machine for each in self.plan.steps if each.kind in changes} | self.plan.transient_machines
         return [each for each in range(self.plan.machines) if each not in (*changed, self.plan.outsider)]
 
     def machines(self, count, but=()):

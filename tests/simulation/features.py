@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation import actions, bounds, days, moving_channel, workloads
+from tests.simulation import actions, bounds, days, moving_channel, transient, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 from tests.simulation.scripts import scripts
@@ -89,6 +89,7 @@ FEATURES = {
     "concurrent-handler": Feature(days.concurrent_handler, share=0.15),
     "scripts": Feature(scripts, rules=("seats",), share=0.08),
     "loop": Feature(workloads.loop, share=0.1),
+    "transient": Feature(transient.add_to, share=0.1),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),

@@ -55,7 +55,7 @@ class Operator:
     async def _found_realm(self):
         fleet = self._fleet
         for number in range(self._plan.machines):
-            if number in self._plan.targets_of("install"):
+            if number in self._plan.targets_of("install") | self._plan.transient_machines:
                 fleet.invites[number] = await fleet.invite(number)
                 continue
             await fleet.install(number)
@@ -161,7 +161,8 @@ class Operator:
         changes = (each for each in self._history.events if each.what in ("subscribed", "resumed", "interrupted"))
         last, known_s = {each.who: each for each in changes}, trio.current_time() - NEWS_S
         back = {name for name, each in last.items() if each.what != "interrupted" and each.at_s <= known_s}
-        return all(each.name in back for each in self._plan.lasting_readers if each.channel.startswith("topic"))
+        readers = [*self._plan.lasting_readers, *(each for each in self._plan.readers if each.kind == "transient")]
+        return all(each.name in back for each in readers if each.channel.startswith("topic"))
 
     async def _on_members(self, action, *arguments):
         for number in self._members:
@@ -244,13 +245,19 @@ class Operator:
     async def _accept_losses(self, client, _number):
         for each in filter(self._is_awaited_in_vain, self._plan.readers):  # as docs/howto/change-a-realm.md advises
             await client.outbox.drop(peer=self._fleet.peers[each.machine])
+        for peer, number in self._machine_of.items():  # what was on its way when a run ended waits for its `ttl_s`
+            if number in self._plan.transient_machines and peer != self._fleet.peers[number]:
+                await client.outbox.drop(peer=peer)
         await client.outbox.forget_lost()
         await client._transport.ask("DELETE", "/v1/losses", DataLosses)  # `dep2p losses --acknowledge`
 
     def _is_awaited_in_vain(self, reader):
-        """Whether it is a retired capture without a successor, or its member was forgotten and is still sent to."""
-        if reader.machine in self._members:
+        """Whether it is a retired capture or worker without a successor, or was forgotten and is still sent to."""
+        if reader.machine in self._members or reader.kind == "transient":
             return False
+        rivals = (each for each in self._plan.lasting_readers if each.competes_with(reader))
+        if reader.kind in ("shared", "group") and not any(rivals):
+            return True
         if reader.kind == "capture":
             return all((each.kind, each.channel) != ("capture", reader.channel) for each in self._plan.lasting_readers)
         is_sent_to = reader.is_mqtt or bool(self._plan.targets_of("replay"))
