@@ -10,7 +10,7 @@ import trio
 from dep2p import Identity, Lagged
 from dep2p.delivery.readers.backfill import Backfill
 from dep2p.delivery.receiving.topic_receiver import TopicReceiver
-from dep2p.delivery.types import AWAITS_CAPTURE
+from dep2p.delivery.types import AWAITS_CAPTURE, AWAITS_WORKER
 from dep2p.errors import NoPeersSubscribedError
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read, without_holder
 
@@ -319,3 +319,15 @@ async def test_an_outage_lists_no_loss_for_a_subscriber_that_had_gone_before(fle
         fleet.network.heal()
         await trio.sleep(300)
         assert is_clean(site)
+
+
+@in_a_fleet
+async def test_a_job_of_a_removed_member_says_that_it_waits_for_another_worker(fleet):
+    async with fleet.running("old") as old, old.subscribe("jobs", group="workers"):
+        await trio.sleep(5)
+    await fleet.hub.publish_reliably("jobs", b"1", ttl_s=3_600)
+    await fleet.hub.governance().remove(old.peer_id)
+    await trio.sleep(5)
+    assert [each.last_error for each in fleet.hub.delivery().outbox()] == [AWAITS_WORKER]
+    async with fleet.running("new") as new, new.subscribe("jobs", group="workers") as jobs:
+        assert await read(jobs) == [b"1"]
