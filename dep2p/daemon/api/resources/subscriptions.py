@@ -196,6 +196,7 @@ class SubscriptionRegistry:
         self._bounds = bounds
         self._counts = counts
         self._open: dict[LineQueue, str] = {}
+        self._presences: dict[LineQueue, None] = {}
         self._by_feed_id: dict[str, dict[LineQueue, None]] = {}
         self._is_over = False
 
@@ -220,6 +221,15 @@ class SubscriptionRegistry:
         self._open[queue] = kind
         return queue
 
+    def open_presence(self) -> LineQueue:
+        """Return a queue that carries no line but a last one. Its caller bounds their number, so it counts as no
+        subscription. Raises :class:`Problem` D3006 when the daemon stops."""
+        if self._is_over:
+            raise Problem("D3006", "the daemon is stopping")
+        queue = LineQueue(0, 0, ignore)
+        self._presences[queue] = None
+        return queue
+
     def name(self, queue: LineQueue, feed_id: str | None) -> None:
         """Record the id, if any, by which the reader of an open queue can `withdraw` it."""
         queue.feed_id = feed_id
@@ -237,6 +247,7 @@ class SubscriptionRegistry:
     def forget(self, queue: LineQueue) -> None:
         """Forget the queue of a reader that is gone."""
         self._open.pop(queue, None)
+        self._presences.pop(queue, None)
         if queue.feed_id is not None:
             namesakes = self._by_feed_id.get(queue.feed_id, {})
             namesakes.pop(queue, None)
@@ -263,7 +274,7 @@ class SubscriptionRegistry:
     def end_all(self) -> None:
         """End all subscriptions, and take no new ones: the daemon stops."""
         self._is_over = True
-        for queue in list(self._open):
+        for queue in [*self._open, *self._presences]:
             queue.close(queue.form.encode({"error": problem_of(Problem("D3006", "the daemon is stopping"))}))
 
 
