@@ -5,7 +5,6 @@ Through a `Program`, every call is awaited or entered with ``async with``, and e
 
 import functools
 import inspect
-import math
 import queue
 import threading
 import weakref
@@ -34,7 +33,7 @@ async def in_own_thread(function, *arguments, **keywords):
         weakref.finalize(task, jobs.put, None)
 
     def job():
-        with sync.timeout(max(left_s, 0) if left_s < math.inf else 3_600):
+        with sync.timeout(max(left_s, 0)):
             results.append(outcome.capture(function, *arguments, **keywords))
         token.run_sync_soon(done.set)
 
