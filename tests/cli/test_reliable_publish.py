@@ -63,7 +63,7 @@ def test_no_more_are_under_way_than_asked_for_and_the_first_and_large_ones_go_al
     ("concurrency", "advice"),
     [
         (1, "the first 11 messages were published; the daemon"),
-        (8, "the first 9 messages were published; messages 10 to 17 are in doubt"),
+        (8, "the first 9 messages were published; messages 10 to 17 may or may not have been published"),
     ],
 )
 def test_a_failure_names_the_messages_in_doubt(concurrency, advice):
