@@ -42,9 +42,11 @@ def undone(history):
 
 
 def hidden_repeat(history):
-    """Each repeat of a job shows ``attempts`` above 1."""
+    """Each repeat of a job shows ``attempts`` above 1, unless a deploy's drain has cancelled the run before it."""
     for job in history.jobs.values():
-        yield from (f"{job.name} at {run.began_s:.0f}" for run in job.runs[1:] if run.attempts <= 1)
+        for before, run in itertools.pairwise(job.runs):
+            if run.attempts <= 1 and not _was_drained(history, before):
+                yield f"{job.name} at {run.began_s:.0f}"
 
 
 def missed_tick(history):
@@ -96,6 +98,11 @@ RULES = (
 
 def _left(history):
     return [each for each in history.unfinished_jobs() if each.accepted_s < math.inf]
+
+
+def _was_drained(history, run):
+    deploys = (each for each in history.faults if each.kind == "deploy" and each.target is run.worker)
+    return run.outcome is Outcome.CANCELLED and any(each.began_s <= run.ended_s <= each.ended_s for each in deploys)
 
 
 def _was_skipped(job):
