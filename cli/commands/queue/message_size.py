@@ -9,6 +9,7 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.quantities import parse_bytes
 from dep2p.cli.framework.render import byte_count
+from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
@@ -31,12 +32,26 @@ def message_size(
     async def body(client: "Client") -> None:
         queues = await at.queues(client)
         await queues.set_message_size(queue, size_bytes)
+        await warn_of_node_limit(run, client, size_bytes)
 
     run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "message_bytes_max": size_bytes})
     else:
         run.say(f"{printable(queue)} accepts messages of up to {byte_count(size_bytes)} from now on")
+
+
+async def warn_of_node_limit(run: Invocation, client: "Client", size_bytes: int) -> None:
+    """Warn if the command's daemon refuses messages of the size that a queue accepts."""
+    try:
+        limit = (await client.admin.bounds()).node.get("message_bytes_max")
+    except Dep2pError:  # a token for queues alone may not read the limits, and the change is made
+        return
+    if isinstance(limit, int) and limit < size_bytes:
+        run.warn(
+            f"this daemon still refuses messages over {byte_count(limit)}: raise [limits] message_bytes_max to "
+            f"{size_bytes} on it and on every member that carries them, and restart them"
+        )
 
 
 def register_message_size(queue: typer.Typer) -> None:
