@@ -17,6 +17,11 @@ def _mebibytes_for(size_bytes: int) -> int:
     return -(-(size_bytes + _ENVELOPE_BYTES) // _MIB)
 
 
+def raise_at_receiver(member: str, bytes_max: int) -> str:
+    """Name the member that has refused a message, and its limit."""
+    return f"{RAISE_AT_RECEIVER}: {member} has {bytes_max}"
+
+
 def raise_node_limit(size_bytes: int) -> str:
     """Say how nodes come to take a message of this size."""
     advised = _mebibytes_for(size_bytes) * _MIB

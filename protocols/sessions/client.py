@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from dep2p.errors import MessageTooLargeError, ProtocolError, SessionClosedError, SessionFullError
+from dep2p.errors import ErrorCode, MessageTooLargeError, ProtocolError, SessionClosedError, SessionFullError
 from dep2p.errors.size_advice import raise_node_limit
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.protocols.sessions.receiver import SessionReceiver
@@ -14,6 +14,7 @@ from dep2p.protocols.sessions.wire import (
     RESET_RELEASED,
     RESET_UNKNOWN,
     RESPONSE,
+    SEQ_BYTES,
     WINDOW_MAX,
     Push,
     Resume,
@@ -23,8 +24,10 @@ from dep2p.protocols.sessions.wire import (
     encode_ack,
     encode_request,
     encode_resume,
+    without_oversized,
 )
-from dep2p.protocols.wire.frame import Frame, FrameType, encode_frame
+from dep2p.protocols.wire.frame import OVERSIZED, Frame, FrameType, encode_frame, oversized_parts
+from dep2p.protocols.wire.oversized import STRICT, SizeGuard
 
 _PUSH: Final = int(FrameType.PUSH)
 _ACK: Final = int(FrameType.PUSH_ACK)
@@ -130,18 +133,21 @@ class ClientSession:
         up."""
         return self.receiver.stale <= 1  # the RESET alone
 
-    def handle(self, frames: list[Frame], now: float) -> None:
+    def handle(self, frames: list[Frame], now: float, guard: SizeGuard = STRICT) -> None:
         """Take frames of the attached link. Raises ProtocolError: then the link has to be closed."""
         receiver = self.receiver
         duplicates = receiver.duplicates
         for frame in frames:
             kind = frame[0]
-            if frame[1]:
+            if frame[1] and frame[1] != OVERSIZED:
                 raise ProtocolError(f"flags 0x{frame[1]:04x} are not allowed in a session")
             if kind == _PUSH:
                 if not self.is_open:
                     raise ProtocolError("PUSH before the answer to RESUME")
-                receiver.receive(frame[3], now)
+                if frame[1] or len(frame[3]) > self.options.message_bytes_max:
+                    self._receive_large(frame, now, guard)
+                else:
+                    receiver.receive(frame[3], now)
             elif kind == _RESUME:
                 if self.is_open:
                     raise ProtocolError("a second answer to RESUME")
@@ -160,6 +166,28 @@ class ClientSession:
             self.ack_now = True  # the server has not heard it
         if receiver.received != self._reported_received and self._ack_at is None:
             self._ack_at = now + _ACK_DELAY_S
+
+    def _receive_large(self, frame: Frame, now: float, guard: SizeGuard) -> None:
+        """Take a PUSH frame that may have an item over the size limit. A response fails alone. A push cannot be left
+        out, so it raises ProtocolError with the code MESSAGE_TOO_LARGE after the items in front of it are queued."""
+        is_skipped = frame.flags == OVERSIZED
+
+        def is_excused(size_bytes: int) -> bool:
+            return is_skipped or guard.may_skip(size_bytes)  # the decoder has asked for a skipped one
+
+        def refusal(size_bytes: int) -> str:
+            text = guard.refusal("the response", size_bytes)
+            if not is_excused(size_bytes):
+                raise ProtocolError(text, ErrorCode.MESSAGE_TOO_LARGE)
+            return text
+
+        received = oversized_parts(frame)[1] if is_skipped else frame.payload
+        payload, push_bytes = without_oversized(received, self.options.message_bytes_max, refusal)
+        if len(payload) > SEQ_BYTES or not push_bytes:
+            self.receiver.receive(payload, now)
+        if push_bytes:
+            is_excused(push_bytes)  # only so that the guard reports it
+            raise ProtocolError(guard.refusal("a push", push_bytes), ErrorCode.MESSAGE_TOO_LARGE)
 
     def _open(self, answer: SessionAnswer, now: float) -> None:
         receiver = self.receiver
@@ -257,6 +285,11 @@ class ClientSession:
             else:
                 del self._asked[request_id]
                 self._cancels.append(request_id)
+
+    def largest_request(self) -> int:
+        """Return the id of the largest request that the server has not taken; 0 if there is none."""
+        sizes = {each: len(asked.data) for each, asked in self._asked.items() if asked and each > self._taken}
+        return max(sizes, key=sizes.__getitem__, default=0)
 
     @property
     def requests_open(self) -> int:

@@ -35,7 +35,8 @@ from dep2p.protocols.sessions.wire import (
     encode_session_answer,
     encode_taken,
 )
-from dep2p.protocols.wire.frame import Frame, FrameType
+from dep2p.protocols.wire.frame import OVERSIZED, Frame, FrameType, oversized_parts
+from dep2p.protocols.wire.oversized import STRICT, SizeGuard
 
 _REQUEST: Final = int(FrameType.REQUEST)
 _ACK: Final = int(FrameType.PUSH_ACK)
@@ -56,7 +57,10 @@ class Asked(NamedTuple):
 class ServerSession:
     """One session. It is with its client while a link is attached, and keeps everything while none is."""
 
-    def __init__(self, session_id: bytes, name: str, epoch: int, options: SessionOptions, now: float) -> None:
+    def __init__(
+        self, session_id: bytes, name: str, epoch: int, options: SessionOptions, now: float, guard: SizeGuard = STRICT
+    ) -> None:
+        self._guard = guard
         self.session_id = session_id
         self.name = name
         self.epoch = epoch
@@ -212,7 +216,7 @@ class ServerSession:
         made_room = False
         for frame in frames:
             kind = frame[0]
-            if frame[1]:
+            if frame[1] and frame[1] != OVERSIZED:
                 raise ProtocolError(f"flags 0x{frame[1]:04x} are not allowed in a session")
             if kind == _ACK:
                 received, handled = decode_ack(frame[3])
@@ -238,13 +242,16 @@ class ServerSession:
         return self.is_ending and sender.received == sender.last_seq and sender.handled >= sender.last_seq - 1
 
     def _take_request(self, frame: Frame, now: float) -> None:
-        bindings = self.bindings
+        bindings, guard = self.bindings, self._guard
         request_id = frame[2]
-        timeout_ms, data = decode_request(frame[3])
+        is_skipped = frame[1] == OVERSIZED
+        timeout_ms, data = (0, b"") if is_skipped else decode_request(frame[3])
+        size = oversized_parts(frame)[0] if is_skipped else len(data)
         if not request_id:
             raise ProtocolError("REQUEST with the id 0")
-        if len(data) > self.options.message_bytes_max:
-            raise ProtocolError(f"REQUEST of {len(data)} bytes is too large", ErrorCode.MESSAGE_TOO_LARGE)
+        is_large = size > self.options.message_bytes_max
+        if is_large and not (is_skipped or guard.may_skip(size)):
+            raise ProtocolError(guard.refusal("the request", size), ErrorCode.MESSAGE_TOO_LARGE)
         if request_id != bindings.taken + 1:
             # Taken before, or behind one that was lost: the client sends it again.
             self._count("requests_repeated" if request_id <= bindings.taken else "requests_early")
@@ -255,6 +262,9 @@ class ServerSession:
             bindings.close(request_id)
             return
         self._count("requests")
+        if is_large:
+            self.fail_request(request_id, ErrorCode.MESSAGE_TOO_LARGE, guard.refusal("the request", size))
+            return
         if bindings.open_requests > self.options.requests_max:
             self._count("requests_refused_overloaded")
             self.fail_request(request_id, ErrorCode.OVERLOADED, "too many requests of this session are open")

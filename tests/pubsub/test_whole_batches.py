@@ -161,7 +161,7 @@ async def test_a_message_over_the_limit_takes_no_other_of_its_batch_along(autoju
             stream.write_nowait(frames(nodes[0], range(-1, 11), forged=forged))  # the first and the last are too long
             await trio.sleep(1)
             assert await take(messages, len(messages)) == ([] if forged else bodies(range(10)))
-        assert nodes[1].counters()["pubsub_rpcs_malformed"] == 1
+        assert nodes[1].counters()["quota_refused_message_size"] == 1
 
 
 @pytest.mark.long_except("none")

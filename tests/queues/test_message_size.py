@@ -171,11 +171,11 @@ async def test_a_member_with_a_lower_limit_refuses_at_once_and_says_so(autojump_
     async with opened() as low, opened(bootstrap=low.listen_addrs(), limits=Limits(message_bytes_max=5 * MIB)) as high:
         await trio.sleep(3)
         await low.queues.of().create("at-low", {"message_bytes_max": 5 * MIB})
-        with pytest.raises(MessageTooLargeError, match="message_bytes_max on the receiving member"):
+        with pytest.raises(MessageTooLargeError, match=f"the limit of the broker's node {low.peer_id}"):
             await high.queues.at(low.peer_id).publish("at-low", body, timeout_s=1)
         await high.queues.at(low.peer_id).publish("at-low", b"small")
-        assert low.counters()["queues_links_refused_message_too_large"] == 1
-        assert "too large" in shown_as("queues_links_refused_message_too_large").text
+        assert low.counters()["quota_refused_message_size"] == 1
+        assert "too large" in shown_as("quota_refused_message_size").text
 
         await (await high.queues.of().create("at-high")).publish(body)
         with trio.move_on_after(1):

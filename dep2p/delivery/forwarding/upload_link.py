@@ -6,7 +6,7 @@ import trio
 
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.delivery.context import DeliveryContext
-from dep2p.errors import Dep2pError, ProtocolError, RequestTimeoutError, StreamClosedError
+from dep2p.errors import Dep2pError, MessageTooLargeError, ProtocolError, RequestTimeoutError, StreamClosedError
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.parcels import LaneReport, ParcelUpload, decoded, forwarding_frame
 from dep2p.protocols.delivery.sender import SLOWEST_BYTES_PER_S
@@ -52,6 +52,7 @@ class UploadLink:
         """Send an upload, and return the holder's report on each lane in it.
 
         Raises StreamClosedError if the stream ends, or if the holder does not answer in time and the transfer stalls.
+        Raises MessageTooLargeError if the upload exceeds the holder's size limit.
         """
         context, link, frame = self._context, self.link, forwarding_frame(FrameType.REQUEST, upload, self._compression)
         timeout_s = context.gate.topology.timeout_s(2 * context.limits.delivery_ack_timeout_s, 4)
@@ -62,6 +63,8 @@ class UploadLink:
             if waiting.cancelled_caught and not link.flows():
                 link.end(RequestTimeoutError("the holder has not answered an upload"), abort=True)
         answer, self._answer = self._answer, None
+        if isinstance(link.error, MessageTooLargeError):
+            raise MessageTooLargeError(str(link.error))
         if answer is None or link.error is not None:
             raise StreamClosedError(str(link.error))
         return answer

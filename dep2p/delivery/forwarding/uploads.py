@@ -4,6 +4,7 @@ Invariant: the holder has every unacknowledged message of a lane up to `Uploaded
 That number is forgotten whenever a stream ends, and the author then asks before it uploads more.
 """
 
+import logging
 import math
 from functools import partial
 from itertools import islice
@@ -19,7 +20,8 @@ from dep2p.delivery.log.message_log import MessageLog
 from dep2p.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.delivery.receipts import Receipt
 from dep2p.delivery.sending.sender import PeerSender
-from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
+from dep2p.errors import Dep2pError, MessageTooLargeError, ProtocolError, StreamClosedError
+from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Connection
 from dep2p.protocols.delivery.lanes import lane_key
 from dep2p.protocols.delivery.parcels import ADDRESSES_MAX, LaneReport, ParcelUpload
@@ -27,6 +29,8 @@ from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.pubsub.access import author_id
 from dep2p.types import PeerId, peer_id_bytes
+
+_logger = logging.getLogger("dep2p.delivery")
 
 STALL_S: Final = 15.0
 """A lane tries its own link when the reader has confirmed nothing through the holder for this long."""
@@ -259,7 +263,13 @@ class ParcelUploads:
             for each in last:
                 self._log.recalls.note_upload(each.lane, holder.peer)
             questions = [(peer_id_bytes(each.lane.peer), each.lane.lane) for each in asked]
-            await self._take_answer(link, await link.request(ParcelUpload(parcels, questions)), asked, last)
+            try:
+                reports = await link.request(ParcelUpload(parcels, questions))
+            except MessageTooLargeError as error:
+                reports = []  # these lanes count as refused, so that the author's others go on
+                self._context.counts["uploads_refused_too_large"] += 1
+                _logger.warning("a hub holds neither a reliable message nor those behind it: %s", one_line(str(error)))
+            await self._take_answer(link, reports, asked, last)
         finally:
             if link.link.error is None:
                 self._idle.append(link)

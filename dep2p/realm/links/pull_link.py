@@ -17,9 +17,10 @@ from dep2p.errors import (
 )
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.wire.frame import Frame, FrameType, decode_error, encode_error
+from dep2p.protocols.wire.oversized import OversizedError
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.links.fairness import Fairness
-from dep2p.realm.links.link import Link
+from dep2p.realm.links.link import FrameCap, Link
 from dep2p.realm.links.writer import LinkOutput
 
 _ERROR: Final = int(FrameType.ERROR)
@@ -27,8 +28,6 @@ _WRITE_BYTES: Final = 131_072
 """Roughly how many bytes are taken from the core for one write."""
 _UNSENT_HIGH_BYTES: Final = 262_144
 _UNSENT_LOW_BYTES: Final = 65_536
-_FRAME_BYTES: Final = 65_536
-_OVERHEAD_BYTES: Final = 1_024
 
 
 def _collect_nothing(_bytes_max: int) -> list[bytes]:
@@ -124,12 +123,10 @@ class SessionLink(Link):
         counters: Counter[str],
         calls: LinkCalls,
         *,
-        payload_bytes_max: int = 0,
+        cap: FrameCap,
         fairness: Fairness | None = None,
     ) -> None:
-        """``payload_bytes_max``: bytes of a frame; 0 for the size that sessions need."""
-        bytes_max = payload_bytes_max or max(_FRAME_BYTES, limits.message_bytes_max) + _OVERHEAD_BYTES
-        super().__init__(stream, gate, limits, counters, payload_bytes_max=bytes_max, fairness=fairness)
+        super().__init__(stream, gate, limits, counters, cap=cap, fairness=fairness)
         self._on_frames = calls.on_frames
         self._on_link_end = calls.on_end
         self.refused_id: int = 0
@@ -176,6 +173,12 @@ class SessionLink(Link):
         self.counters["links_refused_by_peer"] += 1
         self.refused_id = frame.req_id
         self.end(error_from_wire(code, text), abort=True)
+
+    def violate(self, error: ProtocolError, req_id: int = 0) -> None:
+        if isinstance(error, OversizedError) and self.error is None:
+            self.size_guard.excuses(error)  # only to report it: the sender fails that message, and opens a new link
+            error = ProtocolError(self.size_guard.refusal("a message", error.size_bytes), error.code)
+        super().violate(error, req_id)
 
     def refuse(self, error: Dep2pError, code: int) -> None:
         """Close the link with an error for the other end."""

@@ -13,6 +13,7 @@ from dep2p.protocols.queues.wire.frames import (
     DeliveryResult,
     decode_deliver,
     decode_settle,
+    decode_skipped_deliver,
     deliver_payload,
     settle_payload,
 )
@@ -125,6 +126,15 @@ def decode_fenced_deliver(payload: bytes) -> tuple[int, list[Delivered]]:
     if any(message.partition != messages[0].partition for message in messages):
         raise ProtocolError("FENCED_DELIVER with messages of several partitions")
     return epoch, messages
+
+
+def decode_skipped_fenced_deliver(start: bytes) -> tuple[int, list[Delivered], Delivered]:
+    """Do as `decode_skipped_deliver` for a FENCED_DELIVER, and return its epoch first."""
+    epoch = _epoch(start, "FENCED_DELIVER")
+    whole, last = decode_skipped_deliver(start[_EPOCH.size :])
+    if any(message.partition != last.partition for message in whole):
+        raise ProtocolError("FENCED_DELIVER with messages of several partitions")
+    return epoch, whole, last
 
 
 def _epoch(payload: bytes, what: str) -> int:
