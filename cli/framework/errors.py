@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TextIO
 
-from dep2p.api.control.errors import ControlError, code_of, handler_fields, lost_connection_fields
+from dep2p.api.control.errors import ControlError, cause_fields, code_of, handler_fields
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.loading.distributions import NotInstalledError, explained
 from dep2p.errors import Dep2pError
@@ -102,10 +102,8 @@ def describe(error: BaseException) -> ErrorReport:
         return _failure(detail, error.code, tries, cause=cause, status=error.status)
     if isinstance(error, Dep2pError):
         report = _failure(str(error) or type(error).__name__, code_of(error))
-        if lost := lost_connection_fields(error):
-            return replace(
-                report, cause=lost["cause"], tries=(lost["try"],), further_fields=(("title", lost["title"]),)
-            )
+        if own := cause_fields(error):
+            return replace(report, cause=own["cause"], tries=(own["try"],), further_fields=(("title", own["title"]),))
         return replace(report, further_fields=tuple(handler_fields(error).items()))
     if isinstance(error, ModuleNotFoundError) and isinstance(missing := explained(error), NotInstalledError):
         return _failure(f"this command needs {missing.name}, which is not installed", "D6025", (missing.remedy,))

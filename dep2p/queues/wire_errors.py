@@ -25,6 +25,7 @@ from dep2p.errors import (
     StoreFullError,
     StoreUnknownError,
 )
+from dep2p.errors.refused_argument import refused_argument
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.frames import QueueCode
 
@@ -59,6 +60,8 @@ def error_of(code: int, text: str) -> Dep2pError:
     if code == QueueCode.NOT_OWNER:
         epoch, owner, nodes, rest = wire.read_not_owner(text)
         return NotOwnerError(rest, owner, epoch, nodes)
+    if code == QueueCode.INVALID:
+        return refused_argument(text)
     return _EXCEPTIONS.get(code, RemoteError)(text)
 
 
