@@ -1,4 +1,4 @@
-"""The worker of `queue consume --exec` outlives a store that does not answer."""
+"""`queue consume` outlives a store that does not answer."""
 
 import sys
 from collections import Counter
@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import anyio
 
+from dep2p.cli.commands.queue.consume import _finish
 from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
 from dep2p.errors import StoreUnknownError
 
@@ -59,3 +60,9 @@ def test_a_store_that_does_not_answer_ends_no_command_and_not_the_worker(tmp_pat
 
     assert anyio.run(work) == 0
     assert (results, len(warnings)) == ({"not confirmed": 2}, 2)
+
+
+def test_a_consumer_that_prints_counts_a_result_without_an_answer():
+    warnings, results = [], Counter()
+    anyio.run(_finish, SimpleNamespace(warn=warnings.append), UnansweredMessage(None), results)
+    assert (results, warnings) == ({"not confirmed": 1}, ["1: no answer"])

@@ -722,3 +722,23 @@ def test_a_line_about_a_lost_connection_to_the_queue_cancels_handlers(scripted: 
         assert script.results == [("c1", "finish", 1)]
 
     scripted(body)
+
+
+def test_a_delivery_that_may_have_waited_unread_beside_its_revocation_is_not_begun(scripted, monkeypatch):
+    """With a step of 0, any time since the last line counts as long."""
+    monkeypatch.setattr("dep2p.protocols.queues.clients.lease_proof.LeaseProof.to_touch", lambda *_: [])
+    monkeypatch.setattr("dep2p.protocols.queues.clients.lease_proof._STEP_SHARE", 0.0)
+
+    async def body(daemon, client):
+        other, begun = 1 << 40, []
+        lines = [_delivery(1, key="a"), _delivery(other, key="c"), {"loss": "revoked", "partition": 0}]
+        script = QueueScript(daemon, lines)
+
+        async def handle(message):
+            begun.append(message.key)
+
+        async with client.queues.consumer("jobs", "w", handle, mode="fifo"):
+            await script.until(("c1", "release", 1), ("c1", "finish", other))
+        assert begun == ["c"]
+
+    scripted(body)

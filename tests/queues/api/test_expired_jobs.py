@@ -6,7 +6,9 @@ import pytest
 import trio
 
 from dep2p.client.queues import push_consumer as client_consumer
+from dep2p.errors import StoreUnknownError
 from dep2p.queues.api import push_consumer as node_consumer
+from dep2p.queues.remote.consumer import RemoteConsumer
 from dep2p.testing import MemoryRealm
 from tests.queues.api.test_prefetch import remote_queue
 
@@ -134,3 +136,24 @@ async def test_each_job_doubts_a_silent_lease_once(autojump_clock, caplog):
     assert runs == [(1, True), (2, False)] * 2
     assert (info.messages, info.dead) == (0, 0)
     assert caplog.text.count("is handled again") == 2
+
+
+@both_kinds
+async def test_a_renewal_that_fails_is_sent_again(autojump_clock, monkeypatch, kind):
+    confirm, failures, runs = RemoteConsumer.confirm, [StoreUnknownError("no answer")], []
+
+    async def fail_once(self, results):
+        if failures:
+            raise failures.pop()
+        return await confirm(self, results)
+
+    async def handle(message):
+        await trio.sleep(15)
+        runs.append((message.attempts, message.expired))
+
+    monkeypatch.setattr(RemoteConsumer, "confirm", fail_once)
+    async with remote_queue(kind, msg_timeout_s=10.0) as jobs:
+        await jobs.publish(b"job")
+        async with jobs.consumer("workers", handle):
+            await trio.sleep(40)
+    assert (runs, failures) == ([(1, False)], [])
