@@ -221,6 +221,25 @@ async def test_sessions_push_resume_and_answer(ann, bob):
         assert [await printed.receive() for _ in range(3)] == [(b"frame %d of scene 1" % each,) for each in range(3)]
 
 
+@with_clients
+async def test_a_reader_of_a_session_survives_a_deploy(ann, bob):
+    async def feed(session):
+        await session.push(b"snapshot")
+        await session.wait_closed()
+
+    async def last_feed(session):
+        await session.push(b"deployed")
+
+    stop, bodies = ann.sessions.serve("prices", feed), asyncio.Queue()
+    follow = (await run("sessions", "def follow")).follow
+    reader = asyncio.create_task(follow(bob, await ann.peer_id(), bodies.put_nowait))
+    assert await bodies.get() == b"snapshot"
+    stop()
+    ann.sessions.serve("prices", last_feed)
+    await reader
+    assert bodies.get_nowait() == b"deployed"
+
+
 @pytest.mark.real
 def test_a_member_is_invited_and_removed():
     async def main():
