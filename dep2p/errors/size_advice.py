@@ -10,7 +10,9 @@ _ENVELOPE_BYTES: Final = 65_536
 """Room for the topic, headers and signature, so that the advised size also passes the limits that count them."""
 _REALM_CHARS: Final = 12
 """The start of a realm's id selects it."""
-RAISE_AT_RECEIVER: Final = "Raise [limits] message_bytes_max on the receiving member too, and restart it"
+NODE_LIMIT: Final = "[limits] message_bytes_max"
+"""In each refusal for a node's limit, also of earlier releases. An author knows such a refusal by it."""
+RAISE_AT_RECEIVER: Final = f"Raise {NODE_LIMIT} on the receiving member too, and restart it"
 
 
 def _mebibytes_for(size_bytes: int) -> int:
@@ -26,7 +28,7 @@ def raise_node_limit(size_bytes: int) -> str:
     """Say how nodes come to take a message of this size."""
     advised = _mebibytes_for(size_bytes) * _MIB
     return (
-        f"Raise [limits] message_bytes_max to {advised} on every member and restart it; "
+        f"Raise {NODE_LIMIT} to {advised} on every member and restart it; "
         f"in a program, pass Limits(message_bytes_max={advised})"
     )
 
