@@ -64,6 +64,7 @@ FEATURES = {
     "laptop": Feature(workloads.laptop, rules=("prompt-acceptance",)),
     "large-backlog": Feature(workloads.large_backlog),
     "many-losses": Feature(workloads.many_losses, rules=("counted-losses",)),
+    "lower-limit": Feature(workloads.lower_limit),
     "returning-uplink": Feature(workloads.returning_uplink, ("leaves",), ("prompt-acceptance",)),
     "alarm": Feature(workloads.alarm),
     "seldom-together": Feature(workloads.seldom_together, ("equals",), ("any-holder",)),

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 EXPIRY, OUTBOX_BOUND, SESSION_BOUND = "expiry", "the outbox's bound", "the session's bound"
 RIGHTS, RETENTION, REJECTION = "a lost right", "retention", "the handler rejects it"
+SIZE = "the receiver's size limit"
 SEAT = "a seat that had no room on disk, or looks like another"
 
 
@@ -26,6 +27,8 @@ def cause_in(state, reason):
         return SESSION_BOUND
     if "backlog of a slow subscription" in reason:
         return SEAT
+    if "message_bytes_max" in reason:
+        return SIZE
     if REJECTION in reason:
         return REJECTION
     if "retention" in reason:

@@ -1,6 +1,6 @@
 """Ways to use a realm. Each function adds one to a draft, with the fault that matters most to it. Pure."""
 
-from tests.simulation.plan import DAY_S, DEPARTURES, RETENTION_S, SMALL_OUTBOX_ITEMS
+from tests.simulation.plan import DAY_S, DEPARTURES, RETENTION_S, SMALL_OUTBOX_ITEMS, USUAL_SIZE_BYTES
 
 
 def _outage(draft, machine, lasts_s):
@@ -101,6 +101,31 @@ def many_losses(draft):
     sender = draft.sender("publish", source, draft.channel(), ttl_s=10.0)
     draft.subscriber(target, sender)
     draft.send(sender, 0, _outage(draft, target, 40) + 1, count=25)
+
+
+def lower_limit(draft):
+    """A raised size limit has not reached one member. Large messages come among small ones, also while it is away."""
+    (source, neighbour), low = draft.machines(2), draft.new_machine()
+    how, channel = draft.rng.choice(
+        [("publish", "topic"), ("publish", "topic"), ("mqtt1", "topic"), ("send", "direct")]
+    )
+    ttl_s = None if how == "mqtt1" else DAY_S
+    camera = draft.sender(how, source, draft.channel(channel), peer=low, ttl_s=ttl_s)
+    kind = "listener" if how == "send" else draft.rng.choice(["program", "capture", "mqtt1"])
+    draft.reader(kind, low, camera, has_lower_limit=True)
+    if channel == "topic":
+        draft.reader("program", neighbour, camera)
+    meter = draft.publisher(neighbour)
+    draft.subscriber(low, meter)
+    draft.drop_option("small-limits")
+    lasts_s = draft.rng.choice([4, 40])
+    at_s = _outage(draft, low, lasts_s)
+    for sender in (camera, meter):
+        draft.send_around(sender, at_s, lasts_s)
+    for large_s in (draft.moment_s(), at_s + draft.rng.uniform(0, lasts_s)):
+        draft.send(camera, large_s, count=1, size=draft.rng.choice([USUAL_SIZE_BYTES + 100, 1_500_000]))
+        for sender in (camera, meter):
+            draft.send(sender, large_s - 0.001, large_s + 0.001)
 
 
 def returning_uplink(draft):
