@@ -19,7 +19,9 @@ def cases():
         name = f"{row.scenario.__module__.rpartition('.')[2]}.{row.scenario.__name__}"
         for label, wait_s in WAITS_S.items() if row.waits else [("once", None)]:
             for opening in OPENINGS:
-                marks = [pytest.mark.threads] * (opening == "blocking") + [pytest.mark.long] * (label == "hours")
+                marks = [pytest.mark.long, pytest.mark.timeout(600)] if label == "hours" else []
+                if opening == "blocking":
+                    marks.append(pytest.mark.threads)
                 yield pytest.param(row, wait_s, opening, id=f"{name}-{label}-{opening}", marks=marks)
 
 

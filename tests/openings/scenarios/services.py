@@ -106,7 +106,7 @@ async def waiting_request_moves_to_a_free_worker(world, wait_s):
 @gives(([b"done"], "ServiceUnavailableError"))
 async def stream_waits_for_a_free_worker(world, wait_s):
     async def work(stream):
-        await trio.sleep(wait_s / 2 if stream.body else 0)
+        await trio.sleep(min(wait_s, 900) if stream.body else 0)  # each second of waiting opens a stream
         await stream.send(b"done")
 
     async def scenario(caller, worker, name):
