@@ -121,16 +121,29 @@ async def block_raises_and_leaves_the_session_to_its_token(world):
         return (await session.receive()).body, is_attached
 
 
-@gives(([b"0"], "SessionFailedError", "SessionFailedError", "SessionClosedError", 1))
+@gives(([b"0"], "SessionFailedError", 1))
 async def handler_of_the_server_fails(world, wait_s):
     sessions = serve(world.peer, 1)
     async with opened(world) as session:
         seen = [(await session.receive()).body]
         sessions[0].end("the database is gone")
         await trio.sleep(min(wait_s, 50))
-        ends = [await result_of(call()) for call in (session.receive, session.receive, lambda: session.request(b"0"))]
+        end = await result_of(session.receive())
     await trio.sleep(wait_s)
-    return seen, *ends, len(sessions)
+    return seen, end, len(sessions)
+
+
+@gives((["SessionFailedError"] * 3, 1), of_clients=(["SessionFailedError", "SessionResetError", b"0"], 2))
+async def reader_goes_on_after_a_failure(world):
+    async def next_body():
+        return (await session.receive()).body
+
+    sessions = serve(world.peer, 1)
+    async with opened(world) as session:
+        await session.receive()
+        sessions[0].end("the database is gone")
+        await trio.sleep(5)
+        return [await result_of(next_body()) for _ in range(3)], len(sessions)
 
 
 @gives((None, None, "SessionClosedError", 1))
