@@ -15,6 +15,5 @@ def account_of(history, breaches):
     lines = [f"{history.plan}: {len(history.jobs)} jobs until {history.ended_s:.0f} s"]
     lines += [f"    {name}, {len(texts)} times: {texts[0]}" for name, texts in breaches.items()]
     if breaches:
-        lines += [f"    worker {each.name} is on machine {each.machine}" for each in history.workers]
         lines += [f"    {each}" for each in history.faults]
     return "\n".join(lines)

@@ -39,12 +39,18 @@ class QueuePlan:
     partitions: int
     slots: int
     """How many jobs a worker runs at a time, unless it is a loop or a poller."""
+    slow_machine: int
+    """The machine of the slow worker. The fast one runs beside the producers."""
     timeout_s: int
     items_max: int
     skew: int
     """The percentage of jobs that have one key."""
     extras: tuple[str, ...]
     faults: tuple[str, ...]
+    lasts_s: int = 0
+    """How long each fault lasts; 0 lets the seed choose."""
+    machine: int = -1
+    """The machine of each fault; -1 lets the seed choose."""
     old_machines: tuple[int, ...] = ()
     """The machines that run the previous release."""
 
@@ -80,6 +86,7 @@ def queue_plan_of(seed):
         shards=shards,
         partitions=rng.choice([2, 4] if shards else [1, 2]),
         slots=rng.choice([2, 4]),
+        slow_machine=Random(f"workers {seed}").choice([3, *range(MACHINES)]),
         timeout_s=rng.choice([60, 300]),
         items_max=rng.choice([ROOMY, ROOMY, 8]),
         skew=rng.choice([0, 0, 50]),

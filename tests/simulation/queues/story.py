@@ -2,7 +2,6 @@
 
 import contextlib
 from collections import Counter
-from random import Random
 from unittest.mock import patch
 
 import trio
@@ -24,6 +23,8 @@ from tests.simulation.virtual import run_in_world
 _QUIET_S = 400
 """A story ends when all jobs have ended, or none has run for so long."""
 _CHECK_EVERY_S = 30
+_STORY_MAX_S = 10_000
+"""Programs retry for ever, so a daemon that stays broken would otherwise hang the run."""
 
 
 def simulate_queue(plan, echo=None):
@@ -44,8 +45,7 @@ async def _without_thread(_relay, function, *arguments):
 
 def _workers_of(plan):
     slots = 1 if plan.kind in ("loop", "poll") else plan.slots
-    machine = Random(f"workers {plan.seed}").choice([3, *range(MACHINES)])
-    return [Worker("fast", 3, slots, slowness=0.5), Worker("slow", machine, slots, slowness=1.0)]
+    return [Worker("fast", 3, slots, slowness=0.5), Worker("slow", plan.slow_machine, slots, slowness=1.0)]
 
 
 class _Story:
@@ -54,6 +54,10 @@ class _Story:
         self._supervisor = Supervisor(world, fleet.peers, history)
 
     async def play(self):
+        with trio.fail_after(_STORY_MAX_S):
+            await self._play()
+
+    async def _play(self):
         history, supervisor = self._history, self._supervisor
         await self._set_up()
         history.workers = _workers_of(self._plan)

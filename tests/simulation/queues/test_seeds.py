@@ -1,0 +1,44 @@
+"""`python -m tests.simulation.queues --seed N --verbose` shows a seed that fails here."""
+
+import pytest
+
+from tests.effort import IS_FULL_RUN
+from tests.seeding import seed_of
+from tests.simulation.queues.__main__ import main
+from tests.simulation.queues.contract import account_of, breaches_of
+from tests.simulation.queues.plan import queue_plan_of
+from tests.simulation.queues.story import simulate_queue
+
+FIRST_OF_MANY = seed_of("queues") if IS_FULL_RUN else 1_000
+
+
+def check(seed):
+    history = simulate_queue(queue_plan_of(seed))
+    breaches = breaches_of(history)
+    assert not breaches, account_of(history, breaches)
+    assert any(run.is_done for job in history.jobs.values() for run in job.runs)
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_a_seed_keeps_the_rules(seed):
+    check(seed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", range(500))
+def test_a_further_seed_keeps_the_rules(number):
+    check(FIRST_OF_MANY + number)
+
+
+def test_a_seed_takes_the_same_course_each_time():
+    first, second = [], []
+    for events in (first, second):
+        simulate_queue(queue_plan_of(7), lambda *words, events=events: events.append(repr(words)))
+    assert first == second != []
+
+
+@pytest.mark.parametrize("assignment", ["colour=red", "faults=flood", "slots=many"])
+def test_a_wrong_field_of_a_plan_is_refused(assignment, capsys):
+    with pytest.raises(SystemExit) as exited:
+        main(["--set", assignment])
+    assert exited.value.code == 2 and "error:" in capsys.readouterr().err
