@@ -23,6 +23,16 @@ command -v prometheus >/dev/null || missing+=(prometheus)
 command -v nginx >/dev/null || [ -x /usr/sbin/nginx ] || missing+=(nginx-light)
 command -v tinyproxy >/dev/null || missing+=(tinyproxy-bin)
 command -v microsocks >/dev/null || missing+=(microsocks)
+# Qt needs these also without a screen. PyInstaller needs objdump, and the shared library of Debian's Python.
+has_library() { compgen -G "/usr/lib*/$1" >/dev/null || compgen -G "/usr/lib/*/$1" >/dev/null; }
+has_library libEGL.so.1 || missing+=(libegl1)
+has_library libGL.so.1 || missing+=(libgl1)
+has_library libxkbcommon.so.0 || missing+=(libxkbcommon0)
+has_library libdbus-1.so.3 || missing+=(libdbus-1-3)
+has_library libfontconfig.so.1 || missing+=(libfontconfig1)
+has_library libglib-2.0.so.0 || missing+=(libglib2.0-0)
+has_library 'libpython3.*.so.1.0' || missing+=(libpython3-dev)
+command -v objdump >/dev/null || missing+=(binutils)
 [ ${#missing[@]} -gt 0 ] || exit 0
 
 if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
