@@ -120,7 +120,7 @@ class Governance:
         Without ``addrs`` it names this node, and up to three others that can redeem it. Raises ``ValueError`` for an
         address that no node can dial.
         """
-        from dep2p.realm.invite_addrs import check_invitable
+        from dep2p.realm.invite_addrs import check_invitable, warn_if_only_loopback
 
         check_invitable(addrs)
         wanted = terms or InviteTerms()
@@ -134,6 +134,7 @@ class Governance:
 
         ticket = await self._admission.sign(act)
         addrs = addrs or self._redeemers(wanted)
+        warn_if_only_loopback(self._realm.name, addrs)
         return replace(self._realm, ticket=ticket).invite(addrs, leaf=wanted.is_leaf)
 
     async def withdraw(self, invite: str) -> LedgerReport:
