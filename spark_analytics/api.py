@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from dep2p.base.files.home_paths import home_path, home_place
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.findings.why import MessageStory, published_ids, story_of
@@ -53,7 +54,8 @@ def analyze(
 
     Raises `InputError` without events, `SelectionError`, ``OSError``, and what Spark raises.
     """
-    given, engine = [str(place) for place in places], engine or LocalEngine()
+    given, engine = [home_place(place) for place in places], engine or LocalEngine()
+    silver = silver and home_place(silver)
     file_errors = check_places(given)
     options = AnalysisOptions(
         settle_s=settle_s, message=message, correct_clocks=correct_clocks, selection=selection or TraceSelection()
@@ -78,11 +80,11 @@ def pipeline(
     It runs until ``KeyboardInterrupt``; with ``once``, until the files that are there have been read.
     ``delta`` and ``groups`` are its ``--delta`` and ``--group``. Other arguments and errors are those of `analyze`.
     """
-    given = [str(place) for place in places]
+    given, folder = [home_place(place) for place in places], home_path(out)
     options = ReportOptions(AnalysisOptions(groups=groups), f"Traces in {', '.join(given)}")
-    following = FollowOptions(once, 2_000, every_s, delta=delta)
-    with claimed(Path(out)):
-        follow(engine, given, Path(out), options, following)
+    following = FollowOptions(once, 2_000, every_s, delta=delta and home_place(delta))
+    with claimed(folder):
+        follow(engine, given, folder, options, following)
 
 
 def why(
@@ -98,12 +100,12 @@ def why(
     A place may also be the ``--silver`` of an earlier report or the ``--out`` of a follower, which saves the decoding.
     Arguments and errors are those of `analyze`. Example: ``why(report.tables["spread"]["msg"][0], "traces").lost``.
     """
-    engine, tables = engine or LocalEngine(), [stored_silver(str(place)) for place in places]
+    given, silver = [home_place(place) for place in places], silver and home_place(silver)
+    engine, tables = engine or LocalEngine(), [stored_silver(place) for place in given]
     with contextlib.ExitStack() as stack:
         if tables and all(tables):
             decoded, file_errors = [each for one in tables for each in one], []
         else:
-            given = [str(place) for place in places]
             file_errors = check_places(given)
             decoded = [silver or stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-traces-")) + "/silver"]
             engine.compact(given, decoded[0])

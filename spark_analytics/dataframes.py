@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pyspark.sql import DataFrame, SparkSession
 
+from dep2p.base.files.home_paths import home_place
 from dep2p.spark_analytics.engines.spark import SparkEngine
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
 from dep2p.spark_analytics.request import InputError
@@ -41,7 +42,7 @@ def events(spark: SparkSession, path: str | Path, *, streaming: bool = False, co
     uses the clock corrections and names that the table has at this call.
     """
     options = AnalysisOptions(correct_clocks=correct_clocks)
-    return views.events(TraceTable.open(spark, str(path), options, streaming=streaming))
+    return views.events(TraceTable.open(spark, home_place(path), options, streaming=streaming))
 
 
 def deliveries(
@@ -52,26 +53,28 @@ def deliveries(
     A message is due at a node that is subscribed from the publish until ``settle_s`` seconds later.
     """
     options = AnalysisOptions(settle_s=settle_s, correct_clocks=correct_clocks)
-    return views.deliveries(TraceTable.open(spark, str(path), options))
+    return views.deliveries(TraceTable.open(spark, home_place(path), options))
 
 
 def mesh_links(spark: SparkSession, path: str | Path, *, correct_clocks: bool = True) -> DataFrame:
     """Return one row for each period in which a peer was in a node's mesh."""
-    return views.mesh_links(TraceTable.open(spark, str(path), AnalysisOptions(correct_clocks=correct_clocks)))
+    return views.mesh_links(TraceTable.open(spark, home_place(path), AnalysisOptions(correct_clocks=correct_clocks)))
 
 
 def requests(spark: SparkSession, path: str | Path, *, correct_clocks: bool = True) -> DataFrame:
     """Return one row for each request at the caller (``side = 'out'``), and one at the handler (``'in'``)."""
-    return views.requests(TraceTable.open(spark, str(path), AnalysisOptions(correct_clocks=correct_clocks)))
+    return views.requests(TraceTable.open(spark, home_place(path), AnalysisOptions(correct_clocks=correct_clocks)))
 
 
 def queue_messages(spark: SparkSession, path: str | Path, *, correct_clocks: bool = True) -> DataFrame:
     """Return one row for each queued message and channel, with its latest state."""
-    return views.queue_messages(TraceTable.open(spark, str(path), AnalysisOptions(correct_clocks=correct_clocks)))
+    return views.queue_messages(
+        TraceTable.open(spark, home_place(path), AnalysisOptions(correct_clocks=correct_clocks))
+    )
 
 
 def create_views(spark: SparkSession, path: str | Path, *, settle_s: float = 3.0, correct_clocks: bool = True) -> None:
     """Register ``events`` and the four views as temporary views for ``spark.sql``. Call it again to see new events."""
-    table = TraceTable.open(spark, str(path), AnalysisOptions(settle_s=settle_s, correct_clocks=correct_clocks))
+    table = TraceTable.open(spark, home_place(path), AnalysisOptions(settle_s=settle_s, correct_clocks=correct_clocks))
     for name in views.VIEWS:
         views.view(table, name).createOrReplaceTempView(name)

@@ -16,6 +16,7 @@ from dep2p.base.aliases.tables import KEYWORDS
 from dep2p.base.arguments import check_options
 from dep2p.base.encoding.bodies import Payload, encode_with_options
 from dep2p.base.files.bounded_files import read_bytes
+from dep2p.base.files.home_paths import home_path
 from dep2p.client import (
     Client,
     ClientOutbox,
@@ -201,7 +202,7 @@ async def realm_join(
         raise ValueError("give either invite or realm_file")
     if isinstance(realm_file, Path | str):
         try:
-            realm_file = await anyio.to_thread.run_sync(read_bytes, Path(realm_file))
+            realm_file = await anyio.to_thread.run_sync(read_bytes, home_path(realm_file))
         except OSError as error:
             raise RealmFileError(f"cannot read the realm file {realm_file!s}: {error.strerror}") from None
     body = {"invite": invite} if realm_file is None else {"realm": b64encode(realm_file).decode("ascii")}

@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from dep2p.base.files.home_paths import home_path
 from dep2p.gossipsub.events import Join, Publish
 from dep2p.gossipsub.options import RouterOptions
 from dep2p.gossipsub.params import GossipParams
@@ -464,7 +465,7 @@ def simulate(
     """
     if trace_dir is None:
         return _simulate(scenario, None, on_progress)
-    with TraceDir(trace_dir, rpcs=trace_rpcs) as trace:
+    with TraceDir(home_path(trace_dir), rpcs=trace_rpcs) as trace:
         return _simulate(scenario, trace, on_progress)
 
 
