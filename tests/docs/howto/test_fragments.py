@@ -31,7 +31,7 @@ from tests.docs.howto.pages import HOWTO
 from tests.docs.programs import daemon_in_a_realm, wanted_lines
 from tests.docs.test_guides import GUIDES
 
-RUN_ELSEWHERE = {*GUIDES, "django", "nsq-clients", "opentelemetry", "simulate", "spark"}
+RUN_ELSEWHERE = {*GUIDES, "django", "nsq-clients", "opentelemetry", "ship", "simulate", "spark"}
 WHOLE_PROGRAM = ("node", "trio.run(main)")
 NEEDS_A_SERVER = ("consumers", "pool.acquire")  # asyncpg has its own tests, in tests/sql/
 
@@ -46,6 +46,15 @@ def test_a_test_of_this_file_runs_each_fragment():
         if not any(page == name and text in fragment for name, text in named)
     ]
     assert not left
+
+
+def test_the_fragments_about_shipping_are_parts_of_the_example_that_the_tests_run():
+    def unindented(text):
+        return re.sub(r"(?m)^ +", "", text)
+
+    example = unindented((HOWTO.parents[1] / "examples/desktop/board.py").read_text("utf-8"))
+    fragments = fragments_of("ship")
+    assert fragments and [each for each in fragments if unindented(each) not in example] == []
 
 
 @with_clients
