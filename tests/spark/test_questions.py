@@ -10,7 +10,8 @@ import pandas as pd
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dep2p.spark_analytics.api import InputError, SelectionError, TraceSelection, analyze, why
+from dep2p.spark_analytics.api import InputError, SelectionError, TraceSelection, analyze, pipeline, why
+from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.ingest.sample import write_sample
 from dep2p.traces import schema
 from tests.spark.app_trace import START_US, write_node
@@ -153,3 +154,16 @@ def test_the_notebook_runs(spark: Any, tmp_path: Path, monkeypatch: pytest.Monke
     )
     assert list(names["averages"]["avg(celsius)"]) == [21.75, 22.25, 22.75]
     assert names["before"].findings == [] and names["before"]._repr_html_().startswith("<iframe")
+
+
+def test_a_tilde_means_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    home, work = tmp_path / "home", tmp_path / "work"
+    write_sample(home / "traces")
+    work.mkdir()
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.chdir(work)
+    analyze("~/traces", silver="~/silver").write("~/report")
+    pipeline("~/traces", engine=LocalEngine(), out="~/table", once=True)
+    assert why(MESSAGE, "~/silver").message == MESSAGE
+    assert {each.name for each in home.iterdir()} >= {"report", "silver", "table"}
+    assert not list(work.iterdir())
