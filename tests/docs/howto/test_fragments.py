@@ -363,8 +363,8 @@ async def test_a_web_application_ends_with_its_subscriber(_ann, _bob):
         await client.queues.of("team").create("events", {"capture": "shop.>"})
         await client.publish_reliably("shop.placed", b"17")
         await handled.get()
-        with suppress(dep2p.Dep2pError):
-            await client.leave_realm("team")
+        with suppress(dep2p.Dep2pError):  # as an operator would: the client's own leave_realm does not end it
+            await client._transport.call("DELETE", "/v1/realms/team")
         await serving
     finally:
         signal.signal(signal.SIGTERM, before)
