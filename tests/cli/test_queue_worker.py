@@ -1,10 +1,12 @@
 """`queue consume` outlives a store that does not answer."""
 
+import math
 import sys
 from collections import Counter
 from types import SimpleNamespace
 
 import anyio
+import pytest
 
 from dep2p.cli.commands.queue.consume import _finish
 from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
@@ -66,3 +68,36 @@ def test_a_consumer_that_prints_counts_a_result_without_an_answer():
     warnings, results = [], Counter()
     anyio.run(_finish, SimpleNamespace(warn=warnings.append), UnansweredMessage(None), results)
     assert (results, warnings) == ({"not confirmed": 1}, ["1: no answer"])
+
+
+class EndlessMessage(UnansweredMessage):
+    def __init__(self):
+        self.headers, self.deadline_s, self.reason = {}, math.inf, ""
+
+    async def touch(self):
+        await anyio.lowlevel.checkpoint()
+
+    async def requeue(self, _delay_s, reason):
+        self.reason = reason
+
+
+@pytest.mark.parametrize("has_own_timeout", [False, True])
+def test_a_command_that_runs_out_of_time_is_reported_with_the_remedy(has_own_timeout):
+    message, warnings = EndlessMessage(), []
+    plan = WorkerPlan(
+        command=[sys.executable, "-c", "import time; time.sleep(600)"],
+        jobs=1,
+        requeue_delay_s=0,
+        reject_status=None,
+        timeout_s=0.01,
+        drain_timeout_s=0,
+        has_own_timeout=has_own_timeout,
+    )
+    run = SimpleNamespace(warn=warnings.append, json=False)
+
+    async def work():
+        await CommandWorker(run, plan, Messages(message), Counter()).work()
+
+    anyio.run(work)
+    assert "`dep2p queue limit q --msg-timeout-max TIME`, and restart this worker" in warnings[0]
+    assert (message.reason, "raise --timeout" in warnings[0]) == ("exit status 124 (timed out)", has_own_timeout)

@@ -57,7 +57,8 @@ QUEUE_ROWS: Final = (
         "the message is not held by this consumer",
         "A result came too late, twice, or for another consumer's message: the message timed out, and may have been "
         "delivered to another consumer.",
-        "Make the handler idempotent; touch messages that take a long time, or raise msg_timeout_s.",
+        "Make the handler idempotent, and touch messages that take a long time. For more than the queue allows, run "
+        "`dep2p queue limit QUEUE --msg-timeout-max TIME`.",
         409,
         EXIT_FAILED,
     ),

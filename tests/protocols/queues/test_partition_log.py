@@ -2,6 +2,7 @@
 
 from dep2p.protocols.queues.message import OVERHEAD_BYTES, QueuedMessage
 from dep2p.protocols.queues.partition_log import LogCache, PartitionLog
+from dep2p.protocols.queues.priorities import PriorityIndex
 from dep2p.protocols.queues.records import PartitionRecord
 
 SIZE = 100
@@ -14,7 +15,7 @@ def _add(log: PartitionLog, count: int) -> None:
 
 def test_a_queue_that_is_consumed_for_ever_keeps_no_trace_of_what_has_left() -> None:
     cache = LogCache(1 << 40)
-    log = PartitionLog(1, PartitionRecord(), cache, is_pinned=False)
+    log = PartitionLog(1, PartitionRecord(), cache, PriorityIndex(None, 0), is_pinned=False)
     most = 0
     for _ in range(2_000):
         _add(log, 64)
@@ -27,7 +28,7 @@ def test_a_queue_that_is_consumed_for_ever_keeps_no_trace_of_what_has_left() -> 
 
 def test_the_oldest_leave_first_whatever_was_dropped_between_them() -> None:
     cache = LogCache(100 * (SIZE + OVERHEAD_BYTES))
-    first, second = (PartitionLog(n, PartitionRecord(), cache, is_pinned=False) for n in (1, 2))
+    first, second = (PartitionLog(n, PartitionRecord(), cache, PriorityIndex(None, 0), is_pinned=False) for n in (1, 2))
     _add(first, 50)
     _add(second, 40)
     first.trim(20)
@@ -41,8 +42,8 @@ def test_the_oldest_leave_first_whatever_was_dropped_between_them() -> None:
 
 def test_messages_of_an_ephemeral_queue_stay_and_others_make_room() -> None:
     cache = LogCache(10 * (SIZE + OVERHEAD_BYTES))
-    pinned = PartitionLog(1, PartitionRecord(), cache, is_pinned=True)
-    other = PartitionLog(2, PartitionRecord(), cache, is_pinned=False)
+    pinned = PartitionLog(1, PartitionRecord(), cache, PriorityIndex(None, 0), is_pinned=True)
+    other = PartitionLog(2, PartitionRecord(), cache, PriorityIndex(None, 0), is_pinned=False)
     _add(pinned, 5)
     _add(other, 20)
     assert len(pinned.rows) == 5
@@ -52,7 +53,7 @@ def test_messages_of_an_ephemeral_queue_stay_and_others_make_room() -> None:
 def test_a_message_that_was_read_again_is_new() -> None:
     """Its old place must not push it out at once."""
     cache = LogCache(10 * (SIZE + OVERHEAD_BYTES))
-    log = PartitionLog(1, PartitionRecord(), cache, is_pinned=False)
+    log = PartitionLog(1, PartitionRecord(), cache, PriorityIndex(None, 0), is_pinned=False)
     _add(log, 11)
     assert 1 not in log.rows
     again = QueuedMessage(1, 1, 0, 0, 0, 0, b"", bytes(SIZE))

@@ -11,6 +11,7 @@ from dep2p.protocols.queues.cursor import PartitionCursor
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.ordering.author_order import AuthorOrder, GapState, OrderUnknownError, StreamLink
 from dep2p.protocols.queues.partition_log import LogCache, PartitionLog
+from dep2p.protocols.queues.priorities import PriorityIndex
 from dep2p.protocols.queues.records import Cursor, PartitionRecord
 
 ANN, BOB = b"a" * 15 + b"r", b"b" * 15 + b"r"
@@ -24,7 +25,7 @@ class Scene:
         self.missing, self.late, self.lookups = GapState.AWAITED, 0, 0
         self.gaps, self.vanished, self.removed = [], [], set()
         self._rng, self._unknown_share = Random(0), unknown_share
-        log = PartitionLog(1, PartitionRecord(), LogCache(1 << 20), is_pinned=False)
+        log = PartitionLog(1, PartitionRecord(), LogCache(1 << 20), PriorityIndex(None, 0), is_pinned=False)
         self.position = PartitionCursor(log, Cursor(0, 0))
         self.order = AuthorOrder(self, self.position, OrderRecord())
 
