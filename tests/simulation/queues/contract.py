@@ -1,8 +1,8 @@
 """All rules of a queue's history. A rule is a function that yields a text for each breach."""
 
-from tests.simulation.queues.rules import liveness, safety, waste
+from tests.simulation.queues.rules import liveness, safety, special, waste
 
-RULES = {each.__name__: each for each in (*safety.RULES, *liveness.RULES, *waste.RULES)}
+RULES = {each.__name__: each for each in (*safety.RULES, *liveness.RULES, *waste.RULES, *special.RULES)}
 
 
 def breaches_of(history):

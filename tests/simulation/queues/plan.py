@@ -13,6 +13,8 @@ TICK_S = 40
 RETRY_S = 15
 INVISIBLE_S = 60
 """How long a message stays hidden after a poller has received it."""
+FIRST_LIMIT_S, RAISED_LIMIT_S = 300, 900
+"""The ``msg_timeout_max_s`` of a story with a long job, before and after the operator has raised it."""
 ROOMY = 1_000
 """An ``items_max`` that no story reaches."""
 
@@ -23,7 +25,12 @@ EXTRAS = {
     "reminder": "one job is delayed for a week",
     "unread": "a second channel has no consumer",
     "threads": "handlers work as in a thread, which cannot be cancelled, and read `expired` before their side effect",
+    "priorities": "urgent jobs follow a backlog that is longer than the channel's window",
+    "long": "a job needs more time than the queue allows, until the operator raises the limit",
+    "cancellations": "the operator cancels jobs just after their publish",
 }
+_CHANCES = {"priorities": 0.25, "long": 0.2, "cancellations": 0.25}
+"""These make a story longer, so they are drawn less often than the other extras."""
 MACHINE_FAULTS = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
 WORKER_FAULTS = ("crash", "deploy")
 FAULTS = (*MACHINE_FAULTS, *WORKER_FAULTS, "expand", "move", "pause", "rate")
@@ -62,6 +69,15 @@ class QueuePlan:
     def has_threads(self):
         return "threads" in self.extras and self.kind in ("push", "fifo")
 
+    @property
+    def has_long_job(self):
+        """The loop and the poller do not extend a job's time."""
+        return "long" in self.extras and self.kind not in ("loop", "poll") and not self.old_machines
+
+    @property
+    def has_cancellations(self):
+        return "cancellations" in self.extras and not self.old_machines
+
     def changed(self, assignment):
         """Return the plan with a field set by a text such as ``faults=kill,stop``. Raises ValueError."""
         name, _, text = assignment.partition("=")
@@ -91,6 +107,6 @@ def queue_plan_of(seed):
         items_max=rng.choice([ROOMY, ROOMY, 8]),
         skew=rng.choice([0, 0, 50]),
         # Each extra has a generator of its own, so that a new one does not change what a seed has drawn so far.
-        extras=tuple(each for each in EXTRAS if Random(f"{each} {seed}").random() < 0.35),
+        extras=tuple(each for each in EXTRAS if Random(f"{each} {seed}").random() < _CHANCES.get(each, 0.35)),
         faults=tuple(rng.choices(FAULTS, k=rng.choice([0, 2, 3, 4, 4]))),
     )

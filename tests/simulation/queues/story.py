@@ -14,9 +14,10 @@ from tests.simulation.plan import DAY_S, Plan
 from tests.simulation.programs import REALM
 from tests.simulation.queues.faults import Faults
 from tests.simulation.queues.history import Finding, Job, QueueHistory, Worker
-from tests.simulation.queues.plan import ATTEMPTS, BUSY_S, MACHINES, ROOMY, TICK_S
+from tests.simulation.queues.plan import ATTEMPTS, BUSY_S, FIRST_LIMIT_S, MACHINES, ROOMY, TICK_S
 from tests.simulation.queues.producers import Producers
 from tests.simulation.queues.programs import CHANNEL, QUEUE, Supervisor
+from tests.simulation.queues.special_jobs import SpecialJobs
 from tests.simulation.queues.workers import WorkerProgram
 from tests.simulation.virtual import run_in_world
 
@@ -31,7 +32,11 @@ def simulate_queue(plan, echo=None):
     """Run a plan, and return its history. ``echo``: prints each event."""
     history = QueueHistory(plan, echo)
     of_world = History(Plan(seed=plan.seed, machines=MACHINES, latency_s=0.002, old_machines=plan.old_machines))
-    with patch("dep2p.api.queues.relay.BaseOutboxRelay._call", _without_thread):
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(patch("dep2p.api.queues.relay.BaseOutboxRelay._call", _without_thread))
+        if "priorities" in plan.extras:
+            patches.enter_context(patch("dep2p.protocols.queues.channel._WINDOW_ITEMS", 2))
+            patches.enter_context(patch("dep2p.protocols.queues.priorities.BLOCK_ITEMS", 8))
         run_in_world(lambda world: _Story(world, Fleet(world, of_world), history).play(), of_world)
     history.daemon_errors = [each.detail for each in of_world.events if each.what == "failed"]
     return history
@@ -70,6 +75,7 @@ class _Story:
             history.began_s = trio.current_time()
             Producers(history, self._world.root / "app.db").start(nursery, supervisor)
             async with trio.open_nursery() as busy:
+                SpecialJobs(history, supervisor).start(busy)
                 for number in range(len(self._plan.faults)):
                     busy.start_soon(faults.inject, number)
                 await trio.sleep(BUSY_S)
@@ -99,6 +105,8 @@ class _Story:
             "msg_timeout_s": float(plan.timeout_s),
             "items_max": ROOMY if "unread" in extras else plan.items_max,
         }
+        if plan.has_long_job:
+            options["msg_timeout_max_s"] = float(FIRST_LIMIT_S)
         await queues.create(QUEUE, options, nodes=[self._fleet.peers[1 + each] for each in range(plan.shards)])
         wanted = "tag != other" if "filter" in extras else ""
         await queues.create_channel(QUEUE, CHANNEL, exclusive=plan.is_fifo, filter=wanted)

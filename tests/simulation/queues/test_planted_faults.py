@@ -8,7 +8,7 @@ import pytest
 
 from dep2p.protocols.queues.stalls import Stall
 from tests.simulation.queues.contract import RULES, breaches_of
-from tests.simulation.queues.plan import QueuePlan, queue_plan_of
+from tests.simulation.queues.plan import FIRST_LIMIT_S, QueuePlan, queue_plan_of
 from tests.simulation.queues.story import simulate_queue
 
 CHANNEL = "protocols.queues.channel.Channel"
@@ -50,6 +50,10 @@ def always_a_sign(queue, _real):
     return [Stall(queue.namespace, queue.name, "c", "undelivered")]
 
 
+def with_first_limit(consumer, real, key, now, _held_max_s):
+    return real(consumer, key, now, FIRST_LIMIT_S)
+
+
 def with_attempts(attempts):
     return lambda core, real, arrivals, now: real(core, [each._replace(attempts=attempts) for each in arrivals], now)
 
@@ -78,6 +82,9 @@ PLANTED = {
     "cancelled": ("protocols.queues.clients.push_consumer.RENEW_SHARE", 10.0, "timeout_s=60 slots=4"),
     "miscounted": (f"{CORE}.arrived", with_attempts(2), ""),
     "early_retry": (f"{CORE}._retry_at", lambda core, real, entry, _at: real(core, entry, 0.0), "kind=fifo"),
+    "passed_over": ("protocols.queues.priorities.PriorityIndex.add", nothing, "extras=priorities items_max=1000"),
+    "cut_short": ("protocols.queues.consumer.ChannelConsumer.touch", with_first_limit, "extras=long"),
+    "not_called_off": ("queues.broker.operations.deferred._may_be_held", nothing, "extras=cancellations"),
 }
 
 

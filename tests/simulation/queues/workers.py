@@ -46,7 +46,7 @@ class WorkerProgram:
         job.runs.append(run)
         history.note(self.worker.name, "begins", name, job.key, message.id, "attempt", run.attempts)
         try:
-            await self._spend(job.work_s * self.worker.slowness)
+            await self._spend(job.work_s * (1 if job.is_long else self.worker.slowness))
             if self._plan.has_threads and message.expired:
                 run.outcome = Outcome.SKIPPED
             elif sum(each.outcome is Outcome.FAILED for each in job.runs) < job.failures:

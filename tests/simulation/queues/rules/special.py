@@ -1,0 +1,44 @@
+"""Urgent jobs come first, long ones get their time, and cancelled ones stay away."""
+
+import math
+
+from tests.simulation.queues.history import Outcome
+from tests.simulation.queues.plan import FIRST_LIMIT_S
+
+PASSED_S = 15
+"""For so long a job may still be passed by those that workers had prefetched."""
+_NOTICE_S = 5
+"""A raised limit reaches a job that has this much time left."""
+
+
+def passed_over(history):
+    """Outside FIFO channels, no job begins while one of its partition with a higher priority has waited for 15 s."""
+    begun = [] if history.plan.is_fifo else [each for each in history.wanted_jobs() if each.runs]
+    for urgent in (each for each in begun if each.priority):
+        for other in (each for each in begun if each.priority < urgent.priority and each.partition == urgent.partition):
+            at_s = other.runs[0].began_s
+            is_calm = not any(each.may_affect(at_s - PASSED_S, at_s) for each in history.faults)
+            if is_calm and urgent.accepted_s + PASSED_S < at_s < urgent.runs[0].began_s:
+                yield f"{urgent.name} by {other.name} at {at_s:.0f}"
+
+
+def cut_short(history):
+    """Once the time limit is raised, no job is stopped at the old one, whatever faults came between."""
+    for job in (each for each in history.jobs.values() if each.is_long):
+        for run in (each for each in job.runs if each.outcome in (Outcome.CANCELLED, Outcome.SKIPPED)):
+            limit_s = run.began_s + FIRST_LIMIT_S
+            was_hit = history.faults_that_hit(job, run.worker, run.began_s, run.ended_s)
+            # A thread cannot be stopped, so its end does not tell when it lost its job.
+            is_at_limit = not was_hit if history.plan.has_threads else abs(run.ended_s - limit_s) < _NOTICE_S
+            if is_at_limit and history.raised_s + _NOTICE_S < limit_s and run.ended_s < history.ended_s:
+                yield f"{job.name} at {run.ended_s:.0f}"
+
+
+def not_called_off(history):
+    """A job that was reported as cancelled does not run, unless a fault had just left it with a lost worker."""
+    for job in (each for each in history.jobs.values() if each.cancelled_s < math.inf):
+        if not history.faults_that_hit(job, None, job.cancelled_s, job.cancelled_s):
+            yield from (f"{job.name} at {run.began_s:.0f}" for run in job.runs if run.ended_s > job.cancelled_s)
+
+
+RULES = (passed_over, cut_short, not_called_off)

@@ -1,0 +1,72 @@
+"""The extras that publish jobs of their own: urgent ones behind a backlog, a long one, and some that are cancelled."""
+
+import math
+from random import Random
+
+import trio
+
+from dep2p import Dep2pError
+from dep2p.errors import QueueMessageNotFoundError
+from tests.simulation.queues.history import Job
+from tests.simulation.queues.plan import BUSY_S, FIRST_LIMIT_S, RAISED_LIMIT_S
+from tests.simulation.queues.programs import QUEUE
+
+
+class SpecialJobs:
+    def __init__(self, history, supervisor):
+        self._history, self._plan, self._operate = history, history.plan, supervisor.operate
+
+    def start(self, nursery):
+        if "priorities" in self._plan.extras:
+            nursery.start_soon(self._rush, Random(f"rush {self._plan.seed}"))
+        if self._plan.has_long_job:
+            nursery.start_soon(self._run_long, Random(f"long job {self._plan.seed}"))
+        if self._plan.has_cancellations:
+            nursery.start_soon(self._call_off, Random(f"call off {self._plan.seed}"))
+
+    async def _publish(self, kind, **fields):
+        job = Job(f"{kind}-{len(self._history.jobs)}", tried_s=trio.current_time(), **fields)
+        self._history.jobs[job.name] = job
+
+        async def publish(queues):
+            options = {"key": job.key, "delay_s": job.delay_s, "priority": job.priority}
+            job.ids.add((await queues.publish_once(QUEUE, job.name.encode(), job.name, **options)).id)
+            job.accepted_s = min(job.accepted_s, trio.current_time())
+
+        await self._operate(publish)
+        return job
+
+    async def _rush(self, rng):
+        """These have no key, since a strict queue refuses one with a priority."""
+        await trio.sleep(rng.uniform(0, BUSY_S / 3))
+        for priority in [rng.choice([0, 1])] * 10 * self._history.workers[0].slots + [9, 255, 9, 255]:
+            await self._publish("rush", work_s=12, priority=priority)
+
+    async def _run_long(self, rng):
+        await self._publish("long", work_s=FIRST_LIMIT_S + 30, is_long=True)
+        await trio.sleep(rng.uniform(0, BUSY_S / 3))
+        await self._operate(lambda queues: queues.set_limits(QUEUE, msg_timeout_max_s=RAISED_LIMIT_S))
+        self._history.raised_s = trio.current_time()
+        self._history.note("the time limit is raised")
+
+    async def _call_off(self, rng):
+        while trio.current_time() < self._history.began_s + BUSY_S / 2:
+            jobs = [await self._publish("doomed", key="doomed", work_s=4) for _ in range(3)]
+            jobs.append(await self._publish("doomed", delay_s=rng.choice([0, 5])))
+            for job in rng.sample(jobs, 3):
+                await self._operate(lambda queues, job=job: self._cancel(queues, job))
+                await trio.sleep(rng.choice([0, 0, 2]))
+            await trio.sleep(rng.expovariate(1 / 40))
+
+    async def _cancel(self, queues, job):
+
+        try:
+            done = await queues.cancel_and_report(QUEUE, list(job.ids), channel=None, ready=True)
+        except QueueMessageNotFoundError:
+            return
+        except Dep2pError:
+            job.may_be_cancelled = True
+            raise
+        if not done.held and job.cancelled_s == math.inf:
+            job.may_be_cancelled, job.cancelled_s = True, trio.current_time()
+            self._history.note("cancelled", job.name)
