@@ -45,7 +45,10 @@ _TAKES_OBJECTS: Final = (
 )
 _OWNERS: Final[dict[str, tuple[type[Any], tuple[str, ...]]]] = {
     "node": (Node, ()),
-    "messaging": (Messaging, ("on_request", "on_notify", "on_stream", "request_once", "begin_request")),
+    "messaging": (
+        Messaging,
+        ("on_request", "on_notify", "on_stream", "request_once", "begin_request", "report_waiting"),
+    ),
     "queues": (NodeQueues, (*_INNER, *_TAKES_OBJECTS)),
     "remote": (RemoteQueues, (*_INNER, *_TAKES_OBJECTS)),
     "handle": (QueueHandle, _TAKES_OBJECTS),
