@@ -180,6 +180,7 @@ def _right(other: Node, name: str) -> Mapping[str, Any]:
         "node": "self",
         "group": "c",
         "ids": [1],
+        "ready": False,
         "partitions": 2,
         "message_bytes_max": 1_048_576,
         "handler": handler,
