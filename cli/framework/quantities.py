@@ -10,13 +10,16 @@ from dep2p.base.text.quantities import HISTORY_MAX_S, bytes_of, seconds_of
 from dep2p.cli.framework.errors import CliError
 
 _EXACT_MAX: Final = 2**53
+_DAYS_MAX: Final = 3650
 
 
 def parse_seconds(text: str, option: str) -> float:
     """Parse ``90``, ``1.5``, ``500ms``, ``2m``, ``1h30m``, ``7d`` as seconds. Raises :class:`CliError`."""
     seconds = seconds_of(text)
-    if seconds is None or seconds > 10 * 365 * 86_400:
+    if seconds is None:
         raise CliError(f"{option} {text!r} is not a time: write it like 30, 500ms, 10m, 2h or 7d", "D1001")
+    if seconds > _DAYS_MAX * 86_400:
+        raise CliError(f"{option} {text!r} is too long: give at most {_DAYS_MAX}d", "D1001")
     return seconds
 
 
