@@ -38,9 +38,8 @@ async def transient_member(client):
     async with Client.embedded(realm, listen=[LOOPBACK], port_mapping="off") as script:
         await script.connect((await client.status()).listen[0])
         peer = await script.peer_id()
-        while not (found := [each for each in await client.members("team") if each.peer == peer]):
+        while not any(each.peer == peer and each.is_transient for each in await client.members("team")):
             await asyncio.sleep(0.1)
-        assert found[0].is_transient
 
 
 async def reconnecting_lines(client):
