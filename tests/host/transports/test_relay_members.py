@@ -177,7 +177,7 @@ async def test_a_stall_of_the_receiver_ends_no_circuit(open_host, eventually, li
         sent_bytes = -1
         while sent_bytes != (sent_bytes := stream.sent_bytes + stream.granted_bytes):
             for _ in range(20):
-                await source.ping(middle.peer_id)
+                await source.ping(middle.peer_id, timeout_s=120)  # it waits behind the circuit's data
         resume.set()
         await eventually(lambda: got == size_bytes or not middle.counters()["relay_circuits_held"], 200)
         assert got == size_bytes
