@@ -54,20 +54,24 @@ async def test_no_publish_overtakes_the_earlier_ones(program, peer, opening):
     async with peer.subscribe("turns", buffer_items=4_096) as messages, await program.join("turns") as topic:
         await until(topic.peers)
         early = [bytes(100_000)] * 4 + BODIES  # more than one batch
+        reliable = (
+            lambda body: program.publish_reliably("turns", body),
+            lambda body: topic.publish(body, reliable=True),
+        )
         for publish in (
             lambda body: program.publish("turns", body),
             lambda body: program.publish_from("turns", each_of(body)),
-            lambda body: program.publish_reliably("turns", body),
-            lambda body: topic.publish(body, reliable=True),
+            *reliable,
             topic.publish,
             gather,
         ):
             for body in early:
                 await publish_early("turns", body)
             await publish(b"last")
-            assert [(await anext(messages)).body[:9] for _ in range(len(early) + 1)] == [
-                body[:9] for body in (*early, b"last")
-            ]
+            got = [await anext(messages) for _ in range(len(early) + 1)]
+            if publish in reliable:  # it has a link of its own, so only its number shows that it left the node last
+                got.sort(key=lambda each: each.seqno)
+            assert [each.body[:9] for each in got] == [body[:9] for body in (*early, b"last")]
 
 
 @covers(Node="subscribe", Subscription="decoded close")
