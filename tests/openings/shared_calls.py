@@ -76,7 +76,15 @@ PAIRS = (
 """Each class of a node, and the class of a client that stands for it."""
 LABELS = {cls.__name__: ours.__name__ for ours, theirs in PAIRS for cls in (ours, theirs)}
 LABELS |= {"BlockingClient": "Node", "Queues": "NodeQueues"}
-_NOT_CALLS_OF_PROGRAMS = {"Node.open", "Session.close", "working", "move_deadline", "flow_counts", "flow_values"}
+_NOT_CALLS_OF_PROGRAMS = {
+    "Node.open",
+    "cancel_and_report",
+    "Session.close",
+    "working",
+    "move_deadline",
+    "flow_counts",
+    "flow_values",
+}
 
 
 def shared_calls():
