@@ -14,12 +14,18 @@ _NOTICE_S = 5
 def passed_over(history):
     """Outside FIFO channels, no job begins while one of its partition with a higher priority has waited for 15 s."""
     begun = [] if history.plan.is_fifo else [each for each in history.wanted_jobs() if each.runs]
+    # A busy worker of a distributed queue may hold the urgent job for a second, in which the other fills its window.
+    allowed = history.workers[0].slots if history.plan.shards else 0
     for urgent in (each for each in begun if each.priority):
-        for other in (each for each in begun if each.priority < urgent.priority and each.partition == urgent.partition):
-            at_s = other.runs[0].began_s
-            is_calm = not any(each.may_affect(at_s - PASSED_S, at_s) for each in history.faults)
-            if is_calm and urgent.accepted_s + PASSED_S < at_s < urgent.runs[0].began_s:
-                yield f"{urgent.name} by {other.name} at {at_s:.0f}"
+        passing = [each for each in begun if each.partition == urgent.partition and _passes(history, each, urgent)]
+        yield from (f"{urgent.name} by {each.name} at {each.runs[0].began_s:.0f}" for each in passing[allowed:])
+
+
+def _passes(history, job, urgent):
+    at_s = job.runs[0].began_s
+    if job.priority >= urgent.priority or not urgent.accepted_s + PASSED_S < at_s < urgent.runs[0].began_s:
+        return False
+    return not any(each.may_affect(at_s - PASSED_S, at_s) for each in history.faults)
 
 
 def cut_short(history):
