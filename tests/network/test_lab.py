@@ -244,7 +244,10 @@ def test_nothing_is_left_of_a_laboratory() -> None:
     with Lab() as lab:
         switch = lab.switch("s")
         host = lab.host("a", ["192.0.2.1/24"], switch)
-        process = subprocess.Popen(host.command("sleep", "600"))
+        process = subprocess.Popen(host.command("sh", "-c", "echo inside; exec sleep 600"), stdout=subprocess.PIPE)
+        with process.stdout as output:
+            # The process enters the namespace some time after its start, and only then belongs to the laboratory.
+            assert output.readline() == b"inside\n"
         names = [host.namespace, switch.namespace]
     assert process.wait(10) == -9
     listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout
