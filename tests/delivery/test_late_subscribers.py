@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from tests.delivery.test_client_lanes import publish as publish_for_client
 from tests.delivery.test_deploys import program
 from tests.delivery.test_log import in_a_fleet, read
 from tests.delivery.test_returning_programs import SENT, publish
@@ -12,7 +13,12 @@ from tests.delivery.test_returning_programs import SENT, publish
 BACKLOG, NEWER = SENT[:3], SENT[3:]
 
 
-async def subscribe_beside_a_backlog(fleet, node, stack, script="late.py"):
+async def capture(node):
+    await node.queues.of("fleet").create("history", {"capture": "a.>"})
+    await trio.sleep(10)
+
+
+async def subscribe_beside_a_backlog(fleet, node, stack, script="late.py", send=publish):
     """Return a subscription that has read the newer messages, while slow.py has ended without reading any."""
     ended = trio.Event()
 
@@ -23,10 +29,10 @@ async def subscribe_beside_a_backlog(fleet, node, stack, script="late.py"):
 
     nursery = await stack.enter_async_context(trio.open_nursery())
     await nursery.start(run_slow)
-    await publish(fleet, BACKLOG)
+    await send(fleet, BACKLOG)
     await trio.sleep(1)
     late = await stack.enter_async_context(program(node, script, 2))
-    await publish(fleet, NEWER)
+    await send(fleet, NEWER)
     assert await read(late, 5) == NEWER
     ended.set()
     return late
@@ -85,3 +91,37 @@ async def test_a_program_that_subscribes_after_the_slow_one_has_ended_gets_its_b
         async with program(node, "next.py", 2) as messages:
             await publish(fleet, NEWER)
             assert await read(messages, 5) == SENT
+
+
+@in_a_fleet
+async def test_a_capture_does_not_settle_a_backlog_that_the_late_program_has_skipped(fleet):
+    async with fleet.running("r") as node, AsyncExitStack() as stack:
+        await capture(node)
+        late = await subscribe_beside_a_backlog(fleet, node, stack)
+        assert await read(late, 50) == []
+        assert fleet.hub.delivery().outbox()
+        assert await read(late, 20) == BACKLOG
+    assert not fleet.hub.delivery().outbox()
+
+
+@in_a_fleet
+async def test_beside_a_capture_the_late_program_gets_a_backlog_whose_program_stays_away_after_a_reboot(fleet):
+    async with fleet.running("r") as node, AsyncExitStack() as stack:
+        await capture(node)
+        await subscribe_beside_a_backlog(fleet, node, stack)
+    async with fleet.running("r") as node, program(node, "late.py", 3) as late:
+        assert await read(late, 100) == BACKLOG
+    assert not fleet.hub.delivery().outbox()
+
+
+@in_a_fleet
+async def test_the_late_program_gets_an_mqtt_backlog_whose_program_stays_away(fleet):
+    async def send(fleet, bodies):
+        for body in bodies:
+            await publish_for_client(fleet.hub, "sensor", "a.b", body)
+
+    async with fleet.running("r") as node, AsyncExitStack() as stack:
+        late = await subscribe_beside_a_backlog(fleet, node, stack, send=send)
+        assert await read(late, 50) == []
+        assert await read(late, 20) == BACKLOG
+        assert not node.delivery().outbox()
