@@ -94,6 +94,21 @@ async def test_a_program_that_subscribes_after_the_slow_one_has_ended_gets_its_b
 
 
 @in_a_fleet
+async def test_a_standby_that_has_got_nothing_newer_gets_the_backlog_at_once(fleet):
+    async def run_slow(task_status):
+        async with program(node, "slow.py", 1):
+            task_status.started()
+            await trio.sleep(10)
+
+    async with fleet.running("r") as node, trio.open_nursery() as nursery:
+        await nursery.start(run_slow)
+        await publish(fleet, SENT)
+        await trio.sleep(1)
+        async with program(node, "standby.py", 2) as standby:
+            assert await read(standby, 15) == SENT
+
+
+@in_a_fleet
 async def test_a_capture_does_not_settle_a_backlog_that_the_late_program_has_skipped(fleet):
     async with fleet.running("r") as node, AsyncExitStack() as stack:
         await capture(node)
