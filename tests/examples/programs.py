@@ -259,7 +259,11 @@ class Typist:
 
 def unexpected(errors: list[str]) -> list[str]:
     """The lines of standard error that docs/howto/restarts.md does not announce: it does so for a daemon that is away,
-    for an answer or a confirmation that has gone with it, and for an answer whose caller has gone."""
+    for an answer or a confirmation that has gone with it, and for an answer whose caller has gone.
+
+    The warning about an overloaded machine says nothing about the program, so it is left out too.
+    """
     known = ("waiting for the daemon at ", "the daemon at ", "the daemon refused an answer or a result: no request ")
     inside = (" has resumed", " waits: ", " was not answered: ", " was handled but not confirmed, ")
+    inside += ("the event loop was blocked for ",)
     return [line for line in errors if not line.startswith(known) and not any(part in line for part in inside)]
