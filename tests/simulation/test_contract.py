@@ -172,6 +172,41 @@ def test_a_new_or_returning_copy_keeps_the_order_unless_another_fault_disturbs_i
     assert ("disorder" in rules_broken(events, faults, readers=readers)) != is_cut
 
 
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_an_added_copy_keeps_the_order_unless_another_fault_disturbs_it(is_cut):
+    readers = Actor("r", "capture", 1, "topic0"), Actor("c", "capture", 2, "topic0")
+    faults = [Fault(Step(3, "add-capture", 1, "r"), 3, 3), *[Fault(Step(3, "partition", 2), 3, 9)] * is_cut]
+    events = [(2, "c", "got", ONE), (2, "c", "got", TWO), SECOND, (10, "r", "got", ONE)]
+    assert ("disorder" in rules_broken(events, faults, readers=readers)) != is_cut
+
+
+@pytest.mark.parametrize(("machine", "rules"), [(2, []), (1, ["false failure"])])
+def test_a_receipt_may_fail_only_for_the_outsider_to_which_it_has_followed_its_message(machine, rules):
+    failure = 5, "s", "receipt", ONE, (0, "failed", f"machine {machine}: rejected")
+    events = [FIRST, SECOND, (1, "s", "receipts", ONE, [0]), failure]
+    assert rules_broken(events, [], options=(*RULES, "outsider")) == rules
+
+
+@pytest.mark.parametrize(
+    ("left_s", "told", "rules"),
+    [
+        (1.5, ["gap", "report"], []),
+        (1.5, ["gap"], ["silent loss"]),
+        (1.5, ["report"], ["loss without a gap"]),
+        (2.5, ["gap", "report"], ["false receipt"]),
+    ],
+)
+def test_what_expires_in_the_seat_of_a_program_that_had_ended_beside_a_capture_is_reported(left_s, told, rules):
+    senders = (Actor("s", "publish", 0, "topic0", ttl_s=5),)
+    readers = Actor("r", "program", 1, "topic0"), Actor("c", "capture", 1, "topic0")
+    events = [(-2, "c", "subscribed"), *ACKNOWLEDGED, (2, "c", "got", ONE), (3, "c", "got", TWO)]
+    events += [(left_s, "r", "interrupted"), (9, "r", "subscribed"), (10, "r", "got", TWO)]
+    tellings = {"gap": (9, *GAP[1:]), "report": reported(machine=1, receiver=None, name="")}
+    events += [tellings[each] for each in told]
+    faults = [Fault(Step(left_s, "deploy", 1, "r"), left_s, 9)]
+    assert rules_broken(events, faults, senders=senders, readers=readers) == rules
+
+
 @pytest.mark.parametrize(("drains_from_s", "is_owed"), [(1.5, False), (2.5, True)])
 def test_a_draining_handler_is_owed_what_was_accepted_before_it_unsubscribed(drains_from_s, is_owed):
     events = [(drains_from_s, "r", "unsubscribed"), FIRST, (4, "r", "interrupted"), (9, "r", "subscribed")]
