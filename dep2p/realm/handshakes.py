@@ -192,7 +192,7 @@ class Handshakes:
                     self._counts["handshake_failed"] += 1
                     self._counts["handshake_failed_protocol"] += 1
         except (ProtocolNotSupportedError, StreamClosedError, RequestTimeoutError) as error:
-            attempt.error = error
+            attempt.error = copy.copy(error)  # its traceback would form a cycle with this frame
             return
         except trio.Cancelled:
             attempt.error = NotInRealmError("this node left the realm")
