@@ -58,6 +58,7 @@ from dep2p.host.interface import (
     PeerDiscovered,
     ProtocolGate,
     StreamHandler,
+    is_tunnelled,
 )
 from dep2p.host.loop_watch import LoopWatch
 from dep2p.host.loopback.connection import LoopbackConnection
@@ -207,8 +208,8 @@ class LibP2PHost:
         self._named = NamedPeers(limits.peers_known_max)
         self._reconnector = Reconnector(
             ReconnectPolicy(entropy.rng(), max_s=RECONNECT_MAX_S, peers_max=limits.peers_known_max),
-            self.dial,
-            lambda peer: self._swarm.live(peer) is not None,
+            self._redial,
+            lambda peer: not all(map(is_tunnelled, self._swarm.connections(peer))),
             self._counters,
         )
         self._change_probes = ChangeProbes(self._swarm.pings, self.has_calls, self._reconnector.network_changed)
@@ -651,6 +652,12 @@ class LibP2PHost:
             raise PeerNotFoundError(f"this node blocks {peer}: see `dep2p peer unblock`")
         return await self._dialer.dial(peer, addrs, timeout_s)
 
+    async def _redial(self, peer: PeerId) -> Connection:
+        connections = self._swarm.connections(peer)
+        if self._dialer is not None and connections and all(map(is_tunnelled, connections)):
+            return await self._dialer.dial_beside(peer)
+        return await self.dial(peer)
+
     def dials_in_progress(self) -> list[bool]:
         return [] if self._dialer is None else self._dialer.in_progress()
 
@@ -738,7 +745,7 @@ class LibP2PHost:
         return peer in self._interest
 
     def dial_failure(self, peer: PeerId) -> str | None:
-        return self._reconnector.failure(peer)
+        return None if self._swarm.live(peer) else self._reconnector.failure(peer)
 
     def protect(self, connection: Connection, by: str, *, leaf: LeafEnd | None = None) -> None:
         if isinstance(connection, PeerConnection):

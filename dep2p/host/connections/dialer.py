@@ -147,21 +147,29 @@ class Dialer(Generic[C]):
             return live
         timeout_s = self._limits.dial_timeout_s if timeout_s is None else timeout_s
         usable, malformed = self._usable(peer, addrs)
-        flight = self._flights.get(peer)
-        if flight is None:
-            if not usable:
-                detail = "; ".join(f"{text}: {why}" for text, why in malformed.items())
-                raise PeerNotFoundError(
-                    f"no usable address of {peer} is known ({detail})"
-                    if detail
-                    else f"no address of {peer} is known: give one (/ip4/…/tcp/…), or turn a discovery source on"
-                )
-            flight = _Flight[C](peer)
-            self._flights[peer] = flight
-            self._nursery.start_soon(self._fly, flight)
+        if not usable and peer not in self._flights:
+            detail = "; ".join(f"{text}: {why}" for text, why in malformed.items())
+            raise PeerNotFoundError(
+                f"no usable address of {peer} is known ({detail})"
+                if detail
+                else f"no address of {peer} is known: give one (/ip4/…/tcp/…), or turn a discovery source on"
+            )
+        flight = self._flight_to(peer)
         flight.add(usable)
         flight.failures.update(malformed)
         return await self._wait(flight, timeout_s)
+
+    async def dial_beside(self, peer: PeerId) -> C:
+        """Dial a connected peer at its addresses that need no relay. Return the old connection if none answers."""
+        flight = self._flight_to(peer)
+        flight.add([each for each in self._usable(peer, ())[0] if each.transport != "circuit"])
+        return await self._wait(flight, self._limits.dial_timeout_s)
+
+    def _flight_to(self, peer: PeerId) -> _Flight[C]:
+        if peer not in self._flights:
+            flight = self._flights[peer] = _Flight[C](peer)
+            self._nursery.start_soon(self._fly, flight)
+        return self._flights[peer]
 
     def hint(self, peer: PeerId) -> None:
         """Let a dial in progress try the peer's newly learned addresses."""

@@ -8,7 +8,7 @@ import trio
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.counters import Counters
-from dep2p.host.interface import HostEvent, PeerConnected, PeerDisconnected, PeerDiscovered
+from dep2p.host.interface import HostEvent, PeerConnected, PeerDisconnected, PeerDiscovered, is_tunnelled
 from dep2p.host.scopes import new_scope
 from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.types import PeerId
@@ -23,7 +23,10 @@ QUICK_DIAL_S = 3.0
 
 
 class Reconnector:
-    """Dials the peers to keep again whenever their last connection is gone."""
+    """Dials the peers to keep again whenever their last connection is gone.
+
+    A tunnel does not count as one: it depends on other members, and no hub is attached over it.
+    """
 
     def __init__(
         self,
@@ -32,6 +35,7 @@ class Reconnector:
         is_connected: Callable[[PeerId], bool],
         counters: Counters,
     ) -> None:
+        """``dial`` must dial also beside a tunnel, and ``is_connected`` must not count one."""
         self._policy = policy
         self._dial = dial
         self._is_connected = is_connected
@@ -77,9 +81,12 @@ class Reconnector:
             if event.connection.peer in self._logged:
                 del self._logged[event.connection.peer]
                 logger.info("the bootstrap peer %s is connected", event.connection.peer)
-            self._policy.connected(event.connection.peer, trio.current_time())
+            if not is_tunnelled(event.connection):
+                self._policy.connected(event.connection.peer, trio.current_time())
         elif isinstance(event, PeerDisconnected):
-            if event.last:
+            if is_tunnelled(event.connection):
+                self.hint(event.connection.peer)  # its relays were not tried beside the tunnel
+            elif not self._is_connected(event.connection.peer):
                 self._policy.disconnected(event.connection.peer, trio.current_time())
                 self._changed.set()
         elif isinstance(event, PeerDiscovered):

@@ -3,6 +3,7 @@
 import logging
 from itertools import pairwise
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from trio.abc import Clock
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.connections.reconnect import Reconnector
 from dep2p.host.counters import Counters
-from dep2p.host.interface import PeerConnected
+from dep2p.host.interface import CircuitUse, PeerConnected, PeerDisconnected
 from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.types import PeerId
 
@@ -48,8 +49,29 @@ async def test_a_bootstrap_peer_that_is_down_is_logged_once_and_tried_each_minut
 
         is_up = True
         await trio.sleep(61)
-        connection: Any = type("Connection", (), {"peer": ANN})()
+        connection: Any = type("Connection", (), {"peer": ANN, "circuit": None})()
         reconnector.on_event(PeerConnected(connection))
         assert caplog.records[-1].message == "the bootstrap peer ann is connected"
         assert reconnector.failure(ANN) is None
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_peer_is_dialed_beside_its_tunnel_and_soon_after_the_tunnel_has_ended(autojump_clock):
+    dialed = trio.lowlevel.ParkingLot()
+
+    async def dial(_peer):
+        dialed.unpark_all()
+
+    tunnel = SimpleNamespace(peer=ANN, circuit=CircuitUse(BOB, False, is_tunnel=True))
+    reconnector = Reconnector(ReconnectPolicy(Random(1), max_s=60.0), dial, lambda _peer: False, Counters())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(reconnector.run)
+        reconnector.keep_connected(ANN)
+        reconnector.on_event(PeerConnected(tunnel))
+        await trio.sleep(600)
+        with trio.fail_after(61):
+            await dialed.park()
+        reconnector.on_event(PeerDisconnected(tunnel, True, "the tunnel has ended"))
+        with trio.fail_after(1.5):
+            await dialed.park()
         nursery.cancel_scope.cancel()
