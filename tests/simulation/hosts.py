@@ -63,7 +63,7 @@ class MachineHost(MemoryHost):
         self.peer_store = PeerStore(self.peer_id, peers_max, counters, path=directory / "peers.sqlite")
         self.peer_store.load()
         policy = ReconnectPolicy(entropy.rng(), max_s=RECONNECT_MAX_S, peers_max=peers_max)
-        self._reconnector = Reconnector(policy, self.dial, lambda peer: bool(self.connections(peer)), counters)
+        self._reconnector = Reconnector(policy, self._redial, self._is_connected, counters)
         self._dials: dict[PeerId, trio.Event] = {}
         self.subscribe(self._reconnector.on_event)
         network.attach(self)
@@ -95,6 +95,22 @@ class MachineHost(MemoryHost):
                     await trio.sleep_until(began_s + min((s for s in _SYN_TIMES_S if s > waited_s), default=math.inf))
             return await super().dial(peer)
         raise PeerNotFoundError(f"{peer} does not answer: timed out")
+
+    def _is_connected(self, peer: PeerId) -> bool:
+        return not all(map(is_tunnelled, self.connections(peer)))
+
+    async def _redial(self, peer: PeerId) -> None:
+        """Beside a tunnel, only an address that needs no relay is dialed."""
+        if self._is_connected(peer) or not self.connections(peer):
+            await self.dial(peer)
+            return
+        await trio.sleep(2 * self.network.latency_s)
+        remote = self.network.find(peer)
+        if remote is not None and not self._is_connected(peer) and self._reaches_directly(remote):
+            self._connect(remote)
+
+    def _reaches_directly(self, remote: MemoryHost) -> bool:
+        return self._reaches(remote, self.addrs(remote.peer_id))
 
     def _reaches(self, remote: MemoryHost, known: Sequence[str]) -> bool:
         return remote.addr in known or _place(remote) in known

@@ -125,6 +125,10 @@ class PlannedHost(MachineHost):
         relays = (self.network.by_number[hub] for hub in self._plan.relays(self.number, remote.number))
         return not self._plan.is_hidden(remote.number) or any(remote.connections(hub.peer_id) for hub in relays)
 
+    def _reaches_directly(self, remote):
+        is_open = self._plan.are_adjacent(self.number, remote.number) and not self._plan.is_hidden(remote.number)
+        return is_open and self._hears(remote)
+
     def _admit(self, connection):
         other = connection.twin.host.number
         if connection.circuit is None and not self._plan.are_adjacent(self.number, other):
