@@ -8,9 +8,15 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
+from dep2p.cli.commands.queue import worker
 from dep2p.cli.commands.queue.consume import _finish
 from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
 from dep2p.errors import StoreUnknownError
+
+
+@pytest.fixture(autouse=True)
+def connection_lasts(monkeypatch):
+    monkeypatch.setattr(worker, "watch_connection_of", lambda _message: anyio.sleep_forever())
 
 
 class UnansweredMessage:

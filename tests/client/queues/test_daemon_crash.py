@@ -1,10 +1,14 @@
-"""Two programs share an exclusive channel, and their daemon crashes while one of them works on a message."""
+"""A daemon ends while a program works on a message of an exclusive channel."""
+
+from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from bench.history.virtual import simulate
 from dep2p import Identity
+from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
 from dep2p.client.queues.consumer import Keepalives
 from dep2p.protocols.queues.options import QueueOptions
 
@@ -36,3 +40,44 @@ def test_a_program_that_does_not_report_loses_them_after_the_grace_period(monkey
 
     monkeypatch.setattr(Keepalives, "run", stay_silent)
     assert simulate(0, _seconds_until_the_other_gets_it) == pytest.approx(6, abs=1)
+
+
+class _EndlessCommand(CommandWorker):
+    def __init__(self, messages):
+        plan = WorkerPlan(command=(), jobs=1, requeue_delay_s=0, reject_status=None, timeout_s=900, drain_timeout_s=0)
+        super().__init__(SimpleNamespace(warn=lambda _text: None), plan, messages, Counter())
+        self.began, self.ended = trio.Event(), trio.Event()
+
+    async def _watch(self, _signals):
+        await trio.sleep_forever()
+
+    async def _run_command(self, _message):
+        self.began.set()
+        try:
+            await trio.sleep_forever()
+        finally:
+            self.ended.set()
+
+
+@pytest.mark.parametrize("kill", [False, True])
+def test_a_command_ends_with_its_connection_and_not_at_its_next_touch(kill):
+    """Another worker may begin the next job of its key by then."""
+
+    async def seconds_that_the_command_outlives_its_daemon(driver):
+        (driver.root / "0").mkdir(mode=0o700)
+        Identity.generate().save(driver.root / "0" / "node.key")
+        await driver.start_node(0)
+        async with driver.client(0) as client:
+            await client.queues.create("jobs", QueueOptions(order="strict"))
+            await client.queues.publish("jobs", b"1", key="k")
+            async with client.queues.consume("jobs", "c", exclusive=True) as messages, trio.open_nursery() as nursery:
+                worker = _EndlessCommand(messages)
+                nursery.start_soon(worker.work)
+                await worker.began.wait()
+                stopped_s = trio.current_time()
+                nursery.start_soon(lambda: driver.stop_node(0, kill=kill))
+                await worker.ended.wait()
+                nursery.cancel_scope.cancel()
+                return trio.current_time() - stopped_s
+
+    assert simulate(0, seconds_that_the_command_outlives_its_daemon) < 0.5
