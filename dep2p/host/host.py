@@ -209,7 +209,7 @@ class LibP2PHost:
         self._reconnector = Reconnector(
             ReconnectPolicy(entropy.rng(), max_s=RECONNECT_MAX_S, peers_max=limits.peers_known_max),
             self._redial,
-            lambda peer: not all(map(is_tunnelled, self._swarm.connections(peer))),
+            self._swarm.connections,
             self._counters,
         )
         self._change_probes = ChangeProbes(self._swarm.pings, self.has_calls, self._reconnector.network_changed)
@@ -745,7 +745,7 @@ class LibP2PHost:
         return peer in self._interest
 
     def dial_failure(self, peer: PeerId) -> str | None:
-        return None if self._swarm.live(peer) else self._reconnector.failure(peer)
+        return self._reconnector.failure(peer)
 
     def protect(self, connection: Connection, by: str, *, leaf: LeafEnd | None = None) -> None:
         if isinstance(connection, PeerConnection):

@@ -63,7 +63,7 @@ class MachineHost(MemoryHost):
         self.peer_store = PeerStore(self.peer_id, peers_max, counters, path=directory / "peers.sqlite")
         self.peer_store.load()
         policy = ReconnectPolicy(entropy.rng(), max_s=RECONNECT_MAX_S, peers_max=peers_max)
-        self._reconnector = Reconnector(policy, self._redial, self._is_connected, counters)
+        self._reconnector = Reconnector(policy, self._redial, self.connections, counters)
         self._dials: dict[PeerId, trio.Event] = {}
         self.subscribe(self._reconnector.on_event)
         network.attach(self)

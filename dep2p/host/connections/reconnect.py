@@ -1,14 +1,14 @@
 """Keeps peers connected: runs `ReconnectPolicy` on the clock and the dialler."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from dep2p.errors import Dep2pError, PeerNotFoundError
 from dep2p.errors.outside_text import one_line
 from dep2p.host.counters import Counters
-from dep2p.host.interface import HostEvent, PeerConnected, PeerDisconnected, PeerDiscovered, is_tunnelled
+from dep2p.host.interface import Connection, HostEvent, PeerConnected, PeerDisconnected, PeerDiscovered, is_tunnelled
 from dep2p.host.scopes import new_scope
 from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.types import PeerId
@@ -32,13 +32,13 @@ class Reconnector:
         self,
         policy: ReconnectPolicy,
         dial: Callable[[PeerId], Awaitable[object]],
-        is_connected: Callable[[PeerId], bool],
+        connections: Callable[[PeerId], Sequence[Connection]],
         counters: Counters,
     ) -> None:
-        """``dial`` must dial also beside a tunnel, and ``is_connected`` must not count one."""
+        """``dial`` must dial also beside a tunnel."""
         self._policy = policy
         self._dial = dial
-        self._is_connected = is_connected
+        self._connections = connections
         self._counters = counters
         self._changed = trio.Event()
         self._trying: dict[PeerId, trio.CancelScope] = {}
@@ -84,13 +84,21 @@ class Reconnector:
             if not is_tunnelled(event.connection):
                 self._policy.connected(event.connection.peer, trio.current_time())
         elif isinstance(event, PeerDisconnected):
-            if is_tunnelled(event.connection):
-                self.hint(event.connection.peer)  # its relays were not tried beside the tunnel
-            elif not self._is_connected(event.connection.peer):
-                self._policy.disconnected(event.connection.peer, trio.current_time())
-                self._changed.set()
+            self._on_end(event.connection, is_last=event.last)
         elif isinstance(event, PeerDiscovered):
             self.hint(event.peer)
+
+    def _on_end(self, connection: Connection, *, is_last: bool) -> None:
+        peer = connection.peer
+        if is_last and is_tunnelled(connection):
+            # The peer's relays were not tried beside the tunnel, so its back-off begins anew as after any connection.
+            self._policy.connected(peer, connection.opened_at_s)
+        if not self._is_connected(peer):
+            self._policy.disconnected(peer, trio.current_time())
+            self._changed.set()
+
+    def _is_connected(self, peer: PeerId) -> bool:
+        return not all(map(is_tunnelled, self._connections(peer)))
 
     def hint(self, peer: PeerId) -> None:
         """Use new addresses of the peer."""
@@ -140,7 +148,7 @@ class Reconnector:
                 self._counters.add("reconnect_failed")
                 logger.debug("reconnecting: %s", error)
                 self._policy.failed(peer, trio.current_time())
-                if self._trying.get(peer) is scope:  # it is kept still
+                if self._trying.get(peer) is scope and not self._connections(peer):  # still kept, and out of reach
                     self._failures[peer] = one_line(str(error))
                     self._log_once(peer)
             else:

@@ -4,7 +4,6 @@ import logging
 from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import trio
@@ -18,6 +17,7 @@ from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.types import PeerId
 
 ANN, BOB = PeerId("ann"), PeerId("bob")
+DIRECT = SimpleNamespace(peer=ANN, circuit=None)
 
 
 async def test_a_bootstrap_peer_that_is_down_is_logged_once_and_tried_each_minute(
@@ -34,7 +34,7 @@ async def test_a_bootstrap_peer_that_is_down_is_logged_once_and_tried_each_minut
             raise PeerNotFoundError(f"{peer} does not answer")
 
     counters = Counters()
-    reconnector = Reconnector(ReconnectPolicy(Random(1), max_s=60.0), dial, lambda _peer: is_up, counters)
+    reconnector = Reconnector(ReconnectPolicy(Random(1), max_s=60.0), dial, lambda _peer: [DIRECT] * is_up, counters)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reconnector.run)
         reconnector.keep_connected(ANN, is_bootstrap=True)
@@ -49,29 +49,35 @@ async def test_a_bootstrap_peer_that_is_down_is_logged_once_and_tried_each_minut
 
         is_up = True
         await trio.sleep(61)
-        connection: Any = type("Connection", (), {"peer": ANN, "circuit": None})()
-        reconnector.on_event(PeerConnected(connection))
+        reconnector.on_event(PeerConnected(DIRECT))
         assert caplog.records[-1].message == "the bootstrap peer ann is connected"
         assert reconnector.failure(ANN) is None
         nursery.cancel_scope.cancel()
 
 
-async def test_a_peer_is_dialed_beside_its_tunnel_and_soon_after_the_tunnel_has_ended(autojump_clock):
+@pytest.mark.parametrize("dial_s", [0, 10])
+async def test_a_peer_is_dialed_beside_its_tunnel_and_soon_after_the_tunnel_has_ended(autojump_clock, caplog, dial_s):
     dialed = trio.lowlevel.ParkingLot()
 
-    async def dial(_peer):
+    async def dial(peer):
         dialed.unpark_all()
+        await trio.sleep(dial_s)
+        raise PeerNotFoundError(f"{peer} does not answer")
 
-    tunnel = SimpleNamespace(peer=ANN, circuit=CircuitUse(BOB, False, is_tunnel=True))
-    reconnector = Reconnector(ReconnectPolicy(Random(1), max_s=60.0), dial, lambda _peer: False, Counters())
+    tunnel = SimpleNamespace(peer=ANN, circuit=CircuitUse(BOB, False, is_tunnel=True), opened_at_s=trio.current_time())
+    connections = [tunnel]
+    reconnector = Reconnector(ReconnectPolicy(Random(1), max_s=60.0), dial, lambda _peer: connections, Counters())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(reconnector.run)
-        reconnector.keep_connected(ANN)
+        reconnector.keep_connected(ANN, is_bootstrap=True)
         reconnector.on_event(PeerConnected(tunnel))
         await trio.sleep(600)
-        with trio.fail_after(61):
+        with trio.fail_after(71):
             await dialed.park()
-        reconnector.on_event(PeerDisconnected(tunnel, True, "the tunnel has ended"))
+        assert reconnector.failure(ANN) is None and not caplog.records
+
+        await trio.sleep(1)
+        reconnector.on_event(PeerDisconnected(connections.pop(), True, "the tunnel has ended"))
         with trio.fail_after(1.5):
             await dialed.park()
         nursery.cancel_scope.cancel()

@@ -1,6 +1,5 @@
 """Real hosts on loopback: a tunnel does not replace the connection to a peer that is kept connected."""
 
-import socket
 from contextlib import suppress
 
 import pytest
@@ -8,10 +7,8 @@ import trio
 
 from dep2p.errors import StreamClosedError
 from dep2p.host.addresses import parse_address
-from dep2p.host.connections import reconnect
 from dep2p.host.interface import is_tunnelled
 from dep2p.identity import Identity
-from dep2p.protocols.timing.reconnect import ReconnectPolicy
 from dep2p.testing import FaultProxy
 
 pytestmark = pytest.mark.real
@@ -74,18 +71,6 @@ async def test_the_dials_go_on_beside_a_tunnel(open_host, eventually, opener):
 
         hidden.add_addrs(hub.peer_id, hub.listen_addrs(), ttl_s=600)
         await eventually(lambda: is_direct(hidden, hub), 30.0)
-
-
-async def test_a_dial_that_times_out_beside_a_tunnel_is_no_failure(open_host, eventually, monkeypatch):
-    monkeypatch.setattr(ReconnectPolicy, "is_quick", lambda _self, _peer: True)
-    monkeypatch.setattr(reconnect, "QUICK_DIAL_S", 0.05)
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        async with open_host() as middle, open_host(listen=[]) as host, open_host(listen=[]) as kept:
-            await open_tunnel(middle, kept, host)
-            host.add_addrs(kept.peer_id, [f"/ip4/127.0.0.1/tcp/{silent.getsockname()[1]}"], ttl_s=600)
-            host.keep_connected(kept.peer_id, "seeds")
-            await eventually(lambda: host.counters().get("reconnect_failed"), 20.0)
-            assert host.dial_failure(kept.peer_id) is None
 
 
 async def test_a_relay_is_dialed_only_when_the_tunnel_has_ended(open_host, eventually):
