@@ -81,3 +81,23 @@ def test_a_command_ends_with_its_connection_and_not_at_its_next_touch(kill):
                 return trio.current_time() - stopped_s
 
     assert simulate(0, seconds_that_the_command_outlives_its_daemon) < 0.5
+
+
+def test_a_loop_gets_no_prefetched_message_of_a_connection_that_has_just_ended():
+    async def body_of_the_next_message(driver):
+        (driver.root / "0").mkdir(mode=0o700)
+        Identity.generate().save(driver.root / "0" / "node.key")
+        await driver.start_node(0)
+        async with driver.client(0) as client:
+            await client.queues.create("jobs")
+            for body in (b"1", b"2"):
+                await client.queues.publish("jobs", body)
+            async with client.queues.consume("jobs", "c", max_in_flight=2) as messages:
+                await (await anext(messages)).touch()
+                await driver.stop_node(0, kill=True)
+                await driver.start_node(0)
+                message = await anext(messages)
+                await message.finish()
+                return message.body
+
+    assert simulate(0, body_of_the_next_message) == b"1"
