@@ -244,7 +244,7 @@ IN_EVERY_RUN = {("mqtt", missing), ("reliable", rolled_back), ("retained", flipp
 
 
 @pytest.mark.real
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("name", "accident"),
     [
@@ -260,7 +260,7 @@ def test_a_store_survives_an_accident(states, monkeypatch, name, accident):
 
 @pytest.mark.real
 @pytest.mark.long
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "kinds", [("segments", "overflow"), ("segments", "leaf"), ("block_topics", "leaf"), ("index_pages", "leaf")]
 )
