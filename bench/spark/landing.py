@@ -29,7 +29,7 @@ from bench.harness.processes import WorkerError
 from bench.harness.servers import free_port
 from bench.spark.cluster import standalone_cluster
 from dep2p import Realm
-from dep2p.errors import Dep2pError
+from dep2p.errors import Dep2pError, TopicNotFoundError
 from dep2p.spark import register
 from dep2p.spark.landing import job
 from dep2p.spark.landing.rows import table_rows
@@ -122,7 +122,7 @@ class _Farm:
             client.queues.of("farm").create("readings", {"capture": "sensors.>"})
             self._join(self._away)
             self._device("-E")
-            _until(lambda: bool(client.topic_peers("commands.fan").peers))
+            _until(lambda: _knows_subscriber(client, "commands.fan"))
         self._read_sensors(self._away)
         self.hub.until_captured("readings", _BURST)
         self.hub.stop()
@@ -252,6 +252,13 @@ def _kill(pids: Iterable[int]) -> None:
     for pid in pids:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+
+
+def _knows_subscriber(client: Client, topic: str) -> bool:
+    try:
+        return bool(client.topic_peers(topic).peers)
+    except TopicNotFoundError:
+        return False
 
 
 def _until(holds: Callable[[], bool]) -> None:
