@@ -37,5 +37,5 @@ def test_a_part_measures_no_other_product(part, monkeypatch, capsys):
     print_part(part, "tiny")
     results = msgspec.json.decode(capsys.readouterr().out, type=list[Result])
     assert [each.name for each in results] == _ROWS[part]
-    assert all(each.as_object()["p50_ms"] > 0 for each in results if each.name.endswith("/1"))
+    assert all(sample.p50_ms > 0 for each in results if each.name.endswith("/1") for sample in each.ours)
     assert all(each.value > 0 and not each.theirs for each in results)
