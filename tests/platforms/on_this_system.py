@@ -133,7 +133,7 @@ def test_the_readme_program_runs_a_second_daemon_is_refused_and_ctrl_c_drains(an
     readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
     assert ann.python("-c", re.findall(r"(?s)```python\n(.*?)```", readme)[0]).strip() == "hello Bob"
     assert f"a daemon with pid {ann.status['pid']} is running" in ann.run("daemon", status=6)
-    for words in ("check", "doctor", "--help", "realm invite team", "dashboard --no-open"):
+    for words in (f"check --timeout {WAIT_S}", "doctor", "--help", "realm invite team", "dashboard --no-open"):
         ann.run(*words.split())
     assert all(is_private(ann.folder / each) for each in ("", "control.sock", "node.key", "realms/team.realm"))
     ann.press_ctrl_c()
