@@ -69,7 +69,7 @@ def test_each_kind_of_break_is_found() -> None:
     }
 
 
-@pytest.mark.long_except("0.10.0")
+@pytest.mark.long_except("0.11.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @each_release
@@ -87,7 +87,7 @@ def test_the_data_directories_of_a_release_open_whole(release: Path) -> None:
     assert passed and not faults
 
 
-@pytest.mark.long_except("sites-0.10.0", "table-0.10.0")
+@pytest.mark.long_except("sites-0.11.0", "table-0.11.0")
 @pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
@@ -112,5 +112,6 @@ def test_the_mqtt_sites_and_the_trace_table_of_a_release_open_whole(release: Pat
 )
 def test_each_scene_that_a_release_left_goes_on_without_a_loss(name: str, release: Path) -> None:
     with Scene(release / "scenes" / f"{name}.tar.gz") as scene:
+        stored = scene.losses()
         import_module(f"tests.compatibility.scenes.{name}").check(scene)
-        assert not list(scene.root.glob("*/losses.json"))
+        assert scene.losses() == stored

@@ -36,16 +36,16 @@ class Daemon:
         self.root, self.name, self.process = root, name, None
         self._program = [sys.executable, "-P", DEP2P]
 
-    def start_soon_after(self, archive):
+    def start_soon_after(self, archive, later_s=7_200):
         return self.soon_after(archive).start()
 
-    def soon_after(self, archive):
-        """Set the clock to two hours after the archive was made. Otherwise its keys and messages would age."""
+    def soon_after(self, archive, later_s=7_200):
+        """Set the clock to shortly after the archive was made. Otherwise its keys and messages would age."""
         with tarfile.open(archive) as tar:
             made_s = max(each.mtime for each in tar)
         clock = self.root / f"{self.name}.clock"
         if not clock.exists():  # it must not go back at a restart
-            clock.write_bytes(struct.pack("d", made_s + 7_200 - time.time()))
+            clock.write_bytes(struct.pack("d", made_s + later_s - time.time()))
         self._program = [sys.executable, "-P", shifted.__file__, clock, "dep2p.cli.main"]
         return self
 

@@ -52,6 +52,13 @@ class Scene(contextlib.ExitStack):
     def expected(self):
         return json.loads((self.root / "expected.json").read_text())
 
+    def losses(self):
+        return {each: json.loads(each.read_text()) for each in self.root.glob("*/losses.json")}
+
+    def set_clock(self, name, later_s):
+        """Before a member's first start, choose how long after the archive was made that is."""
+        Daemon(self.root, name).soon_after(self._archive, later_s)
+
     def run(self, name, *words):
         return Daemon(self.root, name).soon_after(self._archive).command(*words)
 
