@@ -13,8 +13,8 @@ from dep2p.cli.framework.payloads import (
     HeaderOption,
     RealmOption,
     check_name,
+    optional_payload,
     read_headers,
-    read_payload,
     show_payload,
 )
 from dep2p.cli.framework.quantities import time_option
@@ -129,7 +129,7 @@ def request(
             raise CliError("--topic cannot be combined with --all, --any or --idempotent", "D1001")
         if words and len(words) > 1:
             raise CliError("with --topic, leave out PEER and NAME and give only [BODY|-]", "D1001")
-        content = read_payload(words[0] if words else None, file)
+        content = optional_payload(run, words[0] if words else None, file)
         options: GatherOptions = {"quorum": quorum, "headers": read_headers(headers)}
         if timeout is not None:
             options["timeout_s"] = timeout
@@ -139,7 +139,7 @@ def request(
         raise CliError("--quorum applies only to answers from a topic: add --topic", "D1001")
     timeout = 30.0 if timeout is None else timeout
     peer_text, name, data = split_target(words or [], everyone or anyone)
-    content = read_payload(data, file)
+    content = optional_payload(run, data, file)
     app_headers = read_headers(headers)
 
     async def body(client: "Client") -> int:
@@ -286,7 +286,7 @@ def notify(
 ) -> int:
     """Send a notification: a one-way message with no answer."""
     peer_text, name, data = split_target(words, everyone)
-    content = read_payload(data, file)
+    content = optional_payload(run, data, file)
     fields = read_headers(headers)
 
     async def body(client: "Client") -> int:

@@ -1,7 +1,9 @@
 """Payloads: their source (argument, file, standard input), and how the command line shows them."""
 
 import os
+import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -56,6 +58,29 @@ def read_payload(data: str | None, file: Path | None) -> bytes:
         raise cannot_read(path or "standard input", error) from None
 
 
+def optional_payload(run: Invocation, data: str | None, file: Path | None) -> bytes:
+    """Do `read_payload`, and warn of a pipe that is not read. Reading it would empty the input of a shell's loop."""
+    if data is None and file is None and may_have_input():
+        run.advise("the message is empty: give - as BODY to send standard input, or '' to send nothing")
+    return read_payload(data, file)
+
+
+def may_have_input() -> bool:
+    """Whether standard input is a file or a pipe, and not known to be at its end, as under cron. Reads nothing."""
+    import select
+
+    with suppress(OSError, ValueError, AttributeError):  # a closed standard input is None
+        status = os.fstat(descriptor := sys.stdin.fileno())
+        if stat.S_ISREG(status.st_mode):
+            return os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
+        if stat.S_ISFIFO(status.st_mode):
+            if not hasattr(select, "poll"):
+                return True
+            (poller := select.poll()).register(descriptor, select.POLLIN)
+            return poller.poll(0) != [(descriptor, select.POLLHUP)]
+    return False
+
+
 def read_headers(given: list[str] | None) -> dict[str, object] | None:
     """Parse ``KEY=VALUE`` texts as headers. Raises :class:`CliError`."""
     headers: dict[str, object] = {}
@@ -78,7 +103,7 @@ def show_payload(run: Invocation, data: bytes, *, raw: bool = False, nul: bool =
         return
     text = text_of(data)
     if not sys.stdout.isatty():
-        run.write(data if data.endswith(b"\n") or text is None else data + b"\n")
+        run.write(run.line_ends.ended(data, is_utf8=text is not None, warn=run.advise))
     elif text is None:
         run.say(f"{byte_count(len(data))} of binary data; --raw writes it, --json shows it in base64")
     else:

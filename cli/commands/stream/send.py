@@ -95,6 +95,9 @@ def send(
             if path.is_dir():
                 raise CliError(f"{path} is a directory, not a file", "D1001", tries=(_pack(path),)) from None
             raise CliError(f"{path}: {error}", "D1001", tries=("rename or copy the file first",)) from None
+    first_of = {path.name: path for path in reversed(files)}
+    if twin := next((path for path in files if first_of[path.name] != path), None):
+        run.advise(f"{first_of[twin.name]} and {twin} arrive under one name: a receiver with --force keeps the last")
 
     async def body(client: "Client") -> int:
         peer = PeerId("") if any_ else await resolve_peer(client, peer_text)
