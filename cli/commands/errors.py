@@ -7,7 +7,7 @@ import typer
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.render import table
-from dep2p.errors.codes import ERRORS, EXIT_NOT_FOUND, ErrorInfo, error_info
+from dep2p.errors.codes import ERRORS, EXIT_NOT_FOUND, ErrorInfo, error_info, find
 
 
 def _as_json(info: ErrorInfo) -> dict[str, object]:
@@ -21,12 +21,24 @@ def _as_json(info: ErrorInfo) -> dict[str, object]:
     }
 
 
+def _code_of_name(name: str) -> str:
+    """Return the code of an exception, by its name in Python or in go-dep2p. Raises ``KeyError``."""
+    from dep2p.api.control.errors import codes_by_class_name
+
+    codes = {each.lower().removesuffix("error"): code for each, code in codes_by_class_name().items()}
+    codes["timeout"] = codes["requesttimeout"]
+    return codes[name.strip().rpartition(".")[2].lower().removesuffix("error").removeprefix("err")]
+
+
 def show_error(
-    run: Invocation, code: Annotated[str, typer.Argument(help="A code such as D3001.", metavar="CODE")]
+    run: Invocation,
+    code: Annotated[
+        str, typer.Argument(help="A code such as D3001, or an exception such as NotMemberError.", metavar="CODE")
+    ],
 ) -> None:
     """Explain an error code and say what to try."""
     try:
-        info = error_info(code)
+        info = find(code) or error_info(_code_of_name(code))
     except KeyError:
         raise CliError(
             f"unknown error code {code!r}", "D1001", exit_code=EXIT_NOT_FOUND, tries=("dep2p errors ls",)

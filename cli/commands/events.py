@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dep2p.cli.framework.closed_output import until_output_closes
 from dep2p.cli.framework.command import Invocation, command, feed_fields
 from dep2p.errors.outside_text import printable
 
@@ -29,18 +30,19 @@ def events(
         seen = 0
         async with client.events(types or ()) as stream:
             run.say("waiting for events; press Ctrl-C to stop")
-            async for event in stream:
-                if isinstance(event, FeedInterrupted | FeedResumed):
-                    if not run.json:  # else `run` prints it
-                        run.emit(feed_fields(event))
-                    continue
-                if isinstance(event, Lagged):
-                    run.emit({"lagged": event.count})
-                    continue
-                run.emit(_line(event))
-                seen += 1
-                if seen == count:
-                    return
+            with until_output_closes():
+                async for event in stream:
+                    if isinstance(event, FeedInterrupted | FeedResumed):
+                        if not run.json:  # else `run` prints it
+                            run.emit(feed_fields(event))
+                        continue
+                    if isinstance(event, Lagged):
+                        run.emit({"lagged": event.count})
+                        continue
+                    run.emit(_line(event))
+                    seen += 1
+                    if seen == count:
+                        return
 
     run.with_client(body)
 

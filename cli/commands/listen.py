@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dep2p.cli.framework.closed_output import until_output_closes
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
@@ -37,21 +38,23 @@ def listen(
         seen = 0
         async with client.listen(name, realm=realm) as notifications:
             run.say(f"waiting for notifications {name!r}; press Ctrl-C to stop")
-            async for notification in notifications:
-                if isinstance(notification, Lagged):
-                    if not notification.count:
-                        continue  # `run` reports it
-                    if run.json:
-                        run.emit({"lagged": notification.count})
-                    else:
-                        run.warn(
-                            f"lagged: {notification.count} notifications were dropped because this reader was too slow"
-                        )
-                    continue
-                seen += 1
-                _show(run, notification, seen, raw=raw, nul=nul)
-                if seen == count:
-                    return
+            with until_output_closes():
+                async for notification in notifications:
+                    if isinstance(notification, Lagged):
+                        if not notification.count:
+                            continue  # `run` reports it
+                        if run.json:
+                            run.emit({"lagged": notification.count})
+                        else:
+                            run.warn(
+                                f"lagged: {notification.count} notifications were dropped "
+                                "because this reader was too slow"
+                            )
+                        continue
+                    seen += 1
+                    _show(run, notification, seen, raw=raw, nul=nul)
+                    if seen == count:
+                        return
 
     run.with_client(body)
 

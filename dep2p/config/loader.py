@@ -451,7 +451,8 @@ def _read_flags(flags: Mapping[str, object], warnings: list[str]) -> dict[str, o
         key = _find_key(path, where, warnings)
         if key is None:
             known = [key.path for keys in KEYS.values() for key in keys.values()]
-            raise ConfigError(f"{SecretText(path).shown}: there is no such setting; {nearest(path, known)}", "D1002")
+            advice = _translated_key(path.rpartition(".")[2]) or nearest(path, known)
+            raise ConfigError(f"{SecretText(path).shown}: there is no such setting; {advice}", "D1002")
         if key.path == path or key.path not in flags:  # the successor comes before its old name
             values[key.path] = from_text(key, value, where) if isinstance(value, str) else from_toml(key, value, where)
     return values
@@ -518,7 +519,8 @@ def _read_file(file: Path, warnings: list[str]) -> dict[str, object]:
     values: dict[str, object] = {}
     for section, table in document.items():
         if section not in KEYS:
-            raise ConfigError(f"{file}: [{section}]: there is no such section; {nearest(section, KEYS)}", "D1002")
+            advice = _translated_key(section) or nearest(section, KEYS)
+            raise ConfigError(f"{file}: [{section}]: there is no such section; {advice}", "D1002")
         if not is_text_map(table):
             raise ConfigError(f"{file}: {section}: is a section, not a key. Write [{section}] on a line of its own.")
         for name, value in table.items():
@@ -547,11 +549,28 @@ def _toml_hint(text: str, error: str) -> str:
     return ""
 
 
+_KEYS_BY_FOREIGN_NAME: Final = {
+    "acktimeout": ("limits", "delivery_ack_timeout_s"),
+    "acktimeouts": ("limits", "delivery_ack_timeout_s"),
+    "heartbeatinterval": ("pubsub", "heartbeat_s"),
+    "mcachelen": ("pubsub", "history_length"),
+    "mcachewindows": ("pubsub", "history_length"),
+    "mcachegossip": ("pubsub", "history_gossip"),
+    "mcachegossipwindows": ("pubsub", "history_gossip"),
+}
+"""The words of go-dep2p, the GossipSub specification and `GossipParams`, in lower case and without underscores."""
+
+
+def _translated_key(name: str) -> str | None:
+    found = _KEYS_BY_FOREIGN_NAME.get(name.lower().replace("_", ""))
+    return None if found is None else f'did you mean "{found[1]}" in [{found[0]}]?'
+
+
 def _nearest_key(section: str, name: str) -> str:
     for other, keys in KEYS.items():
         if other != section and name in keys:
             return f"it belongs in [{other}]"
-    return nearest(name, KEYS[section])
+    return _translated_key(name) or nearest(name, KEYS[section])
 
 
 def _build(

@@ -136,7 +136,10 @@ def nearest(wrong: str, right: Iterable[str]) -> str:
     names = list(right)
     close = difflib.get_close_matches(wrong[:256], names, n=1, cutoff=0.5)
     if close:
-        return f'did you mean "{close[0]}"?'
+        part = wrong.lower().replace("_", "")
+        longer = [name for name in names if part in name.replace("_", "")]
+        best = longer if 0 < len(longer) <= 3 and close[0] not in longer else close
+        return "did you mean " + " or ".join(f'"{name}"' for name in best) + "?"
     return "choose from: " + ", ".join(names)
 
 

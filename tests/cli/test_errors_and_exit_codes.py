@@ -204,3 +204,17 @@ def test_a_setting_is_named_only_where_it_helps(error: MessageTooLargeError) -> 
     assert ("message_bytes_max" in advice) is not isinstance(error, HeadersTooLargeError)
     back = error_from_problem({"code": failure.describe(error).code, "detail": "x"})
     assert type(back) is type(error)
+
+
+def test_an_error_is_found_by_its_name_in_go_or_python(cli: Callable[..., Any]) -> None:
+    codes = {
+        "ErrNotMember": "D4002",
+        "ErrPeerNotFound": "D4001",
+        "ErrStreamClosed": "D6001",
+        "ErrTimeout": "D5001",
+        "ErrTopicNotFound": "D5010",
+        "ErrMessageTooLarge": "D5004",
+        "ErrRateLimited": "D5005",
+        "dep2p.errors.NoHandlerError": "D5003",
+    }
+    assert {name: cli("errors", "show", name, "--json").json["code"] for name in codes} == codes

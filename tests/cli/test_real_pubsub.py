@@ -246,3 +246,17 @@ async def test_the_end_of_the_retained_values_is_no_interruption(people: Three) 
         for _ in range(100):  # the reader races with the end of the answer
             assert [each.body for each in await client.retained("gate")] == [b"open"]
     assert not interruptions
+
+
+@pytest.mark.parametrize("words", ["subscribe quiet", "subscribe a b --timeout 900", "listen quiet", "events"])
+def test_a_waiting_command_ends_with_the_reader_of_its_output(people: Three, words: str) -> None:
+    with people[0].background(*words.split()) as command:
+        try:
+            command.stdout.close()
+            assert command.wait(60) == 0
+        finally:
+            command.kill()
+
+
+def test_a_plain_invite_says_that_it_has_no_limits(people: Three) -> None:
+    assert "any number of nodes" in people[0].run("realm", "invite", "team").stderr

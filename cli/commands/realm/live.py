@@ -11,6 +11,7 @@ from dep2p.cli.commands.peer import path_of
 from dep2p.cli.commands.realm import authority, ledger
 from dep2p.cli.commands.realm import files as realm_secrets
 from dep2p.cli.commands.realm.options import MemberNameOption, RealmArgument, RightsOption, RoleOption, member_terms
+from dep2p.cli.framework.closed_output import until_output_closes
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
@@ -102,17 +103,18 @@ def members(
         # Subscribe first, so that no change falls between the list and the watch.
         async with client.watch_members(realm=name) as changes:
             await _list_members(run, client, name, full=full)
-            async for change in changes:
-                if not isinstance(change, Lagged):
-                    _show_change(run, change, full=full)
-                elif isinstance(change, FeedResumed):
-                    await _list_members(run, client, name, full=full)
-                elif not change.count:
-                    pass  # `run` reports it
-                elif run.json:
-                    run.emit({"lagged": change.count})
-                else:
-                    run.warn(f"lagged: {change.count} changes were dropped, because this reader was too slow")
+            with until_output_closes():
+                async for change in changes:
+                    if not isinstance(change, Lagged):
+                        _show_change(run, change, full=full)
+                    elif isinstance(change, FeedResumed):
+                        await _list_members(run, client, name, full=full)
+                    elif not change.count:
+                        pass  # `run` reports it
+                    elif run.json:
+                        run.emit({"lagged": change.count})
+                    else:
+                        run.warn(f"lagged: {change.count} changes were dropped, because this reader was too slow")
 
     (run.with_client if watch else run.with_calls)(body)
 
@@ -257,11 +259,20 @@ def invite(
     expires: Annotated[
         str | None,
         typer.Option(
-            "--expires", help="Time until the invite expires, like 30m or 7d; 24h by default.", metavar="TIME"
+            "--expires",
+            help="Time until the invite expires, like 30m or 7d. A plain invite never expires; see --uses.",
+            metavar="TIME",
         ),
     ] = None,
     uses: Annotated[
-        int | None, typer.Option("--uses", help="Number of nodes that can use the invite; 1 by default.", metavar="N")
+        int | None,
+        typer.Option(
+            "--uses",
+            help="Number of nodes that can use the invite. A plain invite admits any number of nodes, for ever. "
+            "With a limit, role, right, name or --bearer, or in a realm with a member list, "
+            "the defaults are 1 and 24h.",
+            metavar="N",
+        ),
     ] = None,
     role: RoleOption = None,
     rights: RightsOption = None,
@@ -353,6 +364,8 @@ def invite(
         nodes = "one node" if terms.uses == 1 else f"{terms.uses} nodes"
         redeemer = "a member's" if bearer else "an admin's"
         run.say(f"it admits {nodes} within {duration(terms.expires_in_s)}, while {redeemer} node is up")
+    else:
+        run.say("it admits any number of nodes and does not expire, until `dep2p realm rotate`")
     for addr in named:
         run.say(f"  {address(addr)}  {_FROM[address_scope(addr)]}")
     if missing is not None:
