@@ -236,4 +236,12 @@ if TYPE_CHECKING:  # the list of public names; run `make generate` after a chang
 
 if not TYPE_CHECKING:  # else checkers would accept any name at all
     __getattr__ = lazy_names(__name__)
+
+    def __dir__():
+        from importlib.util import find_spec
+
+        # `help` loads every name, and some cannot load if only dep2p-client is installed.
+        return sorted({*(__getattr__("__all__") if find_spec("libp2p") else ()), *globals()})
+
+
 handle_missing_modules()

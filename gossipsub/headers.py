@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dep2p.base.arguments import WrongTypeError
 from dep2p.base.encoding.cbor import ARRAY, BYTES, MAP, TEXT, UINT, CborReader, encode_bytes, encode_text, head
-from dep2p.base.encoding.shapes import is_mapping, is_sequence
+from dep2p.base.encoding.shapes import is_mapping, is_sequence, is_text
 from dep2p.errors import ProtocolError
 
 ENTRIES_MAX: Final = 64
@@ -169,7 +169,7 @@ def message_headers(
     entries: list[tuple[bytes, bytes]] = []
     kept: dict[str, object] = {}
     for name, value in (app or {}).items():
-        if type(name) is not str or not name:
+        if not is_text(name) or not name:
             raise ValueError(f"header name {name!r} is not a text of at least one character")
         try:
             entries.append((encode_text(name), _encoded(value)))

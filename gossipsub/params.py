@@ -7,10 +7,19 @@ lists their differences.
 from dataclasses import dataclass, fields, replace
 from typing import Final
 
+from dep2p.base.arguments import WrongTypeError
 from dep2p.gossipsub.signing.merkle_batch import BATCH_MAX
 
 ANNOUNCED_TOPICS_MAX: Final = 16_384
 """Topics of one neighbour that a node tracks, and therefore the most that a node may join in one realm."""
+
+
+class _Default(int):
+    """A default, as opposed to the same number from the caller."""
+
+
+_D_SCORE: Final = _Default(4)
+_D_OUT: Final = _Default(2)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -18,7 +27,7 @@ class GossipParams:
     """Parameters of one router. Raises ``ValueError`` naming the constraint that is violated.
 
     ``d = d_lo = d_hi = d_score = d_out = 0`` is allowed: a bootstrapper that gossips and exchanges peers but carries
-    no messages.
+    no messages. The defaults of ``d_score`` and ``d_out`` shrink to fit a small mesh; given values never change.
     """
 
     # Mesh ------------------------------------------------------------------------------------------------------------
@@ -28,9 +37,9 @@ class GossipParams:
     """With fewer mesh peers, the heartbeat grafts up to `d`. Raise towards `d` when links are lost often."""
     d_hi: int = 12
     """With this many mesh peers, the heartbeat prunes down to `d`. Raise when bursts of grafts are refused."""
-    d_score: int = 4
+    d_score: int = _D_SCORE
     """How many of the best-scoring peers always survive that pruning. Raise under attack, at most `d`."""
-    d_out: int = 2
+    d_out: int = _D_OUT
     """Mesh peers that this node dialed itself, to resist eclipse attacks by inbound sybils. Below `d_lo`, at most half
     of `d`.
     """
@@ -193,11 +202,21 @@ class GossipParams:
 
     def __post_init__(self) -> None:
         for field in fields(self):
+            if isinstance(getattr(self, field.name), str):
+                wanted = "True or False" if field.type is bool else "a number"
+                raise WrongTypeError(f"{field.name} must be {wanted}, not str")
             if getattr(self, field.name) < 0:
                 raise ValueError(f"{field.name} is {getattr(self, field.name)}: it cannot be negative")
+        self._fit_defaults()
         self._check_mesh()
         self._check_times()
         self._check_sizes()
+
+    def _fit_defaults(self) -> None:
+        if self.d_score is _D_SCORE:
+            object.__setattr__(self, "d_score", min(int(_D_SCORE), self.d))
+        if self.d_out is _D_OUT:
+            object.__setattr__(self, "d_out", max(0, min(int(_D_OUT), self.d_lo - 1, self.d // 2)))
 
     def _check_mesh(self) -> None:
         if self.d or self.d_lo or self.d_hi or self.d_score or self.d_out:

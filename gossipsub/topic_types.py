@@ -10,6 +10,7 @@ from msgspec import Struct
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import WrongTypeError, check_number, check_text
 from dep2p.base.encoding.bodies import BodyDecoder, BodyT, Payload, encode_message
+from dep2p.base.slips import listed, warn_of_text_flags, warn_of_unix_time
 from dep2p.base.text.quantities import HISTORY_MAX_S, finite_history_s
 from dep2p.errors import InvalidBodyError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders, ReplyWanted, published_us_of
@@ -55,7 +56,8 @@ def acknowledgement_of(options: AcknowledgementOptions, usual: Sequence[str] | N
     """
     _check_known(options)
     peers = options.get("critical_peers")
-    return Acknowledgement(usual if peers is None else peers, options.get("wait_for", "all"), options.get("ttl_s"))
+    peers = usual if peers is None else listed("critical_peers", peers)
+    return Acknowledgement(peers, options.get("wait_for", "all"), options.get("ttl_s"))
 
 
 def check_unacknowledged(options: AcknowledgementOptions) -> None:
@@ -292,6 +294,7 @@ def check_retain(retain: bool, expiry_s: float | None, *, public: bool) -> None:
         raise ValueError("retained values need a realm: no member of the public network keeps them")
     if expiry_s is not None:
         check_number(expiry_s, "expiry_s")
+        warn_of_unix_time("expiry_s", expiry_s)
         if not 0 < expiry_s <= 2**32:
             raise ValueError(f"expiry_s is {expiry_s}: give more than 0 and at most {2**32} seconds, or none")
 
@@ -301,6 +304,7 @@ def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> 
     if unknown := options.keys() - (HistoryOptions.__annotations__.keys() - {"retry_delay_s"}):
         raise WrongTypeError(f"subscribe does not accept {', '.join(sorted(unknown))}")
     last, since_s, durable = options.get("last", False), options.get("since_s"), options.get("durable")
+    warn_of_text_flags("on_message", last=last, retained=options.get("retained"), caught_up=options.get("caught_up"))
     if options.get("retained"):
         if last or since_s is not None or durable is not None or group is not None:
             raise ValueError("retained cannot be combined with last, since, durable or a group")
@@ -312,6 +316,7 @@ def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> 
         return None
     if since_s is not None:
         check_number(since_s, "since_s")
+        warn_of_unix_time("since_s", since_s)
         since_s = finite_history_s(since_s)
         if not 0 <= since_s <= HISTORY_MAX_S:
             raise ValueError(f"since_s is {since_s}: give the seconds of history before now, such as 3600")

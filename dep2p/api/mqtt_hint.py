@@ -1,28 +1,68 @@
-"""The hint for a native subscription that is written like an MQTT filter. Such a name is valid, so it is no error."""
+"""Hints for wildcards that match nothing: those of MQTT, globs, and patterns where only a name is allowed.
 
-import logging
-from functools import lru_cache
+Such a name is valid, so it is no error.
+"""
 
-_logger = logging.getLogger("dep2p.api.mqtt_hint")
+import re
+from collections.abc import Iterable
+
+from dep2p.base.slips import warn_once
+from dep2p.base.topic_patterns import has_wildcard
 
 
 def mqtt_filter_hint(topic: str) -> str | None:
-    """Return advice for a name that has ``+`` as a level, or ``#`` as its last level."""
+    """Return advice for a pattern that is written like an MQTT filter or a glob.
+
+    Unless the user's topics have dots in the right places, no pattern selects them, so the advice renames them too.
+    """
     levels = topic.split("/" if "/" in topic else ".")
-    if "+" not in levels and levels[-1] != "#":
-        return None
-    from dep2p.protocols.mqtt.topics import native_filter
+    if "+" in levels or levels[-1] == "#":
+        from dep2p.protocols.mqtt.topics import native_filter
 
-    pattern = native_filter("/".join(levels))
-    return f"MQTT's wildcards + and # are ordinary characters in {topic!r}; for a pattern, write {pattern!r}"
+        pattern = native_filter("/".join(levels))
+        cause = f"MQTT's wildcards + and # are ordinary characters in {topic!r}"
+        if "/" not in topic:
+            return f"{cause}; for a pattern, write {pattern!r}"
+        return (
+            f"{cause}, and only dots separate levels. Publish to names like {_example(pattern)!r} (the slashes of "
+            f"MQTT devices become dots by themselves), and write {pattern!r}"
+        )
+    if topic.endswith(("/>", ":>")) or any("*" in token and token != "*" for token in topic.split(".")):
+        pattern = _pattern_of_glob(topic)
+        return (
+            f"{topic!r} has a wildcard that is taken literally, because it does not stand alone between dots. "
+            f"Publish to names like {_example(pattern)!r}, and write {pattern!r}"
+        )
+    return None
 
 
-def warn_of_mqtt_filter(topic: str) -> None:
-    """Log the hint for a name that needs one."""
-    if hint := mqtt_filter_hint(topic):
-        _warn_once(hint)
+def _pattern_of_glob(glob: str) -> str:
+    tokens = ["*" if "*" in each else each for each in re.findall(r"\*+|[^*./:]+", glob)]
+    if tokens[-1] == "*":  # the star of a glob also matches separators
+        tokens[-1] = ">"
+    return ".".join(tokens)
 
 
-@lru_cache(maxsize=64)
-def _warn_once(hint: str) -> None:
-    _logger.warning("%s", hint)
+def _example(pattern: str) -> str:
+    return ".".join("x" if token in ("*", ">") else token for token in pattern.split("."))
+
+
+def warn_of_mqtt_filter(topic: object) -> None:
+    """Log the hint for a topic or pattern that needs one."""
+    if isinstance(topic, str) and (hint := mqtt_filter_hint(topic)):
+        warn_once(hint, __name__)
+
+
+def warn_of_filters_in_rights(rights: Iterable[str]) -> None:
+    """Log the hint for each right whose pattern needs one."""
+    for right in " ".join(rights).replace(",", " ").split():
+        warn_of_mqtt_filter(right.partition(":")[2])
+
+
+def warn_of_pattern_as_name(name: object) -> None:
+    """Warn if the name of a request, notification, stream or session is written like a pattern."""
+    if isinstance(name, str) and (has_wildcard(name) or mqtt_filter_hint(name)):
+        warn_once(
+            f"{name!r} receives only what is sent to exactly that name, because only topics have wildcards: handle "
+            "each name separately, or publish to topics and subscribe to a pattern"
+        )

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, T
 
 from dep2p.api.control.defaults import SEND_TIMEOUT_S
 from dep2p.api.files.options import ReceiveFileOptions
+from dep2p.api.mqtt_hint import warn_of_mqtt_filter, warn_of_pattern_as_name
 from dep2p.api.realms import RealmChoice
 from dep2p.api.topic_handlers import HandlingRules, TopicHandler
 from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, TopicPublishT, check_keep_seat
+from dep2p.api.unentered import MustBeEntered
 from dep2p.base.aliases.hooks import drop_unknown_options, given_body, reads_old_keywords
 from dep2p.base.arguments import (
     check_decorated,
@@ -32,6 +34,7 @@ from dep2p.base.encoding.responses import (
 from dep2p.base.encoding.typed_handlers import AnsweringHandler, Handler, TakingHandler
 from dep2p.base.handler_path import HandlerKind, Opening, handler_path
 from dep2p.base.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
+from dep2p.base.slips import warn_of_text_flags
 from dep2p.errors import Dep2pError, NoHandlerError, NotInRealmError
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -168,6 +171,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         RequestTimeoutError, HandlerError, NoHandlerError, PeerNotFoundError, NotMemberError, NotInRealmError,
         MessageTooLargeError, RateLimitedError, OverloadedError, StreamClosedError, ProtocolError, RemoteError.
         """
+        if "idempotent" in options:
+            warn_of_text_flags("request", idempotent=options["idempotent"])
         if type(body) is not bytes or (options and not RequestOptions.__optional_keys__.issuperset(options)):
             body = encode_with_options(given_body(type(self).request, body, options), options)
             check_options("request", options, RequestOptions)
@@ -284,6 +289,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         directory. Raises DeliveryQueueFullError (only with ``wait`` False), MessageTooLargeError, NotInRealmError,
         StoreError. A send that is not reliable raises the same errors as :meth:`notify`.
         """
+        if type(reliable) is not bool or "wait" in options:
+            warn_of_text_flags("send", reliable=reliable, wait=options.get("wait"))
         if options:
             check_options("send", options, SendOptions)
         if type(body) is not bytes:
@@ -367,7 +374,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         check_options("receive_files", options, ReceiveFileOptions)
         check_progress(progress)
         streams = self.accept(name or PROTOCOL_NAME, realm=realm)
-        return received_files(streams, local_path(directory), options, progress)
+        return MustBeEntered(received_files(streams, local_path(directory), options, progress), "receive_files()")
 
     @abstractmethod
     def accept(self, name: str, *, realm: RealmChoice = None) -> AbstractAsyncContextManager[AsyncIterator[StreamT]]:
@@ -473,6 +480,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         when a keeper has committed the value. Raises QueueFullError at the keepers' limit, PeerNotFoundError when none
         is reachable, and StoreError when the message is published but no keeper has confirmed it.
         """
+        if type(wait) is not bool or type(public) is not bool:
+            warn_of_text_flags("publish", wait=wait, public=public)
         if type(body) is not bytes:
             body, headers = encode_message(body, headers, public=public)
         if value:
@@ -490,6 +499,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         Raises PeerNotFoundError when no keeper is reachable, AccessDeniedError. Values that fail a check are left out,
         and `dep2p check` reports them.
         """
+        warn_of_mqtt_filter(topic)
         values: dict[str, TopicMessage] = {}
         reading = ReaderOptions(BUFFER_ITEMS, BUFFER_BYTES, "pause", None)
         async with self._subscribe(TopicChoice(topic, realm, False), reading, RETAINED_ONLY) as items:
@@ -560,8 +570,6 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         subscription takes over its durable name, it raises SubscriptionTakenError, which a client wraps in
         FeedEndedError.
         """
-        from dep2p.api.mqtt_hint import warn_of_mqtt_filter
-
         catch_up = catch_up_of(history, group=group, public=public)
         keep_seat = history.get("keep_seat")
         check_keep_seat(keep_seat, group, catch_up, public=public)
@@ -578,6 +586,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         Each item is the whole set, which may be empty; changes within half a second can merge. A client also yields it
         after its daemon has restarted. Raises NotInRealmError.
         """
+        if not public:
+            warn_of_mqtt_filter(topic)
         return self._watch_topic_peers(TopicChoice(topic, realm, public))
 
     def gather(
@@ -629,6 +639,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         registers it in the background, and ``await client.handlers_ready()`` waits for that. If the daemon refuses it
         (ControlError D5012: another program has the name), the client's block ends with that error.
         """
+        warn_of_text_flags("on_request", replace=replace)
         check_decorated(name)
         drop_unknown_options("on_request", service, ServiceOptions)
         register = self._on_request(Serving(name, realm, concurrency, rate_per_s, replace), service)
@@ -650,6 +661,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         A reliable message is acknowledged when the handler has returned. If the handler raises an exception, the
         message is rejected; for a HandlerError, the sender receives the error's text.
         """
+        warn_of_text_flags("on_notify", replace=replace)
         check_decorated(name)
         at = Serving(name, realm, concurrency, rate_per_s, replace)
         return self._decorator("notify", name, partial(self._on_notify, at))
@@ -666,6 +678,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     ) -> Callable[[Callable[[StreamT], Awaitable[None]]], Callable[[StreamT], Awaitable[None]]]:
         """Decorator: serve streams named ``name`` that verified members open. With ``group`` it is a service, which
         :meth:`stream_any` may choose. See :meth:`on_request`."""
+        warn_of_text_flags("on_stream", replace=replace)
         check_decorated(name)
         check_options("on_stream", service, ServiceOptions)
         return self._decorator(
@@ -705,6 +718,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         check_decorated(topic)
         check_options("on_message", history, TopicHandlerOptions)
         replace = history.pop("replace", False)
+        warn_of_text_flags("on_message", public=public, replace=replace)
+        if not public:
+            warn_of_mqtt_filter(topic)
         rules = HandlingRules(
             history.pop("concurrency", 1), history.pop("order_by", None), history.pop("retry_delay_s", None)
         )
@@ -718,6 +734,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         return self._decorator("topic", topic, lambda handler: register(TopicHandler(topic, handler, rules)))
 
     def _decorator(self, kind: HandlerKind, name: str, register: Callable[[Handler], object]) -> Callable[[H], H]:
+        if kind != "topic":
+            warn_of_pattern_as_name(name)
+
         def decorate(handler: H) -> H:
             check_handler(handler)
             register(handler_path(handler, kind, name, self._opening))
@@ -740,6 +759,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         ControlError D5012) when the name has a handler outside this group. The loop raises AccessDeniedError when the
         node is removed, or when it offers a service and loses the right ``serve``.
         """
+        warn_of_pattern_as_name(name)
         drop_unknown_options("reply", service, ServiceOptions)
         return self._reply(Serving(name, realm, concurrency, rate_per_s), service)
 

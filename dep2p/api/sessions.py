@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import Generic, Literal, Protocol, TypeVar
 
 from dep2p.base.arguments import checked_by_subclasses
+from dep2p.base.slips import warn_of_text_flags
 from dep2p.protocols.sessions.wire import Push
 
 Place = Literal["before", "after"]
@@ -49,6 +50,7 @@ class BaseOpenSession(ABC):
         requests are open), MessageTooLargeError. A client raises DaemonUnreachableError when it loses the daemon; the
         request may have been handled, and is not resent.
         """
+        warn_of_text_flags("request", in_order=in_order)
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s is {timeout_s}: it cannot be negative")
         return await self._request(body, timeout_s, in_order)

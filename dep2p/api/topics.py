@@ -4,10 +4,12 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar, Unpack, overload
 
+from dep2p.api.mqtt_hint import warn_of_mqtt_filter
 from dep2p.api.receipts import ReliablePublish
 from dep2p.base.aliases.hooks import given_body, reads_old_keywords
 from dep2p.base.arguments import WrongTypeError, checked_by_subclasses, unchecked
 from dep2p.base.encoding.bodies import Payload, T, decoder_of, encode_message
+from dep2p.base.slips import warn_of_text_flags
 from dep2p.errors import NotInRealmError
 from dep2p.errors.outside_text import sendable
 from dep2p.gossipsub.topic_types import (
@@ -121,6 +123,8 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
         published but could not be stored for them. ``ttl_s``: seconds until it expires, at most 30 days;
         ``Limits.delivery_age_max_s`` by default.
         """
+        if type(wait) is not bool or type(reliable) is not bool:
+            warn_of_text_flags("publish", wait=wait, reliable=reliable)
         if type(body) is not bytes or options:
             body = given_body(type(self).publish, body, options)
             body, headers = encode_message(body, headers, public=self.realm_id is None)
@@ -162,6 +166,8 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
         default a daemon's client keeps its seat, unless it ends the block by itself within a minute. The option raises
         ``ValueError`` with a group, with history, on the public network, and with a daemon before 0.8.0.
         """
+        if self.realm_id is not None:
+            warn_of_mqtt_filter(self.name)
         self._check()
         check_keep_seat(keep_seat, group, None, public=self.realm_id is None)
         return self._subscribe(ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat))

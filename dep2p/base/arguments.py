@@ -23,6 +23,7 @@ C = TypeVar("C")
 Check = Callable[[object], object]
 """Returns the value as the method takes it. Raises `_WrongArgument`."""
 
+REALM_ADVICE: Final = ": use Realm.from_invite(text).realm for an invite, or Realm.generate(name) for a new realm"
 _INT_MIN: Final = -(1 << 63)
 _INT_END: Final = 1 << 64
 _ITEMS_CHECKED: Final = (Sequence, Collection, list, tuple, set, frozenset)
@@ -52,6 +53,12 @@ def as_bytes(value: object, what: str) -> bytes:
         return _bytes(value)
     except _WrongArgument as error:
         raise WrongTypeError(f"{what} {error}") from None
+
+
+def plain_text(text: str) -> str:
+    """Return the characters of a text. For a member of ``class Event(str, Enum)``, ``str()`` and f-strings give
+    "Event.PAID" instead."""
+    return str.__str__(text)
 
 
 def check_text(value: object, what: str) -> None:
@@ -295,7 +302,8 @@ def _int(value: object) -> object:
 
 def _float(value: object) -> object:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise _WrongArgument(f"must be a number, not {_type_of(value)}")
+        advice = ": pass its total_seconds()" if hasattr(value, "total_seconds") else ""
+        raise _WrongArgument(f"must be a number, not {_type_of(value)}{advice}")
     try:
         is_nan = math.isnan(value)
     except OverflowError:
@@ -387,6 +395,8 @@ def _literal(choices: Sequence[object]) -> Check:
     listed = ", ".join(map(repr, choices))
 
     def check_literal(value: object) -> object:
+        if isinstance(value, str):
+            value = plain_text(value)
         if any(type(value) is type(choice) and value == choice for choice in choices):
             return value
         raise _WrongArgument(f"must be one of {listed}", ValueError if isinstance(value, str) else WrongTypeError)
@@ -456,7 +466,8 @@ def _instance(cls: type[Any]) -> Check | None:
 
     def check_instance(value: object) -> object:
         if not isinstance(value, cls):
-            raise _WrongArgument(f"must be {name}, not {_type_of(value)}")
+            advice = REALM_ADVICE if name == "a Realm" and isinstance(value, str) else ""
+            raise _WrongArgument(f"must be {name}, not {_type_of(value)}{advice}")
         return value
 
     return check_instance

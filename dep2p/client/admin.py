@@ -9,6 +9,7 @@ from dep2p.api.control.monitor import MonitorQuery, MonitorView
 from dep2p.api.control.mqtt import MqttClientList
 from dep2p.api.control.replies import Configuration, DrainState, LimitsSummary, ShutdownState
 from dep2p.api.control.rights import CreatedToken, CreateToken, TokenList, TokenSummary
+from dep2p.api.mqtt_hint import warn_of_filters_in_rights
 from dep2p.base.arguments import checks_arguments
 from dep2p.client.transport import LOOK_TIMEOUT_S, Transport
 
@@ -84,6 +85,7 @@ class ClientAdmin:
         Raises ControlError D1005 for a malformed name or right, and D4042 when the name is taken; AccessDeniedError
         unless this client is the owner's.
         """
+        warn_of_filters_in_rights(rights)
         call = CreateToken(name=name, rights=tuple(rights), expires_s=expires_s, member=member)
         return await self._transport.ask("POST", "/v1/tokens", CreatedToken, call)
 

@@ -16,6 +16,7 @@ from dep2p.api.control.governance import (
     RotateRealm,
 )
 from dep2p.api.control.replies import InviteReply
+from dep2p.api.mqtt_hint import warn_of_filters_in_rights
 from dep2p.base.arguments import checks_arguments
 from dep2p.base.text.member_names import is_member_name
 from dep2p.client.transport import Transport
@@ -120,4 +121,8 @@ def _seed(key: "Identity | None") -> bytes | None:
 
 
 def _rights(terms: MemberTerms) -> tuple[str, ...] | None:
-    return None if terms.rights is None else tuple(terms.rights.to_wire())
+    if terms.rights is None:
+        return None
+    texts = tuple(terms.rights.to_wire())
+    warn_of_filters_in_rights(texts)
+    return texts

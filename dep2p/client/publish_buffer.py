@@ -80,6 +80,9 @@ class PublishBuffer:
         self._failures: dict[object, tuple[Exception, int]] = {}
         """By sender, or None if that is unknown: the first error, and the number of failed messages."""
         self._warn_at = 0.0
+        self._takes_messages = True
+        """False from the start of the last flush, which would not wait for a later message."""
+        self._is_closed = False
 
     async def __aenter__(self) -> Self:
         return self
@@ -87,6 +90,14 @@ class PublishBuffer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._takes_messages = False
+        try:
+            await self._send_last(kind)
+        finally:
+            self._is_closed = True
+            self._notify()
+
+    async def _send_last(self, kind: type[BaseException] | None) -> None:
         if kind is None:
             await self.flush()
             return
@@ -103,6 +114,8 @@ class PublishBuffer:
         """Take a message. Returns False when the caller must `make_room`. Raises as `raise_failure_of`."""
         if self._background.error is not None:
             self._background.raise_error()
+        if not self._takes_messages:
+            raise RuntimeError("the client is closed: call publish_buffered inside its `async with` block")
         if self._current_task is None:
             self._current_task = task_getter()
         task = self._current_task()
@@ -194,6 +207,8 @@ class PublishBuffer:
 
     async def _changed(self) -> None:
         self._background.raise_error()  # no task sends any more
+        if self._is_closed:
+            raise RuntimeError("the client is closed, and its last buffered messages may not have been published")
         self._progress = self._progress or anyio.Event()
         await self._progress.wait()
 

@@ -23,6 +23,7 @@ from dep2p.api.control.errors import ControlError, DaemonUnreachableError, error
 from dep2p.api.control.link import FEATURES, Op, QueuePublishOp, ReceiptOp, ReliablePublishOp, RouteAnswer, RouteOp
 from dep2p.api.control.replies import DaemonStatus
 from dep2p.base.seams import time
+from dep2p.base.slips import warn_once
 from dep2p.client.background import runs_in_trio
 from dep2p.client.link.address import DaemonAddress
 from dep2p.client.link.diagnosis import member_refusal, unreachable
@@ -112,7 +113,7 @@ class Transport:
         target = LINK_PATH
         if member is not None:
             query = {"member": member.peer, "realm": member.realm} if member.realm else {"member": member.peer}
-            target = f"{MEMBER_LINK_PATH}?{urlencode(query)}"
+            target = f"{MEMBER_LINK_PATH}?{urlencode(query, doseq=True)}"
             self._headers.append((MEMBER_TOKEN_HEADER, token or ""))
         elif token is not None:
             self._headers.append(("authorization", f"Bearer {token}"))
@@ -288,8 +289,13 @@ class Transport:
 
     async def _open_link(self, budget: "_TimeBudget") -> LinkShell:
         """Return the open link, or open one. Raises DaemonUnreachableError, and the daemon's refusal."""
-        if self.watch.is_closed and (cause := self.ending_error()) is not None:
-            raise cause
+        if self.watch.is_closed:
+            if (cause := self.ending_error()) is not None:
+                raise cause
+            closed = "the client is closed: make its calls inside its `async with` block"
+            if self.is_embedded:
+                raise DaemonUnreachableError(closed, "Keep the block open while the program runs.", was_sent=False)
+            warn_once(closed, "dep2p.client")  # a plain call still reaches a daemon, and programs rely on that
         while (link := self._link) is not None and link.takes_calls:
             if link.core.welcome is None:  # another task opens it
                 budget.start(link)
@@ -476,7 +482,7 @@ class Transport:
 
         It is never made again. Raises as `call`, and what ``pieces`` raises.
         """
-        op = RouteOp("POST", f"{path}?{urlencode(params)}", content_type=_ITEMS, is_streamed=True)
+        op = RouteOp("POST", f"{path}?{urlencode(params, doseq=True)}", content_type=_ITEMS, is_streamed=True)
         link, exchange = await self._start(op, math.inf)
         answer = Body(self._failure, link, exchange)
         failed: list[Exception] = []
@@ -626,7 +632,8 @@ def _encoded(op: Op, link: LinkShell) -> bytes:
 def _route(
     method: str, path: str, body: Mapping[str, object] | bytes | None, params: Mapping[str, str] | None
 ) -> RouteOp:
-    target = f"{path}?{urlencode(params)}" if params else path
+    # Without doseq, urlencode calls str(), which gives "Class.MEMBER" for a member of a str enum.
+    target = f"{path}?{urlencode(params, doseq=True)}" if params else path
     if body is None:
         return RouteOp(method, target)
     return (

@@ -375,6 +375,11 @@ class MemberServices:
                 for offer in sorted(others)[:_TRIED_SHOWN_MAX]
             )
             text += f"; available: {known}"
+        else:
+            text += (
+                ". A handler is a service only if it has a group (group= or --group); call any other by its peer, "
+                "with request() or stream()"
+            )
         return ServiceNotFoundError(text)
 
 

@@ -8,6 +8,7 @@ from typing import Protocol
 import trio
 
 from dep2p.api.control.errors import ControlError
+from dep2p.api.mqtt_hint import warn_of_pattern_as_name
 from dep2p.base.limits import NOTIFY_CONCURRENCY
 from dep2p.errors import HandlerError
 from dep2p.gossipsub.topic_types import Lagged
@@ -37,6 +38,7 @@ async def listen(
     node: HandlesMessages, name: str, realm: RealmChoice, rate_per_s: float
 ) -> AsyncGenerator[AsyncIterator[Notification | Lagged], None]:
     """See `Node.listen`."""
+    warn_of_pattern_as_name(name)
     send, receive = trio.open_memory_channel[Notification | Lagged](_BUFFER_ITEMS)
 
     async def take(notification: Notification) -> None:
@@ -122,6 +124,7 @@ async def accept(
     node: HandlesMessages, name: str, realm: RealmChoice, concurrency: int, service: OfferedService | None
 ) -> AsyncGenerator[AsyncIterator[MessageStream], None]:
     """See `Node.accept`."""
+    warn_of_pattern_as_name(name)
     send, receive = trio.open_memory_channel[MessageStream](concurrency)
     over = trio.Event()
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import trio
 
 from dep2p.api.control.governance import is_last_admin
-from dep2p.api.realms import BaseRealm
+from dep2p.api.realms import NO_REALM, BaseRealm
 from dep2p.base.arguments import check_text
 from dep2p.errors import NotInRealmError
 from dep2p.host.interface import Host
@@ -77,7 +77,7 @@ def chosen_realm(joined: Mapping[RealmId, Joined], realm: RealmChoice) -> Joined
     """Return the realm that a caller names. Raises NotInRealmError, also when it names none."""
     if realm is None:
         if not joined:
-            raise NotInRealmError("this node has not joined a realm: join one first (`dep2p realm join`)")
+            raise NotInRealmError(NO_REALM)
         names = ", ".join(each.realm.name for each in joined.values())
         raise NotInRealmError(f"this node is in {len(joined)} realms ({names}): specify one")
     if isinstance(realm, BaseRealm):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 import trio
 from msgspec import Struct
 
+from dep2p.api.mqtt_hint import warn_of_mqtt_filter
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy
@@ -162,6 +163,9 @@ class NodeServices:
         self.fairness: Fairness = Fairness()
         """Turns and quotas of members, over all realms."""
         self.sealed = sealed
+        if sealed is not None:
+            for rule in (*sealed.topics, *sealed.messages, *sealed.queues):
+                warn_of_mqtt_filter(rule.rsplit("=", 1)[0])
         self.has_bootstrap: bool = False
         self.roster: NodeRoster = NodeRoster()
         self.blocks: BlockList = BlockList(host, data_dir, self.roster.resolve)

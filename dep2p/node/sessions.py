@@ -7,8 +7,10 @@ from typing import Protocol
 
 import trio
 
+from dep2p.api.mqtt_hint import warn_of_pattern_as_name
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
+from dep2p.base.encoding.typed_handlers import typed_handler
 from dep2p.base.limits import Limits
 from dep2p.errors import SessionClosedError, SessionFullError, SessionNotFoundError
 from dep2p.node.services import RealmServices
@@ -72,6 +74,9 @@ class Sessions:
 
         Raises ``ValueError`` when the name is taken or malformed, NotInRealmError.
         """
+        warn_of_pattern_as_name(name)
+        handler = typed_handler(handler)
+        on_request = None if on_request is None else typed_handler(on_request)
         entry = SessionEntry(name, handler, on_request, options or SessionOptions.of(self._limits))
         realm_id = None if realm is None else self._node.realm(realm).realm_id
         return self._registry.serve(realm_id, entry)

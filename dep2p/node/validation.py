@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 import trio
 
+from dep2p.base.arguments import REALM_ADVICE
 from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId, parse_peer_id, with_base58_peers
 
@@ -14,7 +15,8 @@ def check_arguments(realm: object, realms: Iterable[object], **addrs: object) ->
         raise RuntimeError("a Node runs in trio: trio.run(main). From asyncio, use dep2p.client.Client.embedded().")
     for each in [*([] if realm is None else [realm]), *realms]:
         if not isinstance(each, Realm):
-            raise TypeError(f"a realm must be a dep2p.Realm, not {type(each).__name__}; several go into realms=[…]")
+            advice = REALM_ADVICE if isinstance(each, str) else "; several go into realms=[…]"
+            raise TypeError(f"a realm must be a dep2p.Realm, not {type(each).__name__}{advice}")
     for name, value in addrs.items():
         if isinstance(value, str):
             raise TypeError(f"{name} takes a list of addresses: [{value!r}]")

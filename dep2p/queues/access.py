@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from msgspec import UNSET, Struct, convert
 
+from dep2p.base.arguments import plain_text
 from dep2p.errors import QueueAccessError
 from dep2p.protocols.queues.message import author_mark
 from dep2p.protocols.queues.names import is_shard_of, queue_of_shard
@@ -146,6 +147,10 @@ def parse_who(value: object) -> Who:
     raise ValueError('access must be "members", "owner" or a list of 1 to 1,000 peer ids')
 
 
+def _key_of(namespace: str, name: str) -> str:
+    return f"{_PREFIX}{namespace}/{plain_text(name)}"
+
+
 class Rights:
     """The access of every queue of this node's realms. Kept in the store's definitions beside the queues."""
 
@@ -181,19 +186,19 @@ class Rights:
     def set(self, namespace: str, name: str, access: Access) -> None:
         """Change the access of a queue."""
         self._by_queue[namespace, name] = access
-        self.save(f"{_PREFIX}{namespace}/{name}", access.as_dict())
+        self.save(_key_of(namespace, name), access.as_dict())
 
     def plan(
         self, namespace: str, name: str, access: Access | None, definitions: dict[str, bytes | None]
     ) -> Callable[[], None]:
         """Write a queue's new access (None: no rules) into a batch's definitions; return the step that sets it."""
-        definitions[f"{_PREFIX}{namespace}/{name}"] = None if access is None else encode_canonical(access.as_dict())
+        definitions[_key_of(namespace, name)] = None if access is None else encode_canonical(access.as_dict())
         return partial(self.forget, namespace, name) if access is None else partial(self.set, namespace, name, access)
 
     def forget(self, namespace: str, name: str) -> None:
         """Forget the access of a deleted queue."""
         if self._by_queue.pop((namespace, name), None) is not None:
-            self.save(f"{_PREFIX}{namespace}/{name}", None)
+            self.save(_key_of(namespace, name), None)
 
     def set_removed(self, namespace: str, peers: list[PeerId]) -> None:
         """Replace the removed members of a realm: the authority can end a removal."""

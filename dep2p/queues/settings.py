@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from dep2p.base.slips import warn_of_text_flags
 from dep2p.base.text.secret_text import SecretText
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.queues.access import Access, Who
@@ -42,6 +43,7 @@ class QueueSettings:
     fewer are available, the queues wait (docs/howto/failover.md)."""
 
     def __post_init__(self) -> None:
+        warn_of_text_flags("QueueSettings", standby=self.standby)
         object.__setattr__(self, "store", SecretText(self.store))
         if self.removed_members_messages not in ("keep", "drop"):
             raise ValueError('[queues] removed_members_messages must be "keep" or "drop"')

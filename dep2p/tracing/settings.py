@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
+from dep2p.base.slips import warn_of_text_flags
+
 ROLL_BYTES_MIN: Final = 4_096
 
 
@@ -31,6 +33,7 @@ class TraceSettings:
     """Seconds between two readings of the clock of each connected member; 0 takes none."""
 
     def __post_init__(self) -> None:
+        warn_of_text_flags("TraceSettings", rpcs=self.rpcs)
         if not 0 < self.sample <= 1:
             raise ValueError(f"sample is {self.sample:g}: it must be above 0, and 1 for all messages")
         if self.roll_bytes < ROLL_BYTES_MIN:

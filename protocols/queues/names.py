@@ -5,6 +5,8 @@ import re
 from functools import lru_cache
 from typing import Final
 
+from dep2p.base.arguments import plain_text
+
 EPHEMERAL: Final = "#ephemeral"
 LOGICAL_PARTITIONS: Final = 1_024
 KEY_BYTES_MAX: Final = 255
@@ -89,7 +91,7 @@ def shard_name(queue: str, partition: int, controller: str) -> str:
         raise ValueError(
             f"invalid name {queue!r} for a distributed queue: use at most {_SHARDED_CHARS_MAX} characters and no '#'"
         )
-    return f"{queue}.{partition}.{controller[-_CONTROLLER_CHARS:]}"
+    return f"{plain_text(queue)}.{partition}.{controller[-_CONTROLLER_CHARS:]}"
 
 
 def queue_of_shard(name: str) -> str:

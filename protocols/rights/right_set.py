@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Final
 
 from dep2p.base.encoding.shapes import is_list
+from dep2p.base.slips import listed
 from dep2p.errors import AccessDeniedError, ProtocolError
 
 RIGHTS_MAX: Final = 64
@@ -80,6 +81,8 @@ class RightSet:
 
         A right of an unknown kind stays in the set and allows nothing: a later version may have signed it.
         """
+        if isinstance(texts, str):
+            texts = listed("RightSet()", texts)
         self._texts = tuple(sorted({text.removesuffix(":>") if text.count(":") == 1 else text for text in texts}))
         if len(self._texts) > RIGHTS_MAX:
             raise ValueError(f"{len(self._texts)} rights exceed the limit of {RIGHTS_MAX}: combine some with a pattern")

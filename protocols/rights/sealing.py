@@ -8,6 +8,7 @@ from typing import Final, Literal, Protocol
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
+from dep2p.base.arguments import plain_text
 from dep2p.errors import SealedContentError
 from dep2p.protocols.rights.right_set import OWN_NAME, RightKind, RightSet
 from dep2p.protocols.rights.roles import AUDIENCES, Role
@@ -143,7 +144,7 @@ class Sealer:
         if sending is None or sending.is_in_doubt:
             sending = self._sending[audience] = self._present_key(audience, sending)
         if not associated:
-            associated = f"{kind}:{name}".encode()
+            associated = f"{kind}:{plain_text(name)}".encode()
             self._last_sent = (kind, name, self.audience_of(kind, name), associated)
         nonce = sending.sealed_count.to_bytes(_NONCE_BYTES, "big")
         sending.sealed_count += 1
@@ -171,7 +172,7 @@ class Sealer:
 
     def open_all(self, kind: SealedKind, name: str, payloads: Sequence[bytes]) -> list[bytes]:
         """Return the payloads inside sealed ones of one name. Raises SealedContentError."""
-        associated = f"{kind}:{name}".encode()
+        associated = f"{kind}:{plain_text(name)}".encode()
         opened: list[bytes] = []
         head, cipher = b"", None
         try:
@@ -184,6 +185,10 @@ class Sealer:
                 opened.append(cipher.decrypt(sealed[_NONCE_AT:_TEXT_AT], sealed[_TEXT_AT:], associated))
             return opened
         except InvalidTag:
+            if f"{name}" != name:  # before 0.12.0, a Node sealed for "Class.MEMBER" of a str enum
+                if len(payloads) == 1:
+                    return self.open_all(kind, f"{name}", payloads)
+                return [self.open(kind, name, each) for each in payloads]
             raise SealedContentError(f"the sealed payload is damaged, or is of another {kind}") from None
 
     def _learn(self, head: bytes) -> ChaCha20Poly1305:

@@ -18,6 +18,7 @@ from dep2p.base.aliases import callers_level
 from dep2p.base.aliases.hooks import has_old_keywords
 from dep2p.base.encoding.bodies import Payload, encode_with_options
 from dep2p.base.files.checksums import row_sum
+from dep2p.base.slips import listed
 from dep2p.errors import (
     MessageTooLargeError,
 )
@@ -104,6 +105,8 @@ def outbox_row(table: str, queue: str, body: Payload, options: MessageOptions) -
     check_name(queue)
     encoded = bytes(encode_with_options(body, options))
     try:
+        if "tags" in options:
+            options["tags"] = listed("tags", options["tags"])
         attributes = encode_options(**options)
     except MessageTooLargeError as error:
         raise ValueError(f"the message's attributes are too large: {error}") from None

@@ -5,7 +5,8 @@ import binascii
 from collections.abc import Mapping
 from typing import cast
 
-from dep2p.base.encoding.shapes import is_list, is_map
+from dep2p.base.arguments import plain_text
+from dep2p.base.encoding.shapes import is_list, is_map, is_text
 from dep2p.types import Headers
 
 
@@ -28,7 +29,7 @@ def decode_payload(data: str, encoding: str = "base64") -> bytes:
 
 def encode_headers(headers: Mapping[str, object]) -> dict[str, object]:
     """App headers as JSON; bytes become ``{"data", "encoding"}``."""
-    return {name: _encode_value(value) for name, value in headers.items() if type(name) is str}
+    return {plain_text(name): _encode_value(value) for name, value in headers.items() if is_text(name)}
 
 
 def _encode_value(value: object) -> object:

@@ -46,3 +46,8 @@ def row_of(value: object, columns: int) -> list[object]:
     if len(row) != columns:
         raise ValueError(f"{len(row)} fields instead of {columns}")
     return row
+
+
+def is_text(value: object) -> bool:
+    """Whether a value is text, which a member of a str enum is too."""
+    return isinstance(value, str)

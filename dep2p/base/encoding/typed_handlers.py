@@ -12,16 +12,18 @@ import sys
 import types
 import typing
 from collections.abc import AsyncIterator, Awaitable, Callable
+from types import CoroutineType
 from typing import Any, Final, Generic, Protocol, Self, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from dep2p.base.arguments import WrongTypeError
+from dep2p.base.arguments import WrongTypeError, generator_as_handler
 from dep2p.base.encoding.bodies import BodyDecoder, HasBody, Payload, decoder_of
 from dep2p.base.encoding.responses import (
     encode_answer,
     encode_json_answer,
 )
+from dep2p.base.slips import warn_once
 from dep2p.errors import InvalidBodyError, NotInFlightError, RejectMessage
 from dep2p.errors.outside_text import one_line
 
@@ -40,22 +42,53 @@ _MESSAGE_NAME: Final = re.compile(
 
 
 def typed_handler(
-    handler: Handler, prepare: Callable[[object], object] | None, encode: Callable[[object], bytes] | None
+    handler: Handler, prepare: Callable[[object], object] | None = None, encode: Callable[[object], bytes] | None = None
 ) -> Handler:
-    """Return a handler that takes the message itself, and whose result is encoded."""
-    if prepare is None and encode is None:
-        return handler
+    """Return a handler that takes the message itself, and whose result is encoded.
+
+    A coroutine that the handler returns is awaited too: after ``return charge(job)``, the work is not yet done.
+    """
 
     async def call(message: object) -> object:
-        result = await handler(message if prepare is None else prepare(message))
+        begun: Any = handler(message if prepare is None else prepare(message))
+        result = await (begun if type(begun) is CoroutineType else _result_of(handler, begun))
+        while result is not None and _is_unstarted(result):
+            result = await result
         return result if encode is None else encode(result)
 
     return call
 
 
+def _is_unstarted(result: object) -> bool:
+    return type(result) is CoroutineType and inspect.getcoroutinestate(result) == inspect.CORO_CREATED
+
+
+async def _result_of(handler: Handler, returned: object) -> Any:
+    """Return the result of a handler that is no async def. A plain one has done its work, so it must not fail now."""
+    if inspect.isawaitable(returned):
+        return await returned
+    check_work_is_done(handler, returned)
+    name = getattr(handler, "__qualname__", type(handler).__name__)
+    warn_once(f"the handler {name}() blocks the event loop while it runs: make it an async def, or use dep2p.sync")
+    return returned
+
+
+def check_work_is_done(handler: object, result: object) -> None:
+    """Raises ``TypeError`` if a plain handler has returned a coroutine or a generator, which nothing would run."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise generator_as_handler(handler)
+    if inspect.iscoroutine(result) and _is_unstarted(result):
+        result.close()
+        raise WrongTypeError(
+            f"the handler returned the coroutine {result.__qualname__}(), which a blocking client cannot run: make "
+            "that a plain def, or use dep2p.client.Client"
+        )
+
+
 def request_handler(handler: Handler) -> Handler:
     """Do as `typed_handler`, by the annotations of a handler of requests. Raises ``TypeError``."""
-    return typed_handler(handler, argument_of(handler), answer_encoder_of(handler))
+    prepare, encode = argument_of(handler), answer_encoder_of(handler)
+    return handler if prepare is None and encode is None else typed_handler(handler, prepare, encode)
 
 
 def queue_argument_of(handler: Handler) -> Callable[[Any], object] | None:

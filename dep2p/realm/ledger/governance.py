@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dep2p.api.control.governance import LedgerReport
+from dep2p.api.mqtt_hint import warn_of_filters_in_rights
 from dep2p.base.arguments import checks_arguments
 from dep2p.base.text.member_names import is_member_name
 from dep2p.errors import GovernanceError, PeerNotFoundError
@@ -105,6 +106,8 @@ class Governance:
         self, peer: str, terms: MemberTerms | None = None, *, authority: Identity | None = None
     ) -> LedgerReport:
         """Change the role, rights or name of a member, or certify a node that already has the realm's secret."""
+        if terms is not None and terms.rights is not None:
+            warn_of_filters_in_rights(terms.rights.to_wire())
         found = self.resolve(peer)
 
         def act(signer: LedgerSigner) -> None:
@@ -124,6 +127,8 @@ class Governance:
 
         check_invitable(addrs)
         wanted = terms or InviteTerms()
+        if wanted.member.rights is not None:
+            warn_of_filters_in_rights(wanted.member.rights.to_wire())
         replaced = self._core.roster.names.get(wanted.replaces)
         if replaced is not None and (entry := self._table.book.get(replaced)) is not None and entry.is_leaf:
             wanted = replace(wanted, is_leaf=True)

@@ -4,6 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from dep2p.base.arguments import plain_text
+
 
 class Timing(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The times of a schedule: ``Timing(cron="30 2 * * MON-FRI", time_zone="Europe/Berlin")``, ``Timing(every_s=300)``.
@@ -50,4 +52,4 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
 
 def schedule_key(first_partition: int, name: str) -> str:
     """Return the key of a schedule's definition in the store."""
-    return f"schedule/{first_partition}/{name}"
+    return f"schedule/{first_partition}/{plain_text(name)}"

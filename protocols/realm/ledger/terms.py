@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
+from dep2p.base.slips import warn_of_text_flags
 from dep2p.base.text.member_names import check_member_name
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
@@ -52,6 +53,7 @@ class InviteTerms:
     """Whether the nodes that join are leaves. Their default role is then member, also in an open realm."""
 
     def __post_init__(self) -> None:
+        warn_of_text_flags("InviteTerms", is_bearer=self.is_bearer, is_leaf=self.is_leaf)
         if not 1.0 <= self.expires_in_s <= INVITE_LIFE_MAX_S:
             raise ValueError(f"an invite must expire in 1 s to 366 days, not in {self.expires_in_s:g} s")
         if not 1 <= self.uses <= USES_MAX:

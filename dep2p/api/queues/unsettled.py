@@ -1,0 +1,54 @@
+"""The warning for a ``consume`` loop that does not finish its messages, so that each of them is delivered again."""
+
+import logging
+from collections.abc import Callable
+from typing import Final, Protocol
+
+_SLACK_S: Final = 1.0
+"""A consumer's deadline is later than the broker's by the time that the message took to arrive."""
+
+
+class _TakenMessage(Protocol):
+    deadline_s: float
+    _has_result: bool
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def queue(self) -> str: ...
+
+
+class UnsettledWatch:
+    """Warns once for a loop. It follows one message at a time, until that has a result, so its cost is constant."""
+
+    def __init__(self, logger: logging.Logger, clock: Callable[[], float]) -> None:
+        self._logger = logger
+        self._clock = clock
+        self._watched: _TakenMessage | None = None
+        self._has_seen_result = False
+        self._has_warned = False
+
+    def on_message(self, message: _TakenMessage) -> None:
+        """Note a message that the loop gets."""
+        watched = self._watched
+        if watched is None or watched._has_result:  # pyright: ignore[reportPrivateUsage]
+            self._watched, self._has_seen_result = message, watched is not None
+            return
+        left_s = watched.deadline_s - self._clock()
+        if left_s <= 0 or (left_s <= _SLACK_S and message.id == watched.id):
+            self._warn(watched)
+
+    def on_end(self) -> None:
+        """Note that the block ends without an error. A loop that settles messages may leave its last ones."""
+        watched = self._watched
+        if watched is not None and not (self._has_seen_result or watched._has_result):  # pyright: ignore[reportPrivateUsage]
+            self._warn(watched)
+
+    def _warn(self, message: _TakenMessage) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._logger.warning(
+                "a consume loop of %r left a message unfinished, which counts as a failed attempt: call "
+                "message.finish() when the work is done, or use consumer(), which does that for you",
+                message.queue,
+            )

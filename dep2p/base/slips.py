@@ -1,0 +1,40 @@
+"""Warnings for arguments that are probably mistakes. They are no errors, because a program can work with them."""
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final
+
+_UNIX_TIMES_S: Final = (1.5e9, 3e9)
+"""The years 2017 to 2065. Programs write 1e9 or a hundred years when they mean "for ever"."""
+
+
+@lru_cache(maxsize=256)
+def warn_once(text: str, logger: str = "dep2p") -> None:
+    """Log a warning, unless this process has logged the same one lately."""
+    import logging  # most commands start without it
+
+    logging.getLogger(logger).warning("%s", text)
+
+
+def warn_of_text_flags(call: str, **flags: object) -> None:
+    """Warn of each flag that is a text, such as the "false" of an environment variable."""
+    for name, value in flags.items():
+        if isinstance(value, str) and value:
+            warn_once(f"{call}(): {name}={value[:20]!r} is text, which always counts as True: pass True or False")
+
+
+def warn_of_unix_time(name: str, seconds: float | None) -> None:
+    """Warn of a duration that looks like a point in time."""
+    if seconds is not None and _UNIX_TIMES_S[0] < seconds < _UNIX_TIMES_S[1]:
+        warn_once(
+            f"{name} looks like a Unix time, but is taken as a duration of several decades: pass the seconds between "
+            "that time and now, as in abs(time.time() - moment)"
+        )
+
+
+def listed(name: str, texts: Sequence[str]) -> tuple[str, ...]:
+    """Return the items of a list. A single text counts as one item, with a warning, and not as its characters."""
+    if isinstance(texts, str) and texts:
+        warn_once(f"{name} takes a list, so a single text counts as its only item: write [value]")
+        return (texts,)
+    return tuple(texts)
