@@ -112,7 +112,7 @@ def _mqtt_sessions(path: Path) -> tuple[bool, str]:
     losses: list[DataLoss] = []
     with as_one_file(path, MQTT_STORE.contents, losses.append) as whole:
         store = SqliteStore(whole)
-        store.on_loss, store.contents = losses.append, MQTT_STORE.contents
+        store.on_loss = lambda _loss: None  # each is raised below
         with store.reading():
             definitions = store.load()
             checked_version(path, definitions)

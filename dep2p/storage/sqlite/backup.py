@@ -22,12 +22,15 @@ from dep2p.storage.queue_store import DAMAGED_META
 from dep2p.storage.sqlite.connection import connect
 from dep2p.storage.sqlite.file import damaged, explain
 from dep2p.storage.sqlite.integrity import SQLITE_ERRORS, as_one_file, files_of
+from dep2p.storage.sqlite.readable import is_given_up
+from dep2p.storage.sqlite.schema import has_history
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.storage.sqlite.tally import forget_starts
 from dep2p.storage.sqlite.wal import log_of
 
 _PAGE_ITEMS: Final = 1_024
 _PAGE_BYTES: Final = 4_194_304
+_SKIPPED: Final = "A node skips such a message, and reports a loss"
 _DEAD_ITEMS: Final = 32
 
 
@@ -56,19 +59,25 @@ def count_messages(store: SqliteStore, partition: int) -> int:
     count = seq = 0
     while rows := store.scan(partition, seq + 1, items_max=_PAGE_ITEMS, bytes_max=_PAGE_BYTES):
         for row in rows:
-            if row.meta == DAMAGED_META:
-                raise damaged(store.path, f"message {row.seq} of partition {partition} fails its checksum")
+            if row.meta == DAMAGED_META and not _is_accepted(store, partition, row.seq):
+                raise damaged(store.path, f"message {row.seq} of partition {partition} fails its checksum", _SKIPPED)
         count, seq = count + len(rows), rows[-1].seq
     if count != expected:
         raise damaged(store.path, f"partition {partition} has {count} messages, and had {expected}")
     return count
 
 
+def _is_accepted(store: SqliteStore, partition: int, seq: int) -> bool:
+    """Whether an operator has accepted the loss of a message. A file with history gives messages up unasked."""
+    with store.reading_rows() as db:
+        return not has_history(db) and is_given_up(db, partition, seq)
+
+
 def _count_dead(store: SqliteStore, channel: int) -> int:
     count = after = 0
     while rows := store.scan_dead_letters(channel, after, items_max=_DEAD_ITEMS):
         if any(row.meta == DAMAGED_META for row in rows):
-            raise damaged(store.path, f"a dead letter of channel {channel} fails its checksum")
+            raise damaged(store.path, f"a dead letter of channel {channel} fails its checksum", _SKIPPED)
         count, after = count + len(rows), rows[-1].id
     return count
 

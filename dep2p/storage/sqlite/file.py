@@ -28,6 +28,10 @@ from dep2p.storage.sqlite.versions import checked_version, keep_copy, write_vers
 from dep2p.storage.sqlite.wal import kept_log, log_of, use_spare
 
 PAGE_BYTES: Final = 8_192
+EMPTY_REMEDY: Final = (
+    "To start with empty queues, move it away with its -wal file and run `dep2p verify --accept-missing`"
+)
+_REMEDY: Final = f"Either restore a backup, or salvage the rest with `dep2p verify --accept-damage`. {EMPTY_REMEDY}"
 _QUICK_CHECK_BYTES_MAX: Final = 67_108_864
 """Bytes of a file that is checked as a whole when it is opened, which takes 1 ms for each MiB."""
 _SUMS_FROM: Final = 3
@@ -208,13 +212,9 @@ def _row_sum(count: int, *fields: object) -> int:
     return row_sum(fields[:count], *fields[count:])
 
 
-def damaged(path: Path, detail: str) -> StoreError:
+def damaged(path: Path, detail: str, remedy: str = _REMEDY) -> StoreError:
     """Return the error of a file that cannot be trusted."""
-    return StoreError(
-        f"the queues' file {path} is damaged ({detail}): nothing was changed. Copy it first, then restore a backup or "
-        "salvage its data with `sqlite3 FILE .recover`. To start with empty queues, move it away and run "
-        "`dep2p verify --accept-missing`"
-    )
+    return StoreError(f"the queues' file {path} is damaged ({detail}): nothing was changed. {remedy}")
 
 
 def full(path: Path) -> StoreFullError:

@@ -264,6 +264,12 @@ def index_of(row: Sequence[object]) -> tuple[int, ...] | None:
     return entries.unpack_from(data, _HEAD.size)
 
 
+def emptied_seqs(row: Sequence[int]) -> list[int]:
+    """Return the numbers of a segment that `as_kept` has stored as damaged."""
+    meta_sizes = (index_of(row) or ())[::_FIELDS]
+    return [seq for seq, meta_bytes in enumerate(meta_sizes, row[0] & SEQ_MASK) if not meta_bytes]
+
+
 def size_up_to(row: Sequence[object], seq: int) -> tuple[int, int]:
     """Count the messages of a row with numbers up to ``seq``, and the bytes of their bodies."""
     row_id, index = row[0], index_of(row)

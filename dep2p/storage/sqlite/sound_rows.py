@@ -49,10 +49,11 @@ def of_partition(rows: Iterable[Any], partition: int) -> Iterator[Any]:
 
 
 class RowWalk:
-    """Reads one partition."""
+    """Reads one partition. ``gaps_db``: a copy that has its gaps, if their table may be damaged."""
 
-    def __init__(self, db: sqlite3.Connection, partition: int) -> None:
+    def __init__(self, db: sqlite3.Connection, partition: int, gaps_db: sqlite3.Connection | None = None) -> None:
         self._db = db
+        self._gaps_db = gaps_db or db
         self._partition = partition
         self._has_met_damage = False
 
@@ -62,7 +63,9 @@ class RowWalk:
             for row in self._adjacent(low, high):
                 low = (row[0] & SEQ_MASK) + row[1]
                 yield row
-            if low > high or not (parts := gaps_in(self._db, self._partition, range(low, high + 1)).outside(low, high)):
+            if low > high:
+                return
+            if not (parts := gaps_in(self._gaps_db, self._partition, range(low, high + 1)).outside(low, high)):
                 return
             low, end = parts[0]
             self._has_met_damage = False
@@ -117,7 +120,7 @@ class RowWalk:
         last_seq, trimmed, items = db.execute(query, (partition,)).fetchone()
         removed = [
             (1, trimmed),
-            *gaps_in(db, partition, range(trimmed + 1, last_seq + 1)).inside(trimmed + 1, last_seq),
+            *gaps_in(self._gaps_db, partition, range(trimmed + 1, last_seq + 1)).inside(trimmed + 1, last_seq),
         ]
         unused: int = last_seq - items - sum([high + 1 - low for low, high in removed])
         for low, high in removed:  # a row counts as a whole until all of it is removed
