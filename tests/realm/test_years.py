@@ -16,6 +16,7 @@ from dep2p.protocols.realm.clone_watch import QUIET_S, CloneWatch
 from dep2p.protocols.realm.statement import ServiceOffer, TopicGroup
 from dep2p.realm.credentials import Realm
 from dep2p.realm.membership import Membership, MembershipOptions
+from dep2p.storage.losses import LossRecord
 from dep2p.testing import MemoryNetwork
 from tests.realm.realm_nodes import TEAM, WALL_S
 
@@ -38,6 +39,7 @@ class Machine:
         self.addr = self.host.addr = self.addr or self.host.addr
         options = MembershipOptions(
             records_path=self.folder / "realm.cbor",
+            on_loss=LossRecord(self.folder).add,
             rng=Random(self.world.rng.random()),
             wall_clock_s=lambda: WALL_S + trio.current_time() + self.clock_off_s,
             **self.options,
@@ -396,3 +398,5 @@ async def test_a_clone_is_named_where_it_matters_until_it_is_stopped(
         await copy.stop()
         await trio.sleep(QUIET_S + 30)
         assert not hub.problems and not original.problems
+        (loss,) = LossRecord(original.folder).unacknowledged
+        assert "ran with this identity" in loss.text and not LossRecord(hub.folder).unacknowledged

@@ -6,8 +6,9 @@ from dep2p.api.control.reply import Reply
 
 MQTT_MESSAGES: Final = "acknowledged MQTT messages"
 ACCEPTED_MESSAGES: Final = "accepted messages"
-DROPS: Final = MQTT_MESSAGES, ACCEPTED_MESSAGES
-"""What the broker and the log drop. Unlike other losses, that is no fault of a store, so the daemon stays ready."""
+LEDGER_CHANGES: Final = "changes of the ledger"
+DROPS: Final = MQTT_MESSAGES, ACCEPTED_MESSAGES, LEDGER_CHANGES
+"""What the broker and the log drop, or a restore undoes. That is no fault of a store, so the daemon stays ready."""
 
 
 class DataLoss(Reply, frozen=True, kw_only=True):

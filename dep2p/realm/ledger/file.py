@@ -110,6 +110,7 @@ def delete_ledger(path: Path) -> None:
     """Delete the file and its copies. Raises ``OSError``."""
     path.unlink(missing_ok=True)
     _joins_path(path).unlink(missing_ok=True)
+    outdated_mark(path).unlink(missing_ok=True)
     path.with_name(path.name + ".corrupt").unlink(missing_ok=True)
     _delete_temporaries(path)
 
@@ -117,6 +118,11 @@ def delete_ledger(path: Path) -> None:
 def ledger_path(records_path: Path) -> Path:
     """Return the ledger's file, which lies beside the member records."""
     return records_path.with_suffix(".ledger")
+
+
+def outdated_mark(path: Path) -> Path:
+    """Return the empty file that says that a ledger comes from a backup, and has had no witnesses since."""
+    return path.with_suffix(".outdated")
 
 
 def _delete_temporaries(path: Path) -> None:

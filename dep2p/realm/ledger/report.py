@@ -109,6 +109,8 @@ def ledger_problems(core: RealmAdmission, own: PeerId, now_ms: int) -> list[str]
         texts.append(
             "no epoch covers all removals, so this node cannot seal messages: start an admin's node to create one"
         )
+    if core.leaf is None and not ledger.is_admin(own) and ledger.lacks_exclusions():
+        texts.append("a newer epoch shows that this node may lack a removal: start an admin's node, which sends it")
     conflicts = [peer for peer in ledger.conflicts() if peer == own or ledger.is_admin(own)]
     for peer in conflicts[:_CONFLICTS_SHOWN]:
         grant = ledger.certificates[peer][1].grant
@@ -120,6 +122,7 @@ def ledger_problems(core: RealmAdmission, own: PeerId, now_ms: int) -> list[str]
     if conflicts[_CONFLICTS_SHOWN:]:
         texts.append(f"{len(conflicts) - _CONFLICTS_SHOWN} more members have such a conflict: see `dep2p realm ledger`")
     texts += _regained_problems(core, own)
+    texts += _late_problems(core) if ledger.is_admin(own) else []
     texts += _name_problems(core, own)
     if ledger.fill >= _FILL_WARNED:
         texts.append(f"the ledger is {ledger.fill:.0%} full, and admits no new member at 100%: plan a new realm")
@@ -140,6 +143,18 @@ def _regained_problems(core: RealmAdmission, own: PeerId) -> list[str]:
     texts = [regained_text(core, peer) for peer in peers[:_CONFLICTS_SHOWN]]
     if peers[_CONFLICTS_SHOWN:]:
         texts.append(f"{len(peers) - _CONFLICTS_SHOWN} more members have earlier rights again: the log names them")
+    return texts
+
+
+def _late_problems(core: RealmAdmission) -> list[str]:
+    late = list(core.ledger.late_users().items())
+    texts = [
+        f"{core.roster.name_of(peer) or peer} joined by an invite that was already {state}, at an admin that did not "
+        f"know that: run `dep2p realm remove {peer}`, or confirm it with `dep2p realm admit {peer}`"
+        for peer, state in late[:_CONFLICTS_SHOWN]
+    ]
+    if late[_CONFLICTS_SHOWN:]:
+        texts.append(f"{len(late) - _CONFLICTS_SHOWN} more members joined by such an invite, and are named after these")
     return texts
 
 

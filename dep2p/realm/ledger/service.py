@@ -4,12 +4,14 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 import trio
 
+from dep2p.api.control.losses import LEDGER_CHANGES
 from dep2p.base.limits import Limits
 from dep2p.base.seams import threads
 from dep2p.errors import (
@@ -38,7 +40,7 @@ from dep2p.protocols.realm.ledger.entries import LedgerEntry
 from dep2p.protocols.realm.ledger.messages import LedgerClock, LedgerMessage, ledger_protocol
 from dep2p.protocols.realm.ledger.signer import EnvelopesDraft, InviteTicket, LedgerSigner
 from dep2p.realm.credentials import Realm
-from dep2p.realm.ledger.file import StoredLedger, append_joins, delete_ledger, load_ledger, save_ledger
+from dep2p.realm.ledger.file import StoredLedger, append_joins, delete_ledger, load_ledger, outdated_mark, save_ledger
 from dep2p.realm.ledger.links import LedgerLinks
 from dep2p.realm.ledger.report import regained_text
 from dep2p.types import PeerId
@@ -68,6 +70,15 @@ _UNWITNESSED: Final = (
     "is on hold until this node, which was offline, has heard from another member: "
     "start one, or wait for realm_witnesses_timeout_s"
 )
+_RESTORED: Final = (
+    "is on hold until this node, which was restored from a backup, has heard from other members: start them, or "
+    "`dep2p realm remove` those that are gone for good. Otherwise wait for realm_witnesses_timeout_s, or restart with "
+    "a lower one"
+)
+_SET_BACK: Final = (
+    "this node was set back to an older copy, so removed members may be back. Check `dep2p realm ledger`, and repeat "
+    "each later `dep2p realm remove`, `withdraw` and `admit`"
+)
 _DISAGREES: Final = (
     "has a different ledger: compare `dep2p realm ledger`; the node with the wrong one must leave and rejoin"
 )
@@ -88,6 +99,8 @@ class AdmissionOwner(Protocol):
     def link_refused(self, connection: Connection, *, is_gone: bool) -> None: ...
 
     def ledger_changed(self) -> None: ...
+
+    def report_loss(self, what: str, cause: str) -> None: ...
 
 
 @dataclass(slots=True)
@@ -139,6 +152,8 @@ class AdmissionService:
         self._logged_regained: list[PeerId] = []
         self._timer = trio.CancelScope()
         self._has_logged_hold = False
+        self._mark: Path | None = None
+        """The `outdated_mark` of the stored ledger, while it exists."""
         self._held: deque[tuple[int, SendLedger | LinkJudged]] = deque()
         """Effects in order, each with the version that must be on disk first."""
         self._version = self._signed_version = self._saved_version = 0
@@ -166,6 +181,9 @@ class AdmissionService:
             self._is_loaded = True
             if stored is not None:
                 self.core.restore(stored.entries, stored.keys, self.time())
+            if self._path is not None and outdated_mark(self._path).exists():
+                self._mark = outdated_mark(self._path)
+                self.core.mark_outdated()
             if self._realm.is_leaf and not self._realm.founding:
                 self.core.become_leaf()
 
@@ -335,6 +353,16 @@ class AdmissionService:
             self._saved.set()
             self._saved = trio.Event()
             self._release()
+            self._remove_mark()
+
+    def _remove_mark(self) -> None:
+        """Let the next start be an ordinary one, once all that the witnesses have sent is on disk."""
+        if self._mark is None or self.core.is_outdated:
+            return
+        if self._saved_version == self._version and self._save_failure is None:
+            with suppress(OSError):  # then the next start waits once more
+                self._mark.unlink()
+            self._mark = None
 
     def _stored(self) -> StoredLedger:
         return StoredLedger(list(self.core.ledger.entries.values()), list(self.core.keyring.keys.values()))
@@ -516,6 +544,9 @@ class AdmissionService:
     # Effects
 
     def _perform(self, effects: Sequence[AdmissionEffect]) -> None:
+        if self.core.has_lost_changes:
+            self.core.has_lost_changes = False
+            self._owner.report_loss(LEDGER_CHANGES, _SET_BACK)
         for effect in effects:
             match effect:
                 case LedgerChanged():
@@ -532,6 +563,7 @@ class AdmissionService:
         self._release()
         self._timer.deadline = min(self._timer.deadline, self.core.next_deadline(self.time()))
         self._log_hold()
+        self._remove_mark()
 
     def _log_hold(self) -> None:
         """Say once for each return why a connected member is not heard yet."""
@@ -541,7 +573,8 @@ class AdmissionService:
         self._has_logged_hold = bool(on_hold)
 
     def _hold_text(self, peer: PeerId) -> str:
-        return f"{peer} {_UNWITNESSED} ({self._limits.realm_witnesses_timeout_s:g} s)"
+        why = _RESTORED if self.core.is_outdated else _UNWITNESSED
+        return f"{peer} {why} ({self._limits.realm_witnesses_timeout_s:g} s)"
 
     def _release(self) -> None:
         held = self._held

@@ -69,7 +69,7 @@ from dep2p.protocols.realm.ledger.messages import (
 from dep2p.protocols.realm.ledger.news import LedgerNews
 from dep2p.protocols.realm.ledger.roster import Roster
 from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT, EnvelopesDraft, InviteTicket, LedgerSigner
-from dep2p.protocols.realm.ledger.state import RealmLedger
+from dep2p.protocols.realm.ledger.state import EPOCHS_MAX, RealmLedger
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.realm.ledger.witnesses import (
     ASKED_MAX,
@@ -131,6 +131,8 @@ class RealmAdmission:
         """Whether this full member got its ledger from leaves in this run, and has admitted no full member since."""
         self.needs_admin: bool = False
         """Whether a claim waits for a link to an admin. The shell resets it."""
+        self.has_lost_changes: bool = False
+        """Whether a leaf has shown that this node once knew exclusions that it lacks now. The shell resets it."""
         self._identity = identity
         self._own = identity.peer_id
         self._rng = rng
@@ -272,6 +274,11 @@ class RealmAdmission:
         is_member = self._own in self.roster.valid
         return self._own in self.ledger.removals or (not is_member and bool(verdicts) and all(verdicts))
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the ledger comes from a backup, and no wait for witnesses has ended since."""
+        return self._wait.is_outdated
+
     def waiting_for_witnesses(self) -> list[PeerId]:
         """Return the peers that wait because this node was away, and has heard too few members since."""
         if self._wait.until is None or self._catch_up_until is not None:
@@ -297,6 +304,12 @@ class RealmAdmission:
         self.keyring.put(keys)
         self.keyring.follow(self.ledger, self._identity, time.now)
         self.keyring.end_grace()
+
+    def mark_outdated(self) -> None:
+        """Note that the stored ledger comes from a backup. Call it after `restore`, and before the first link."""
+        self._wait.is_outdated = True
+        for entry in self.ledger.entries.values():
+            self._wait.received(entry)
 
     def become_leaf(self) -> None:
         """Keep only an excerpt from now on, unless this node is an admin. Call it before the first link."""
@@ -397,6 +410,7 @@ class RealmAdmission:
         if state is None:
             return
         self._full_links.pop(link, None)
+        self._judge_forgotten(state)
         self._expect(state, ())
         self._news.closed(link)
         if self.leaf is not None:
@@ -547,6 +561,7 @@ class RealmAdmission:
             case LedgerEntries():
                 self._on_entries(state, message.entries, time)
             case LedgerDone():
+                self._judge_forgotten(state)
                 return self._on_done(state)
             case LedgerClaim():
                 state.claim, state.forwarded_at = self._checked_claim(message.entry, state.peer), None
@@ -641,6 +656,8 @@ class RealmAdmission:
                 self.has_only_excerpts = state.is_leaf
             if outcome == "added" and self.leaf is None and state.verdict == "" and not state.is_leaf:
                 state.has_entries[entry.id] = None
+            if outcome == "added":
+                self._note_if_forgotten(state, entry)
             if (key := state.offered_key) and (epoch := ledger.epochs.get(entry.id)) and epoch.key_id == key.id:
                 self.keyring.put([key])
             self.counts[f"ledger_entry_{outcome}"] += 1
@@ -653,6 +670,26 @@ class RealmAdmission:
         self._end_trial(state)
         state.is_compared = state.is_compared or state.is_leaf
         return self._compare(state, state.asked_at)
+
+    def _note_if_forgotten(self, state: LinkState, entry: LedgerEntry) -> None:
+        """A node stores its entries before it sends them, so one that comes back shows that its ledger was set back."""
+        self._wait.received(entry)
+        if state.is_leaf and entry.id in self.ledger.epochs:
+            # A restored admin outranks another admin's epoch too, and then nothing shows what it lacks.
+            if entry.signer == self._own or (self.is_outdated and self.ledger.is_admin(self._own)):
+                state.forgotten.append(entry.id)
+
+    def _judge_forgotten(self, state: LinkState) -> None:
+        """Set `has_lost_changes` if the newest forgotten epoch was more than a rotation."""
+        ledger, forgotten, state.forgotten = self.ledger, state.forgotten, []
+        if not forgotten:
+            return
+        newest = next((each for each in ledger.ranked_epochs()[:EPOCHS_MAX] if each in forgotten), None)
+        known = {
+            ledger.exclusions,
+            *(epoch.exclusions for each, epoch in ledger.epochs.items() if each not in forgotten),
+        }
+        self.has_lost_changes |= newest is not None and ledger.epochs[newest].exclusions not in known
 
     def _end_trial(self, state: LinkState) -> None:
         trial, state.trial = state.trial, None
@@ -744,9 +781,9 @@ class RealmAdmission:
             return False
         compared = [each.peer for each in self._listed_links() if self._has_heard(each)]
         if wait.has_enough(self.ledger, compared):
-            wait.until = None
+            wait.end()
         elif time.now >= wait.until:
-            wait.until = None
+            wait.end()
             self.counts["witnesses_too_few"] += 1
         return wait.until is None
 
@@ -797,10 +834,10 @@ class RealmAdmission:
         unnamed = {each.peer: each.proposed_name for each in links if self._awaits_name(each)}
         if not unnamed or self.clock_doubt(time) or ledger.fill >= 1.0:
             return
-        signer = self.signer(time)
+        signer, late = self.signer(time), ledger.late_users()  # a change would confirm these
         try:
             for peer, proposed in unnamed.items():
-                if name := signer.free_name(peer, proposed):
+                if peer not in late and (name := signer.free_name(peer, proposed)):
                     self._has_signed = True
                     signer.admit(peer, MemberTerms(name=name))
         except GovernanceError:

@@ -26,6 +26,8 @@ class LinkState:
     """When this node passed the peer's claim to an admin."""
     has_entries: dict[bytes, None] = field(default_factory=dict[bytes, None])
     """New entries that the peer has sent or announced, until this node has spread them."""
+    forgotten: list[bytes] = field(default_factory=list[bytes])
+    """The epochs that a restore took from this node, and that the leaf's answer has brought back."""
     owes_comparison: bool = False
     clock_offset_ms: int | None = None
     """How far the peer's clock is ahead of this node's; None until it has answered."""

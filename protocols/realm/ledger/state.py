@@ -15,6 +15,7 @@ from msgspec import Struct
 from dep2p.protocols.realm.ledger.changes import CertificateHistory, CertificateRank, allows_more
 from dep2p.protocols.realm.ledger.clocks import CLOCK_SET_MS
 from dep2p.protocols.realm.ledger.entries import (
+    NEVER_MS,
     Charter,
     EpochEnvelopes,
     Invitation,
@@ -230,6 +231,14 @@ class RealmLedger:
         current = self.current_epoch()
         return [] if current is None else list(takewhile(lambda each: each != current, self.ranked_epochs()))
 
+    def lacks_exclusions(self) -> bool:
+        """Whether an admin's epoch above the current one has exclusions that this ledger has never had."""
+        above = self.epochs_above_current()
+        known = {epoch.exclusions for each, epoch in self.epochs.items() if each not in above}
+        return any(
+            self.is_admin(self.entries[each].signer) and self.epochs[each].exclusions not in known for each in above
+        )
+
     def outlasting(self) -> list[bytes]:
         """Return the old epochs that renew a member for longer than the newest ones do.
 
@@ -263,6 +272,40 @@ class RealmLedger:
         if key in self._withdrawn or not self.is_admin(self.invitations[key][0].signer):
             return True
         return not self.removals.keys().isdisjoint(self.invited[key].keys())
+
+    def late_users(self) -> dict[PeerId, InviteState]:
+        """Return the members that an uninformed admin certified after their invite had ended, until one is changed."""
+        found: dict[PeerId, InviteState] = {}
+        for key, users in self.invited.items():
+            uses, end_ms = self.invitations[key][1].uses, self._withdrawn_ms(key)
+            if end_ms == NEVER_MS and len(users) <= uses:
+                continue
+            certified = [peer for peer in users if peer in self.certificates]
+            late: dict[PeerId, InviteState] = {
+                peer: "withdrawn"
+                for peer in certified
+                if self.certificates[peer][0].issued_ms > end_ms and self._joined_ms(peer) > end_ms
+            }
+            if len(certified) > uses:
+                for peer in sorted(certified, key=lambda each: (self._joined_ms(each), each))[uses:]:
+                    late[peer] = "used"
+            for peer, state in late.items():
+                if self.may_read(peer) and self.certificates[peer][1].invite == key:
+                    found[peer] = state
+        return found
+
+    def _withdrawn_ms(self, key: PeerId) -> int:
+        """Return when an invitation was first withdrawn, by the clock of the admin that caused it."""
+        signer = self.invitations[key][0].signer
+        ends = [each for each in self.about[key] if isinstance(each.content, InviteWithdrawal)]
+        ends += [self.removals[peer][0] for peer in (signer, *self.invited[key]) if peer in self.removals]
+        held = self.certificates.get(signer)
+        if held is not None and held[1].grant.role is not Role.ADMIN:
+            ends.append(held[0])
+        return min((each.issued_ms for each in ends), default=NEVER_MS)
+
+    def _joined_ms(self, peer: PeerId) -> int:
+        return min(each.issued_ms for each in self.about[peer] if isinstance(each.content, MemberCertificate))
 
     def bearers(self) -> dict[PeerId, PeerId]:
         """Return the peers that wait for a certificate for their claim, each with the key of its invitation."""

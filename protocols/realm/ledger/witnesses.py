@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.protocols.realm.keys import length_prefixed
-from dep2p.protocols.realm.ledger.entries import key_bytes
+from dep2p.protocols.realm.ledger.entries import LedgerEntry, key_bytes
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.types import PeerId, RealmId
 
@@ -44,10 +44,24 @@ class WitnessWait:
         self.known: dict[PeerId, None] = {}
         """The other members before the wait. Only they count: a thief can invent members."""
         self.vouchers: dict[PeerId, None] = {}
+        self.is_outdated: bool = False
+        """True from a restore until the end of the first wait: the node is no witness of its own entries."""
+        self._old_entries: set[bytes] = set()
+        """The entries that an outdated node has signed before this run. It may have undone any of them since."""
         self._own = own
         self._rule = rule
         self._company: dict[PeerId, float] = {}
         """The last peers that this node had admitted, and when it lost each."""
+
+    def received(self, entry: LedgerEntry) -> None:
+        """Note an entry that comes from the disk or from a peer."""
+        if self.is_outdated and entry.signer == self._own:
+            self._old_entries.add(entry.id)
+
+    def end(self) -> None:
+        """End the wait."""
+        self.until, self.is_outdated = None, False
+        self._old_entries.clear()
 
     def parted(self, peer: PeerId, now: float) -> None:
         """Note the end of an admitted link."""
@@ -74,14 +88,18 @@ class WitnessWait:
         company = [each for each in self._company if each not in ledger.removals]
         if company and all(each in heard for each in company):
             return True
-        return all(each in heard or each == self._own for each in ledger.admins if ledger.is_admin(each))
+        others = [each for each in ledger.admins if ledger.is_admin(each) and each != self._own]
+        return all(each in heard for each in others) and (bool(others) or not self.is_outdated)
 
     def is_own_guest(self, ledger: RealmLedger, peer: PeerId) -> bool:
         """Whether this node has certified the peer during the wait: no removal of the absence can name it."""
         held = ledger.certificates.get(peer)
-        return peer not in self.known and held is not None and held[0].signer == self._own
+        return peer not in self.known and held is not None and self._stands_by(held[0])
 
     def trusts_invite(self, ledger: RealmLedger, key: PeerId) -> bool:
         """Whether no unheard removal can have ended the invite: its signer and its users know its key."""
-        is_own = ledger.invitations[key][0].signer == self._own
+        is_own = self._stands_by(ledger.invitations[key][0])
         return self.until is None or (is_own and not any(each in self.known for each in ledger.invited[key]))
+
+    def _stands_by(self, entry: LedgerEntry) -> bool:
+        return entry.signer == self._own and entry.id not in self._old_entries
