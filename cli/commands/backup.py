@@ -6,7 +6,7 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Container, Generator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Final
 
@@ -106,6 +106,7 @@ def backup(
             packer = NodePacker(files, archive, folder)
             left_out = _pack(run, packer)
             manifest = archive.finish()
+        left_out += _needed_elsewhere(config, manifest.files)
     if not is_pipe and file.suffix.lower() in _FOREIGN_SUFFIXES:
         run.advise(
             f"despite its name, {printable(shown)} is an unencrypted {'tar.gz' if compress else 'tar'} archive. "
@@ -194,6 +195,22 @@ def _pack(run: Invocation, packer: "NodePacker") -> list[str]:
     return left_out
 
 
+def _needed_elsewhere(config: "Config", packed: Container[str]) -> list[str]:
+    """Name the configuration and the files that it refers to, unless they are in the backup."""
+    from dep2p.config.needed_files import needed_files
+
+    needed = needed_files(config).items()
+    return [f"{config.data_dir / place} ({what}); copy it yourself" for place, what in needed if place not in packed]
+
+
+def _name_absent_files(run: Invocation, config: "Config") -> None:
+    from dep2p.config.needed_files import needed_files
+
+    for place, what in needed_files(config).items():
+        if not os.path.exists(path := config.data_dir / place):
+            run.advise(printable(f"cannot find {path} ({what}): put it back before you start the daemon"))
+
+
 def _require(files: "NodeFiles", *names: str) -> None:
     for name in names:
         if name in files.missing:
@@ -246,12 +263,25 @@ def _input(file: Path) -> Generator[tuple[IO[bytes], str], None, None]:
         yield sys.stdin.buffer, "stdin"
 
 
-def _wait_while_stopping(run: Invocation) -> None:
+def _config_to_replace(run: Invocation) -> "Config":
+    """Return the settings, without those of a damaged file in the data directory: a restore replaces that file."""
+    from dep2p.config import environment
+
+    try:
+        return run.config()
+    except ConfigError:
+        config, named = run.config(file=Path(os.devnull)), os.environ.get(environment.CONFIG)
+        if named and Path(named).expanduser().absolute().parent != config.data_dir:
+            raise  # that file may name another directory
+        return config
+
+
+def _wait_while_stopping(run: Invocation, data_dir: Path) -> None:
     """Give a draining daemon the time to stop, because `dep2p shutdown` returns before it has."""
     from dep2p.daemon.backup.directory import unused
 
     def is_in_use() -> bool:
-        with contextlib.suppress(StoreLockedError), unused(run.data_dir):
+        with contextlib.suppress(StoreLockedError), unused(data_dir):
             return False
         return True
 
@@ -282,13 +312,14 @@ def restore(
     from dep2p.daemon.backup.parts import node_files
     from dep2p.daemon.backup.verify import verify_files
 
-    data_dir = run.data_dir
+    config = _config_to_replace(run)
+    data_dir = config.data_dir
     with explained(data_dir):
-        _wait_while_stopping(run)
+        _wait_while_stopping(run, data_dir)
     with (
         explained(file),
         _input(file) as (source, shown),
-        restoring.restoring(files := node_files(run.config())) as folder,
+        restoring.restoring(files := node_files(config)) as folder,
     ):
         manifest = unpack_archive(source, shown, folder)
         verdicts, backed_up = verify_files(folder), record_if_readable(folder)
@@ -309,7 +340,16 @@ def restore(
                 "delivered, and clients must subscribe again"
             )
         run.advise(f"the backup lacks what the node accepted after {made}; what was waiting then is delivered again")
-        if restoring.replaced_entries(files):
+        run.advise(
+            "members that were removed since then, withdrawn invites, revoked tokens and blocked peers come back. "
+            "After the start, check `dep2p realm ledger` and `dep2p token ls`, and repeat those commands"
+        )
+        if not backed_up.addrs and not (was and was == becomes):
+            run.advise("the backup has no address of its node, so make sure yourself that the original is stopped")
+        entries = restoring.replaced_entries(files)
+        for link in restoring.links_among(entries):
+            run.advise(printable(f"a restore replaces the link {link}, so {link.readlink()} will no longer be used"))
+        if entries:
             ask(
                 run,
                 f"replace the node in {printable(str(data_dir))} with the backup from {made}?",
@@ -345,6 +385,7 @@ def _name_what_is_left_to_do(run: Invocation, backed_up: "NodeRecord") -> None:
             run.warn(printable(f"before you start the daemon, move {here} to {configured} ({setting})"))
         elif place and former not in ("", place):
             run.warn(printable(f"{former} is now {here}: move it back if a flag or a variable sets {setting}"))
+    _name_absent_files(run, config)
     if restored.queues_server:
         run.warn(f"the queues in {printable(restored.queues_server)} were not restored; use that server's own backup")
 
@@ -364,17 +405,22 @@ def verify(
     accept_missing: Annotated[
         bool, typer.Option("--accept-missing", help="Give up the missing stores, so that the node starts without them.")
     ] = False,
+    accept_damage: Annotated[
+        bool, typer.Option("--accept-damage", help="Give up the messages on damaged pages, and keep all others.")
+    ] = False,
 ) -> int:
     """Check every stored file of a stopped node, or a backup. Exit status 1 when one is damaged or missing."""
     given, path = path, path or run.data_dir
     with explained(path):
         if given is None:
-            _wait_while_stopping(run)
+            _wait_while_stopping(run, path)
         if given is None or path.is_dir():
-            config = run.config() if given is None else _config_of(given)
-            verdicts = _verify_directory(run, config, add_checksums=add_checksums, accept_missing=accept_missing)
-        elif add_checksums or accept_missing:
-            option = "--add-checksums" if add_checksums else "--accept-missing"
+            config = run.config() if given is None else _config_of(run, given)
+            verdicts = _verify_directory(
+                run, config, add_checksums=add_checksums, accept_missing=accept_missing, accept_damage=accept_damage
+            )
+        elif add_checksums or accept_missing or accept_damage:
+            option = "--add-checksums" if add_checksums else "--accept-missing" if accept_missing else "--accept-damage"
             raise CliError(f"{option} needs a data directory, and {path} is not one", "D1001")
         else:
             verdicts = _verify_backup(path)
@@ -388,21 +434,22 @@ def verify(
     return EXIT_FAILED if damaged else EXIT_OK
 
 
-def _config_of(data_dir: Path) -> "Config":
+def _config_of(run: Invocation, data_dir: Path) -> "Config":
     """Return the settings in a directory, which may be another node's. Without readable ones, the record counts."""
     from dep2p.config.loader import Config, NodeConfig, load_config
 
     try:
         return load_config(flags={"node.data_dir": str(data_dir), "control.socket": os.devnull})
-    except ConfigError:
+    except ConfigError as error:
+        run.advise(printable(f"the settings cannot be used: {error}"))
         return Config(node=NodeConfig(data_dir=data_dir.absolute()))
 
 
 def _verify_directory(
-    run: Invocation, config: "Config", *, add_checksums: bool, accept_missing: bool
+    run: Invocation, config: "Config", *, add_checksums: bool, accept_missing: bool, accept_damage: bool
 ) -> "list[StoredFileState]":
     from dep2p.config.node_record import QUEUES
-    from dep2p.daemon.backup import directory, parts
+    from dep2p.daemon.backup import directory, parts, repair
     from dep2p.daemon.backup import verify as checks
 
     directory.require_data_dir(config.data_dir)
@@ -412,12 +459,17 @@ def _verify_directory(
         with directory.unused(config.data_dir, files.places[QUEUES]):
             if add_checksums:
                 checks.add_checksums(config.data_dir)
+            for text in repair.accept_damage(files) if accept_damage else ():
+                run.advise(printable(text))
             given_up = parts.accept_missing(files) if accept_missing else []
             for name in given_up:
                 run.advise(f"gave up {files.places[name]}: the node will start with an empty store")
             if files.server:
                 run.advise(f"not verified: the queues in {printable(files.server)}; `dep2p doctor` checks that server")
-            return [each for each in checks.verify_node(files) if each.file not in given_up]
+            if not (verdicts := checks.verify_node(files)):
+                raise StoreError(f"{config.data_dir} holds no node. If a restore has failed there, run it again")
+            _name_absent_files(run, config)
+            return [each for each in verdicts if each.file not in given_up]
     except StoreLockedError as error:
         raise CliError(str(error), "D5303", tries=("dep2p backup FILE   (checks a running node)",)) from None
 
@@ -449,7 +501,7 @@ def register(app: typer.Typer) -> None:
         "restore",
         examples=[("dep2p restore monday.tar", ""), ("ssh vault cat monday.tar.gz | dep2p restore - --yes", "")],
         notes="A truncated or modified backup is refused. Replaced files are moved to a folder replaced-TIME in the "
-        "data directory. Never run two daemons from one backup: they are the same peer.",
+        "data directory. The restored node is the same peer as its original, so stop that first.",
     )(restore)
     command(
         app,

@@ -6,6 +6,7 @@ tells a lost file from a first start. Every function blocks.
 
 import logging
 import os
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +32,7 @@ FROM_RECORD: Final = "record"
 """The origin of a setting that only the record gives."""
 
 _logger = logging.getLogger("dep2p.storage")
+_updating = threading.Lock()
 
 
 class NodeRecord(Struct, frozen=True, kw_only=True):
@@ -55,6 +57,10 @@ class NodeRecord(Struct, frozen=True, kw_only=True):
     """Whether a restore wrote the record, and the node has not started since."""
     first_seqno: int = 0
     """The seqno at which the node's publishes began. Each start has a higher one, whatever the clock says."""
+    addrs: tuple[str, ...] = ()
+    """Where the node listened. A restored copy looks for its original there."""
+    needed_files: dict[str, str] = {}
+    """The daemon's configuration and the files that its settings named, each with its purpose."""
 
     def was_made_in(self, data_dir: Path) -> bool:
         """Whether the directory was neither copied nor moved since the node's last start."""
@@ -112,14 +118,15 @@ def update_record(data_dir: Path, /, **changes: object) -> None:
 
     from dep2p.base.files.private_file import replace_private_file
 
-    fields, before = _read(data_dir / RECORD)
-    after = msgspec.structs.replace(before or NodeRecord(), **changes)
-    if after != before:
-        text = json.dumps(fields | msgspec.structs.asdict(after), indent=2)
-        replace_private_file(data_dir / RECORD, with_checksum_line(text.encode()))
+    with _updating:
+        fields, before = _read(data_dir / RECORD)
+        after = msgspec.structs.replace(before or NodeRecord(), **changes)
+        if after != before:
+            text = json.dumps(fields | msgspec.structs.asdict(after), indent=2)
+            replace_private_file(data_dir / RECORD, with_checksum_line(text.encode()))
 
 
-def record_start(data_dir: Path, peer_id: str, **parts: str | int) -> None:
+def record_start(data_dir: Path, peer_id: str, **parts: object) -> None:
     """Record the parts that a node has opened, and warn if it has become another peer. Raises StoreError."""
     before = read_record(data_dir)
     if before is not None and before.peer_id not in ("", peer_id):

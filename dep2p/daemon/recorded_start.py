@@ -12,6 +12,7 @@ from dep2p.base.system.permissions import is_open_to_others, is_private
 from dep2p.base.system.process import user_id
 from dep2p.base.system.sockets import UNIX_FAMILY, unix_family
 from dep2p.config.loader import Config
+from dep2p.config.needed_files import configured_files
 from dep2p.config.node_record import FROM_RECORD, RECORD, place_of, record_start, refuse_lost_key
 from dep2p.daemon.lock import prepare_data_dir
 from dep2p.identity import Identity
@@ -42,7 +43,9 @@ def open_recorded_node(config: Config) -> Identity:
             )
     identity = Identity.load_or_create(config.key_file)
     key_file, socket_file = place_of(config.key_file, data_dir), place_of(config.socket_path, data_dir)
-    record_start(data_dir, identity.peer_id, key_file=key_file, socket=socket_file)
+    record_start(
+        data_dir, identity.peer_id, key_file=key_file, socket=socket_file, needed_files=configured_files(config)
+    )
     return identity
 
 

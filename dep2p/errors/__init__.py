@@ -491,7 +491,8 @@ class CollectorTakenError(TraceError):
 class ConfigError(Dep2pError):
     """A configuration value or key is wrong; the message names the location and the closest valid key.
 
-    ``code`` is D1002 (unknown key), D1003 (wrong value) or D1004 (file unreadable).
+    ``code`` is D1002 (unknown key), D1003 (wrong value), D1004 (file unreadable) or D3010 (a restored node's original
+    still runs).
     """
 
     def __init__(self, message: str, code: str = "D1003") -> None:

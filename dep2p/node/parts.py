@@ -1,5 +1,6 @@
 """The key and the stores of a node that a program opens, checked against the record in its data directory."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -39,7 +40,7 @@ class NodeParts:
                 identity = Identity.load_or_create(data_dir / place)
         self.identity: Identity = identity or Identity.generate()
 
-    def record(self, services: NodeServices) -> None:
+    def record(self, services: NodeServices, addrs: Sequence[str]) -> None:
         """Record the parts. Call it when the stores are open: their locks show that no other node uses them."""
         if self._stored is not None:
             data_dir, stores = self._stored
@@ -51,6 +52,7 @@ class NodeParts:
                 self.identity.peer_id,
                 queues_term=term,
                 first_seqno=self.first_seqno,
+                addrs=tuple(addrs),
                 **self._key,
                 **stores.opened(),
             )

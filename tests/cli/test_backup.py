@@ -167,7 +167,7 @@ def test_a_restore_gives_the_same_node_in_private_files(cli, data: Path, archive
         assert stat.S_IMODE(each.stat().st_mode) == (0o700 if each.is_dir() else 0o600)
     rewritten = {"peers.sqlite": b"", "node.json": b""}
     assert read_addresses(new / "peers.sqlite") == read_addresses(data / "peers.sqlite")
-    assert contents(new) | rewritten == contents(data) | rewritten
+    assert contents(new) | rewritten == contents(data) | rewritten | {"members/a.outdated": b""}
     assert reopened(Outbox, new / "delivery.sqlite") == (BODIES, [])
     assert "exists" in cli("backup", str(archive), "--data-dir", str(data)).err
 

@@ -9,11 +9,11 @@ import filecmp
 import os
 import shutil
 import tempfile
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from dep2p.base.seams import time
-from dep2p.base.system.files import NO_FOLLOW, open_descriptor, replace_file, sync_directory
+from dep2p.base.system.files import NO_FOLLOW, open_descriptor, replace_file, sync_directory, sync_file
 from dep2p.base.system.permissions import give_to_owner, make_private
 from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD, NodeRecord, record_if_readable, update_record
 from dep2p.daemon.backup.directory import RESTORING, create_private, is_state, require_data_dir, stays, unused
@@ -21,6 +21,7 @@ from dep2p.daemon.backup.earlier import earlier_backups
 from dep2p.daemon.backup.parts import NodeFiles
 from dep2p.daemon.backup.unfinished import private_folder
 from dep2p.errors import ProtocolError, StoreError
+from dep2p.realm.ledger.file import outdated_mark
 from dep2p.storage.sqlite.backup import highest_number, partial_file, skip_lost_numbers
 from dep2p.storage.sqlite.integrity import files_of
 
@@ -61,6 +62,15 @@ def replaced_entries(files: NodeFiles) -> list[Path]:
     return list(below([entry for entry in sorted(data_dir.iterdir()) if not stays(entry.name)]))
 
 
+def links_among(entries: Iterable[Path]) -> Iterator[Path]:
+    """Yield the symbolic links among these entries and in their folders."""
+    for entry in entries:
+        if entry.is_symlink():
+            yield entry
+        else:
+            yield from sorted(filter(Path.is_symlink, entry.rglob("*")))
+
+
 def _own_places(data_dir: Path) -> dict[str, str]:
     """Return the paths outside the data directory where the node keeps its key and queues."""
     record = record_if_readable(data_dir)
@@ -85,6 +95,9 @@ def put_in_place(folder: Path, files: NodeFiles) -> tuple[Path | None, list[Path
         with contextlib.suppress(StoreError, ProtocolError):  # a damaged store is restored as it is
             skip_lost_numbers(folder / QUEUES, highest_number(files.places[QUEUES]))
     _write_record(folder, data_dir, outside)
+    for ledger in sorted(folder.glob("members/*.ledger")):
+        outdated_mark(ledger).touch(0o600)
+        sync_file(outdated_mark(ledger))
     for entry in folder.rglob("*"):
         give_to_owner(entry, data_dir)
     make_private(data_dir)
@@ -123,8 +136,11 @@ def _write_record(folder: Path, data_dir: Path, outside: Mapping[str, Path | str
                 _move(source, target)
         return former
 
+    original = record_if_readable(Path(backed_up.data_dir or folder))  # on this machine, it has its latest port
+    latest_addrs = original.addrs if original.peer_id == backed_up.peer_id else ()
     update_record(
         folder,
+        addrs=tuple(dict.fromkeys((*latest_addrs, *backed_up.addrs))),
         key_file=place_for(KEY, backed_up.key_file),
         queues_file="" if server else place_for(QUEUES, backed_up.queues_file),
         queues_server=server,

@@ -254,6 +254,14 @@ _ROWS: Final = (
         EXIT_FAILED,
     ),
     ErrorInfo(
+        "D3010",
+        "the original of this restored node still runs",
+        "Two nodes with one key take each other's messages.",
+        "To replace the original, stop it first. To test a backup, see `dep2p docs backup`.",
+        409,
+        EXIT_USAGE,  # systemd must not try again: the copy would start during the original's next restart
+    ),
+    ErrorInfo(
         "D4001",
         "peer not found",
         "No address of the peer is known, or none of its addresses answers.",
