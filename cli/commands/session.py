@@ -13,6 +13,7 @@ import typer
 from dep2p.api.control.errors import DaemonUnreachableError
 from dep2p.base.files.bounded_files import read_text
 from dep2p.cli.commands.publish import stdin_lines
+from dep2p.cli.framework.closed_output import until_output_closes
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.ids_in_text import with_names
@@ -72,7 +73,8 @@ def open_(
             try:
                 if ask is not None:
                     show_payload(run, await session.request(os.fsencode(ask)), raw=raw, nul=nul)
-                await _print_pushes(run, session, count, token_file, raw=raw, nul=nul)
+                with until_output_closes():
+                    await _print_pushes(run, session, count, token_file, raw=raw, nul=nul)
             finally:
                 await _leave(session, keep=token_file is not None)
 

@@ -3,7 +3,6 @@
 Without this, only the next write would notice, and on a quiet topic that may never come.
 """
 
-import select
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -14,6 +13,8 @@ _LOOK_S: Final = 0.2
 
 def is_output_closed() -> bool:
     """Whether stdout is a pipe or socket that nobody reads any more. Windows cannot tell."""
+    import select
+
     if not hasattr(select, "poll"):
         return False
     poll = select.poll()

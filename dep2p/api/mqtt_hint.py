@@ -25,7 +25,7 @@ def mqtt_filter_hint(topic: str) -> str | None:
             return f"{cause}; for a pattern, write {pattern!r}"
         return (
             f"{cause}, and only dots separate levels. Publish to names like {_example(pattern)!r} (the slashes of "
-            f"MQTT devices become dots by themselves), and write {pattern!r}"
+            f"devices become dots by themselves), and write {pattern!r}"
         )
     if topic.endswith(("/>", ":>")) or any("*" in token and token != "*" for token in topic.split(".")):
         pattern = _pattern_of_glob(topic)

@@ -292,10 +292,12 @@ class Transport:
         if self.watch.is_closed:
             if (cause := self.ending_error()) is not None:
                 raise cause
-            closed = "the client is closed: make its calls inside its `async with` block"
+            advice = "make its calls inside its `async with` block"
             if self.is_embedded:
+                closed = f"the client is closed, and its embedded node has stopped: {advice}"
                 raise DaemonUnreachableError(closed, "Keep the block open while the program runs.", was_sent=False)
-            warn_once(closed, "dep2p.client")  # a plain call still reaches a daemon, and programs rely on that
+            # A plain call still reaches a daemon, and programs rely on that.
+            warn_once(f"the client is closed: {advice}", "dep2p.client")
         while (link := self._link) is not None and link.takes_calls:
             if link.core.welcome is None:  # another task opens it
                 budget.start(link)

@@ -4,6 +4,8 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol
 
+_logger = logging.getLogger(__name__)
+
 _SLACK_S: Final = 1.0
 """A consumer's deadline is later than the broker's by the time that the message took to arrive."""
 
@@ -21,8 +23,7 @@ class _TakenMessage(Protocol):
 class UnsettledWatch:
     """Warns once for a loop. It follows one message at a time, until that has a result, so its cost is constant."""
 
-    def __init__(self, logger: logging.Logger, clock: Callable[[], float]) -> None:
-        self._logger = logger
+    def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._watched: _TakenMessage | None = None
         self._has_seen_result = False
@@ -47,7 +48,7 @@ class UnsettledWatch:
     def _warn(self, message: _TakenMessage) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._logger.warning(
+            _logger.warning(
                 "a consume loop of %r left a message unfinished, which counts as a failed attempt: call "
                 "message.finish() when the work is done, or use consumer(), which does that for you",
                 message.queue,
