@@ -22,6 +22,7 @@ tests=(
     tests/cli/test_errors_and_exit_codes.py                                    # typer
     tests/daemon/api/test_routes.py                                            # h11, prometheus-client
     tests/storage/test_store_contract.py                                       # psycopg, pymysql, redis
+    tests/base/encoding/test_round_trips.py                                    # msgspec, pydantic
     tests/test_otel.py                                                         # opentelemetry-api
     tests/client/test_handler_tasks.py                                         # private attributes of anyio
 )

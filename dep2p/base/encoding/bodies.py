@@ -1,15 +1,35 @@
-"""Typed bodies of messages, for the node and its clients alike (docs/howto/typed-payloads.md). Pure.
+"""Typed bodies of messages, for the node and its clients alike (docs/howto/typed-payloads.md).
 
 Bytes travel as they are, ``str`` as UTF-8, and every other value as JSON. The content type is an ordinary header, so
 nodes, stores and programs that know nothing of types pass it on. msgspec encodes and validates. pydantic does so for
 its own models, and is reached through them: it is never imported here.
+
+Stored bodies and other releases fix what is written. Where that lacks information, the decoder logs a warning.
 """
 
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeAlias, TypeVar, cast, get_args, overload
+from contextlib import suppress
+from datetime import datetime
+from functools import lru_cache, partial
+from types import NoneType, UnionType
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Final,
+    Literal,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    Union,
+    cast,
+    get_args,
+    get_origin,
+    overload,
+)
 
 import msgspec
 
@@ -33,6 +53,10 @@ CONTENT_TYPE: Final = "content-type"
 TEXT: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 
+_BARE: Final = object()
+"""In place of the content type of bytes that are no message."""
+_OTHER_JSON: Final = "text/plain+json"
+"""In place of the content type of an answer that a program may have written as JSON itself."""
 _NUMPY_KINDS: Final[Mapping[str, Callable[[Any], object]]] = {"b": bool, "i": int, "u": int, "f": float}
 """By ``dtype.kind``. The class would not do, since numpy counts a ``timedelta64`` among its integers."""
 _DECODERS_MAX: Final = 1_024
@@ -91,6 +115,10 @@ def _encodable(value: object) -> object:
         return float.__float__(value)
     if isinstance(value, str):
         return str.__str__(value)
+    if isinstance(value, datetime):  # such as a Timestamp of pandas
+        if (plain := datetime.combine(datetime.date(value), datetime.timetz(value))) == value:
+            return plain
+        raise TypeError(f"{value!r} has no JSON form; send None for a missing time, and round to microseconds")
     if (numpy := sys.modules.get("numpy")) is not None and isinstance(value, numpy.generic):
         scalar = cast(Any, value)
         if (convert := _NUMPY_KINDS.get(scalar.dtype.kind)) is not None:
@@ -179,17 +207,30 @@ class BodyDecoder:
     def __init__(self, body_type: Any) -> None:
         self._type = body_type
         self._from_json: Callable[[bytes], object]
-        self._from_text: Callable[[str], object]
+        self._from_own_json: Callable[[bytes], object]
+        self._from_text: Callable[[Any], object]
         if _mentions_pydantic(body_type):
             validator = _pydantic_validator(body_type)
             self._from_json, self._from_text = validator.from_json, validator.from_text
+            self._from_own_json = validator.from_own_json
         else:
-            self._from_json = _json_decoder(body_type)
+            self._from_json = self._from_own_json = _json_decoder(body_type)
             self._from_text = lambda text: msgspec.convert(text, body_type, dec_hook=_decode_model)
+        self._forms = _forms_of(body_type)
+        self._from_unlabelled, self._from_bare = map(self._without_content_type, (self._from_json, self._from_own_json))
+
+    def _without_content_type(self, from_json: Callable[[bytes], object]) -> Callable[[bytes], object]:
+        if self._type is str:
+            return bytes.decode
+        return partial(self._json_or_plain, from_json=from_json) if self._forms - {"json"} else from_json
 
     def message(self, message: HasBody) -> Any:
         """Decode the body of a message, by its content type. Raises InvalidBodyError."""
         return self._checked(message.body, (message.headers or {}).get(CONTENT_TYPE), InvalidBodyError.OF_MESSAGE)
+
+    def bare(self, body: bytes) -> Any:
+        """Decode what `encode_body` has returned. Raises InvalidBodyError."""
+        return self._checked(body, _BARE, InvalidBodyError.OF_MESSAGE)
 
     def answer(self, body: bytes, content_type: object = None) -> Any:
         """Decode the answer to a request. Raises InvalidBodyError.
@@ -197,10 +238,11 @@ class BodyDecoder:
         Members of 0.3.0 send no content type, and callers rely on how such answers are read: ``str`` gets the text of
         a JSON document, and other types read text as JSON. The content type decides only where that goes wrong.
         """
-        if self._type is str and content_type == JSON and (body.startswith(b'"') or body == b"null"):
+        if content_type == JSON and (self._type is not str or body.startswith(b'"') or body == b"null"):
             return self._checked(body, JSON, InvalidBodyError.OF_ANSWER)
         try:
-            return self._checked(body, None, InvalidBodyError.OF_ANSWER)
+            is_labelled = content_type is not None and self._type is not str
+            return self._checked(body, _OTHER_JSON if is_labelled else None, InvalidBodyError.OF_ANSWER)
         except InvalidBodyError:
             if content_type in (None, JSON):
                 raise
@@ -217,8 +259,12 @@ class BodyDecoder:
         if self._type is bytes:
             return body
         if content_type is None:
-            return body.decode() if self._type is str else self._from_json(body)
-        media_type = JSON if content_type == JSON else str(content_type).partition(";")[0].strip().lower()
+            return body.decode() if self._type is str else self._from_unlabelled(body)
+        if content_type == JSON:
+            return self._from_own_json(body)
+        if content_type is _BARE:
+            return self._from_bare(body)
+        media_type = str(content_type).partition(";")[0].strip().lower()
         if media_type == JSON or media_type.endswith("+json"):
             return self._from_json(body)
         if not media_type.startswith("text/"):
@@ -228,6 +274,53 @@ class BodyDecoder:
             return self._from_text(text)
         except ValueError:  # the sender may have called `json.dumps` itself
             return self._from_json(body)
+
+    def _json_or_plain(self, body: bytes, from_json: Callable[[bytes], object]) -> object:
+        """Decode a body without a content type, for a type whose values may travel as text or as bytes."""
+        if "json" in self._forms and body.lstrip().startswith((b"{", b"[")):
+            return from_json(body)
+        try:
+            value = from_json(body)
+        except (ValueError, msgspec.DecodeError):
+            with suppress(ValueError, msgspec.DecodeError):
+                return self._plain(body)
+            raise
+        with suppress(ValueError, msgspec.DecodeError):
+            if self._plain(body) != value:
+                _warn(self._type, "a body was read as JSON, but may be plain text or bytes: send it in a list or class")
+        return value
+
+    def _plain(self, body: bytes) -> object:
+        if self._forms >= {"bytes", "text"}:
+            raise ValueError("text and bytes look the same")
+        value = self._from_text(body if "bytes" in self._forms else body.decode())
+        if not isinstance(value, (str, bytes, bytearray)):
+            raise ValueError("only text and bytes travel as they are")
+        return value
+
+
+def _forms_of(hint: Any) -> set[str]:
+    """Return how a type's values other than None travel: as "text", "bytes" or "json"."""
+    origin, members = get_origin(hint), get_args(hint)
+    if origin is Annotated or hasattr(hint, "__supertype__"):
+        return _forms_of(members[0] if members else hint.__supertype__)
+    if origin in (Union, UnionType, Literal):
+        return {form for each in members for form in _forms_of(each.__class__ if origin is Literal else each)}
+    if isinstance(hint, type) and issubclass(hint, (str, bytes, bytearray)):
+        return {"text" if issubclass(hint, str) else "bytes"}
+    return set() if hint is NoneType else {"json"}
+
+
+def _warn(body_type: object, text: str) -> None:
+    """Log a text once for each type. Annotations other than classes count by their text, as some cannot be hashed."""
+    _warn_once(body_type if isinstance(body_type, type) else repr(body_type), text)
+
+
+@lru_cache(_DECODERS_MAX)
+def _warn_once(body_type: object, text: str) -> None:
+    import logging  # short commands start without it
+
+    logging.getLogger("dep2p.messaging").warning("decoding %s: %s", getattr(body_type, "__name__", body_type), text)
 
 
 @lru_cache(_DECODERS_MAX)
@@ -257,12 +350,8 @@ def decode_body(message: HasBody | bytes, body_type: object) -> Any:
 
     Raises InvalidBodyError, which names the field, and ``TypeError`` for a type that JSON cannot be decoded to.
     """
-    return decoder_of(body_type).message(_Bare(message) if isinstance(message, bytes) else message)
-
-
-class _Bare(msgspec.Struct):
-    body: bytes
-    headers: None = None
+    decoder = decoder_of(body_type)
+    return decoder.bare(message) if isinstance(message, bytes) else decoder.message(message)
 
 
 def _is_model(hint: object) -> bool:
@@ -278,7 +367,7 @@ def _mentions_pydantic(hint: object) -> bool:
 def _pydantic_validator(body_type: object) -> "PydanticValidator":
     from dep2p.base.encoding.pydantic_validators import PydanticValidator  # most programs never need it
 
-    return PydanticValidator(body_type)
+    return PydanticValidator(body_type, partial(_warn, body_type))
 
 
 _model_validator: Final = lru_cache(_DECODERS_MAX)(_pydantic_validator)
@@ -289,7 +378,7 @@ def _decode_model(model: Any, value: object) -> object:
     if model is object:
         return value
     try:
-        return _model_validator(model).from_json(_encode_json(value))
+        return _model_validator(model).from_own_json(_encode_json(value))
     except ValueError as error:
         field, reason = _fault_of(error)
         raise _InnerFault(field, reason) from None
@@ -305,7 +394,7 @@ class _InnerFault(ValueError):
 
 
 def _json_decoder(body_type: Any) -> Callable[[bytes], object]:
-    from msgspec.inspect import CustomType, Field, Type, type_info
+    from msgspec.inspect import CustomType, DataclassType, Field, Type, type_info
 
     # msgspec takes any class, and would refuse every message later.
     todo: list[object] = []
@@ -320,6 +409,9 @@ def _json_decoder(body_type: Any) -> Callable[[bytes], object]:
             raise WrongTypeError(
                 f"JSON cannot be decoded to {part.cls!r}: use a dataclass, a msgspec struct or a pydantic model"
             )
+        for field in getattr(part.cls, "__attrs_attrs__", ()) if isinstance(part, DataclassType) else ():
+            if field.init and field.name.startswith("_"):
+                _warn(body_type, f"`{field.name}` is a private field of attrs, and is not sent: remove its underscore")
         if isinstance(part, tuple):
             todo += cast(tuple[object, ...], part)
         elif isinstance(part, Type | Field) and id(part) not in seen:

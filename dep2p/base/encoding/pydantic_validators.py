@@ -5,25 +5,70 @@ is therefore checked by a copy of the type's validator that stops at the first w
 """
 
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Final
+from typing import Any, Final, NamedTuple
 
+from dep2p.base.encoding.pydantic_schemas import OF_THE_APP, BodySymptom, SchemaAsWritten
 from dep2p.base.encoding.shapes import is_list, is_map, is_sequence
 
 _SMALL_BYTES: Final = 1_024
 """A body up to this size goes to the type's own validator."""
 _COLLECTIONS: Final = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
-_OF_THE_APP: Final = ("default", "expected", "members", "metadata", "serialization", "custom_error_context")
-"""The keys of a core schema whose values are no schemas, although they may look so."""
+_BUILDING: Final = threading.Lock()
+
+
+class _ValidatorsBySize(NamedTuple):
+    small: Callable[[bytes], object]
+    large: Callable[[bytes], object]
 
 
 class PydanticValidator:
     """Validates the bodies of one type that mentions pydantic, which the app has therefore imported."""
 
-    def __init__(self, body_type: object) -> None:
+    def __init__(self, body_type: object, warn: Callable[[str], None]) -> None:
         self._type = body_type
         self._adapter = sys.modules["pydantic"].TypeAdapter(body_type)
+        self._warn = warn
+        self._is_adapted = False
+        self._symptoms: set[BodySymptom] = set()
+        self._as_written: _ValidatorsBySize | None = None
+        """Only for a type that pydantic would read under other names than it is written with."""
+
+    def from_own_json(self, body: bytes) -> object:
+        """Do as `from_json`, for a body that `encode_body` has written."""
+        if not self._is_adapted:  # not earlier: the type may refer to a class that the program defines later
+            self._adapt()
+        for symptom in self._symptoms:
+            if symptom.pattern.search(body):
+                self._warn(symptom.warning)
+                self._symptoms = self._symptoms - {symptom}
+        if (validators := self._as_written) is None:
+            return self.from_json(body)
+        with suppress(Exception):  # a further name may mean something else in this body
+            return validators.small(body) if len(body) <= _SMALL_BYTES else validators.large(body)
+        value = self.from_json(body)
+        self._warn("an aliased field came under its other name with an invalid value, and was ignored: rename it")
+        return value
+
+    def _adapt(self) -> None:
+        schema = dict(self._adapter.core_schema)  # reading a deferred schema builds it
+        try:
+            written = SchemaAsWritten(schema, sys.modules["pydantic"].VERSION)
+            if written.is_changed:
+                small = large = self._built(written.schema, fails_fast=False)
+                with suppress(Exception):  # the first versions of pydantic 2 refuse the option
+                    large = self._built(written.schema, fails_fast=True)
+                self._as_written = _ValidatorsBySize(small, large)
+        except Exception as error:  # pydantic does not promise the form of its schemas
+            self._warn(f"its schema is not understood ({error!r:.200}): if it has aliases, set populate_by_name")
+        else:
+            self._symptoms = written.symptoms
+            for text in sorted(written.warnings):
+                self._warn(text)
+        self._is_adapted = True
 
     def from_text(self, text: str) -> object:
         """Raises pydantic's ``ValidationError``."""
@@ -37,18 +82,38 @@ class PydanticValidator:
 
     @cached_property
     def _validate_large(self) -> Callable[[bytes], object]:
-        build, configs = sys.modules["pydantic_core"].SchemaValidator, dict[object, object]()
         try:
-            schema = _failing_fast(self._adapter.core_schema, configs)
-            config = next((config for cls, config in configs.items() if cls is self._type), None)
-            try:
-                validator = build(schema, config, _use_prebuilt=False)  # or each model would keep its own validator
-            except TypeError:  # an older pydantic
-                validator = build(schema, config)
+            return self._built(self._adapter.core_schema, fails_fast=True)
         except Exception:  # the type has no schema yet, because it is built at its first use
-            validator = self._adapter
+            validate: Callable[[bytes], object] = self._adapter.validate_json
+            return validate
+
+    def _built(self, schema: object, *, fails_fast: bool) -> Callable[[bytes], object]:
+        build, configs = sys.modules["pydantic_core"].SchemaValidator, dict[object, object]()
+        fast = _failing_fast(schema, configs)
+        schema = fast if fails_fast else schema
+        config = next((config for cls, config in configs.items() if cls is self._type), None)
+        try:
+            validator = build(schema, config, _use_prebuilt=False)  # or each model would keep its own validator
+        except TypeError:  # an older pydantic
+            with _without_own_validators(configs):
+                validator = build(schema, config)
         validate: Callable[[bytes], object] = validator.validate_json
         return validate
+
+
+@contextmanager
+def _without_own_validators(classes: Iterable[Any]) -> Generator[None, None, None]:
+    """pydantic 2.11 ignores the schema of each class that is marked as complete, and has no option against that."""
+    with _BUILDING:
+        complete = [each for each in classes if vars(each).get("__pydantic_complete__")]
+        for each in complete:
+            each.__pydantic_complete__ = False
+        try:
+            yield
+        finally:
+            for each in complete:
+                each.__pydantic_complete__ = True
 
 
 def _failing_fast(schema: object, configs: dict[object, object]) -> object:
@@ -63,5 +128,5 @@ def _failing_fast(schema: object, configs: dict[object, object]) -> object:
         return {name: _failing_fast(each, configs) for name, each in schema.items()}
     if "cls" in schema and "config" in schema:
         configs[schema["cls"]] = schema["config"]
-    copy = {key: each if key in _OF_THE_APP else _failing_fast(each, configs) for key, each in schema.items()}
+    copy = {key: each if key in OF_THE_APP else _failing_fast(each, configs) for key, each in schema.items()}
     return {**copy, "fail_fast": True} if kind in _COLLECTIONS else copy

@@ -1,0 +1,229 @@
+"""With one annotation at both ends, a value arrives equal, or a call fails, or a warning says why not."""
+
+import os
+from collections import Counter
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import attrs
+import pydantic
+import pytest
+
+from dep2p import InvalidBodyError, Node, Realm, decode_body, encode_body
+from dep2p.base.encoding import bodies, pydantic_validators
+from dep2p.base.encoding.responses import answer_decoder_of, encode_answer, encode_json_answer
+from tests.base.encoding.generated_values import Moment, typed_values, warnings_due
+
+SEED = os.environ.get("DEP2P_TEST_SEED", "")
+REFUSALS = (InvalidBodyError, TypeError, ValueError, pydantic.PydanticUserError)
+
+
+def forget_warnings(caplog):
+    for cached in (bodies._warn_once, bodies._known_decoder, bodies._model_validator):
+        cached.cache_clear()
+    caplog.clear()
+
+
+def as_message(value, hint):
+    body, headers = bodies.encode_message(value, None)
+    return decode_body(SimpleNamespace(body=body, headers=headers), hint)
+
+
+def as_answer(value, hint):
+    return answer_decoder_of(hint)((encode_answer if hint is str else encode_json_answer)(value))
+
+
+def as_bytes(value, hint):
+    return decode_body(encode_body(value), hint)
+
+
+WAYS = (as_message, as_answer, as_bytes)
+
+
+def outcome_of(sent, got, hint, caplog):
+    due = warnings_due(sent, got)
+    assert all(words in caplog.text for words in due), f"as {hint}, {sent!r} became {got!r} without {due}"
+    return "warned" if due else "equal"
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_no_generated_value_changes_in_silence(way, caplog):
+    outcomes = Counter()
+    for hint, values in typed_values(SEED + way.__name__, 1_500 if SEED else 250):
+        forget_warnings(caplog)
+        for value in values:
+            try:
+                got = way(value, hint)
+            except REFUSALS:
+                outcomes["refused"] += 1
+            else:
+                outcomes[outcome_of(value, got, hint, caplog)] += 1
+    assert outcomes["equal"] > 0.7 * outcomes.total() and outcomes["warned"], outcomes
+
+
+async def through_each_feature(ann, bob, name, value, hint):
+    """Return what arrives by a request, its answer, a stream, a session and a queue."""
+    arrived = []
+
+    async def answer(body):
+        arrived.append(body)
+        return value
+
+    async def send(stream):
+        await stream.send(encode_body(value))
+
+    async def push(session):
+        await session.push(encode_body(value))
+
+    answer.__annotations__ = {"body": hint, "return": hint}
+    bob.on_request(name)(answer)
+    bob.on_stream(name)(send)
+    bob.sessions.serve(name, push)
+    arrived.append(await ann.request(bob.peer_id, name, value, response_type=hint))
+    async with ann.stream(bob.peer_id, name) as stream:
+        arrived += [decode_body(item, hint) async for item in stream]
+    async with ann.sessions.open(bob.peer_id, name) as session:
+        arrived += [decode_body(each.body, hint) async for each in session]
+    jobs = await bob.queues.create(name)
+    await jobs.publish(value)
+    async with jobs.consume("workers") as messages:
+        message = await anext(messages.decoded(hint))
+        await message.finish()
+    return [*arrived, message.body]
+
+
+@pytest.mark.real
+async def test_a_sample_passes_through_requests_streams_sessions_and_queues(tmp_path, caplog):
+    realm, outcomes = Realm.generate("team"), Counter()
+    options = {"listen": ["/ip4/127.0.0.1/tcp/0"], "port_mapping": "off"}
+    async with Node.open(realm, **options) as ann, Node.open(realm, data_dir=tmp_path, **options) as bob:
+        await ann.connect(bob.listen_addrs()[0])
+        for number, (hint, (value, *_)) in enumerate(typed_values(SEED, 60)):
+            try:
+                for way in WAYS:
+                    way(value, hint)
+            except REFUSALS:
+                continue
+            forget_warnings(caplog)
+            arrived = await through_each_feature(ann, bob, f"sample{number}", value, hint)
+            assert len(arrived) == 5
+            outcomes.update(outcome_of(value, got, hint, caplog) for got in arrived)
+    assert outcomes["equal"] > 100, outcomes
+
+
+@pydantic.dataclasses.dataclass
+class Deletion:
+    dry_run: bool = pydantic.Field(False, alias="dryRun")
+
+
+class Renamed(pydantic.BaseModel):
+    count: int = pydantic.Field(0, validation_alias="n")
+
+
+class Deferred(Renamed):
+    model_config = pydantic.ConfigDict(defer_build=True)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    ("value", "hint", "body"),
+    [
+        ([Deletion(dryRun=True)], list[Deletion], b'[{"dry_run":true}]'),
+        ([Renamed(n=3)] * 100, list[Renamed], b"[%b]" % b",".join([b'{"count":3}'] * 100)),
+        (Renamed(n=3), Renamed, b'{"count":3}'),
+        ("two words", str | None, b"two words"),
+        (b"\xff", bytes | None, b"\xff"),
+        (Moment(2026, 1, 2), Moment.__base__, b'"2026-01-02T00:00:00"'),
+    ],
+    ids=["dataclasses", "large", "model", "text", "bytes", "time"],
+)
+def test_a_value_is_read_as_it_was_written(way, value, hint, body, caplog):
+    assert encode_body(value) == body
+    assert way(value, hint) == value and not caplog.records
+
+
+def test_a_model_that_is_built_at_its_first_use_is_read_as_written():
+    assert decode_body(b'{"count":3}', Deferred).count == 3
+
+
+def test_a_body_that_uses_a_fields_name_for_something_else_still_decodes(caplog):
+    forget_warnings(caplog)
+    assert as_message({"n": 1, "count": 2}, Renamed).count == 1
+    assert as_message({"count": "many"}, Renamed).count == 0 and "other name" in caplog.text
+
+
+def test_an_unknown_form_of_schema_is_reported_and_still_decodes(monkeypatch, caplog):
+    class Unknown(Renamed):
+        pass
+
+    monkeypatch.setattr(pydantic_validators, "SchemaAsWritten", lambda schema, _version: schema["missing"])
+    assert as_message({"n": 1}, Unknown).count == 1 and "populate_by_name" in caplog.text
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+@dataclass
+class Photo:
+    data: bytes
+
+
+class PhotoModel(pydantic.BaseModel):
+    data: bytes
+
+
+class Scan(PhotoModel):
+    data: bytes = b""
+
+
+@attrs.define
+class Private:
+    _count: int = 0
+
+
+class OwnInit(Renamed):
+    def __init__(self, **fields):
+        super().__init__(**fields)
+
+
+class Shadowed(pydantic.BaseModel):
+    id: int = pydantic.Field(0, validation_alias="key")
+    old_id: int = pydantic.Field(0, validation_alias="id")
+
+
+@pytest.mark.parametrize(
+    ("value", "hint", "remedy"),
+    [
+        (Login(password="example"), Login, "field_serializer"),
+        (Photo(b"hello"), PhotoModel, "Base64Bytes"),
+        (Photo(b"no padding.."), PhotoModel, "Base64Bytes"),
+        (Scan(data=b""), PhotoModel | Scan, "Literal field"),
+        (Private(1), Private, "remove its underscore"),
+        (OwnInit(n=1), OwnInit, "change its alias"),
+        (Shadowed(key=1, id=2), Shadowed, "change its alias"),
+        ("null", str | None, "in a list or class"),
+    ],
+)
+def test_a_body_that_lacks_information_gets_one_warning_with_a_remedy(value, hint, remedy, caplog):
+    forget_warnings(caplog)
+    for _ in range(2):
+        assert as_bytes(value, hint) != value
+    (warning,) = caplog.messages
+    assert remedy in warning
+
+
+def test_the_remedies_work_and_text_between_models_needs_none(caplog):
+    class Revealed(Login):
+        @pydantic.field_serializer("password", when_used="json")
+        def reveal(self, value):
+            return value.get_secret_value()
+
+    class Encoded(pydantic.BaseModel):
+        data: pydantic.Base64Bytes
+
+    forget_warnings(caplog)
+    assert as_message(Photo(b"\xff\x00"), Encoded).data == b"\xff\x00"
+    for value in (Revealed(password="example"), *(PhotoModel(data=text) for text in (b"Test", b"GIF8", b"00ff"))):
+        assert as_message(value, type(value)) == value
+    assert not caplog.records
