@@ -365,6 +365,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         and what arrived is kept for the sender's next attempt. A file that is sent twice is yielded twice. Senders wait
         while the loop is 1,024 files behind. ``name`` and ``progress`` are as for :meth:`send_file`.
 
+        Files that an earlier run with the same directory, ``name`` and ``sender`` has not yielded come first.
+
         Raises ``OSError`` for a directory that cannot be written and on Windows, and the errors of :meth:`accept`.
         """
         from dep2p.api.files.receiving import received_files
@@ -374,7 +376,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         check_options("receive_files", options, ReceiveFileOptions)
         check_progress(progress)
         streams = self.accept(name or PROTOCOL_NAME, realm=realm)
-        return MustBeEntered(received_files(streams, local_path(directory), options, progress), "receive_files()")
+        receiving = received_files(streams, name or PROTOCOL_NAME, local_path(directory), options, progress)
+        return MustBeEntered(receiving, "receive_files()")
 
     @abstractmethod
     def accept(self, name: str, *, realm: RealmChoice = None) -> AbstractAsyncContextManager[AsyncIterator[StreamT]]:

@@ -12,6 +12,7 @@ from typing import Final, Self
 
 from dep2p.api.files.parts import (
     CLAIMING,
+    KnownParts,
     clear_other_versions,
     is_at,
     is_own_part,
@@ -114,13 +115,16 @@ class PartialFile:
     Opened by :meth:`open`; the part file is locked, so two transfers of one file cannot mix. Every method may block.
     """
 
-    def __init__(self, directory: Path, peer: str, offer: FileOffer, descriptor: int, part: Path) -> None:
+    def __init__(
+        self, directory: Path, peer: str, offer: FileOffer, descriptor: int, part: Path, known: KnownParts
+    ) -> None:
         self.target: Path = directory / offer.name
         self._directory = directory
         self._peer = peer
         self._offer = offer
         self._descriptor = descriptor
         self._part = part
+        self._known = known
         self._hash = hashlib.sha256()
         self._free_bytes_min = 0
         self.received: int = 0
@@ -130,7 +134,16 @@ class PartialFile:
         """For an empty file: its part tells a sender that returns that the file was not stored."""
 
     @classmethod
-    def open(cls, directory: Path, peer: str, offer: FileOffer, *, force: bool, free_bytes_min: int = 0) -> Self:
+    def open(
+        cls,
+        directory: Path,
+        peer: str,
+        offer: FileOffer,
+        *,
+        force: bool,
+        free_bytes_min: int = 0,
+        known: KnownParts | None = None,
+    ) -> Self:
         """Find or make the part file and hash its bytes; ``received`` then says how many there are.
 
         ``free_bytes_min``: what this file leaves free on the disk.
@@ -140,11 +153,13 @@ class PartialFile:
         if not force and os.path.lexists(directory / offer.name):
             raise Declined(FileVerdictCode.EXISTS, f"{offer.name} already exists")
         part = part_path(directory, peer, offer.name, offer.size)
+        known = known or KnownParts(directory)
         with CLAIMING:
             is_resumed = part.exists()
-            clear_other_versions(directory, peer, offer.name, heir=part)
-            descriptor = _claim(part, offer)
-        partial = cls(directory, peer, offer, descriptor, part)
+            clear_other_versions(directory, known, peer, offer.name, heir=part)
+            descriptor = _claim(part, offer, known)
+            known.add(part)
+        partial = cls(directory, peer, offer, descriptor, part, known)
         partial._free_bytes_min, partial.is_resumed = free_bytes_min, is_resumed
         partial.keeps_empty_part = is_resumed and not offer.size
         try:
@@ -233,7 +248,7 @@ class PartialFile:
         sync_directory(self._directory)
         note_path(self._part).unlink(missing_ok=True)
         with CLAIMING:
-            clear_other_versions(self._directory, self._peer, self._offer.name)
+            clear_other_versions(self._directory, self._known, self._peer, self._offer.name)
 
     def _remove(self) -> None:
         note_path(self._part).unlink(missing_ok=True)
@@ -249,9 +264,9 @@ class PartialFile:
         self._descriptor = -1
 
 
-def _claim(part: Path, offer: FileOffer) -> int:
+def _claim(part: Path, offer: FileOffer, known: KnownParts) -> int:
     """Open or create a part file, lock it, and return its descriptor. Raises :class:`Declined` or ``OSError``."""
-    if not part.exists() and sum(1 for _ in part.parent.glob(".dep2p-*.part")) >= PARTS_MAX:
+    if not part.exists() and len(known.current()) >= PARTS_MAX:
         raise Declined(FileVerdictCode.REFUSED, f"the receiver already has {PARTS_MAX} unfinished files")
     while True:
         with contextlib.ExitStack() as stack:
@@ -263,7 +278,7 @@ def _claim(part: Path, offer: FileOffer) -> int:
                 raise Declined(FileVerdictCode.BUSY, f"{offer.name} is already being received") from None
             if not is_at(descriptor, part):
                 continue  # a transfer that ended just now has renamed the part file
-            if not is_own_part(descriptor):
+            if not is_own_part(descriptor, part.parent):
                 raise Declined(
                     FileVerdictCode.REFUSED,
                     f"{part.name} in the receiving directory is not a part file of this program: the receiver must "

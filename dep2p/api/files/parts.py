@@ -5,7 +5,9 @@ import hashlib
 import json
 import os
 import stat
+import tempfile
 import threading
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -17,6 +19,7 @@ from dep2p.base.system.permissions import is_own
 
 CLAIMING: Final = threading.Lock()
 """Held while a transfer finds its part, so that no other one in this process renames a file over it meanwhile."""
+_ENTRIES_PER_USE: Final = 32
 
 
 class UnfinishedFile(NamedTuple):
@@ -26,6 +29,36 @@ class UnfinishedFile(NamedTuple):
     name: str
     held_bytes: int
     size_bytes: int
+
+
+class KnownParts:
+    """The part files of a directory. Use it while holding `CLAIMING`.
+
+    The larger the directory, the more rarely it is listed, so that a file's cost does not grow with it. Only the parts
+    of another receiver in the same directory are noticed late.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._parts: set[Path] = set()
+        self._uses_left = 0
+
+    def add(self, part: Path) -> None:
+        """Note a part that this receiver has made."""
+        self._parts.add(part)
+
+    def current(self) -> set[Path]:
+        """Return the parts that exist."""
+        if self._uses_left:
+            self._uses_left -= 1
+        else:
+            with contextlib.suppress(PermissionError):  # a drop box cannot be listed
+                names = os.listdir(self._directory)
+                self._uses_left = len(names) // _ENTRIES_PER_USE
+                own = (name for name in names if name.startswith(".dep2p-") and name.endswith(".part"))
+                self._parts = {self._directory / name for name in own}
+        self._parts = set(filter(os.path.lexists, self._parts))
+        return self._parts
 
 
 def part_path(directory: Path, peer: str, name: str, size_bytes: int) -> Path:
@@ -49,10 +82,10 @@ def write_note(part: Path, peer: str, name: str, size_bytes: int) -> None:
         file.write(json.dumps(fields, ensure_ascii=False) + "\n")
 
 
-def unfinished(directory: Path) -> list[UnfinishedFile]:
+def unfinished(directory: Path, parts: Iterable[Path] | None = None) -> list[UnfinishedFile]:
     """List the transfers that can be resumed in a directory, also those that are running."""
     found: list[UnfinishedFile] = []
-    for note in sorted(directory.glob(".dep2p-*.json")):
+    for note in sorted(directory.glob(".dep2p-*.json") if parts is None else map(note_path, parts)):
         try:
             # Without NO_WAIT, a FIFO under that name would stop every transfer.
             with os.fdopen(os.open(note, os.O_RDONLY | NO_FOLLOW | NO_WAIT), "rb") as file:
@@ -68,13 +101,13 @@ def unfinished(directory: Path) -> list[UnfinishedFile]:
     return found
 
 
-def clear_other_versions(directory: Path, peer: str, name: str, *, heir: Path | None = None) -> None:
+def clear_other_versions(directory: Path, known: KnownParts, peer: str, name: str, *, heir: Path | None = None) -> None:
     """Remove the parts that a member has left under a name, since a file that changed its size would never use them.
 
     ``heir``: the part of the version that comes now. If it does not exist, the largest of the others takes its place,
     so that a file which has only grown resumes. The parts of running transfers stay.
     """
-    versions = [each for each in unfinished(directory) if (each.peer, each.name) == (peer, name)]
+    versions = [each for each in unfinished(directory, known.current()) if (each.peer, each.name) == (peer, name)]
     for version in sorted(versions, key=lambda each: -each.held_bytes):
         part = part_path(directory, peer, name, version.size_bytes)
         if part == heir:
@@ -83,7 +116,7 @@ def clear_other_versions(directory: Path, peer: str, name: str, *, heir: Path | 
             descriptor = os.open(part, os.O_RDWR | NO_FOLLOW | NO_WAIT)
             stack.callback(os.close, descriptor)
             lock_file(descriptor, wait=False)
-            if not is_own_part(descriptor) or not is_at(descriptor, part):
+            if not is_own_part(descriptor, directory) or not is_at(descriptor, part):
                 continue
             note_path(part).unlink()
             if heir is None or os.path.lexists(heir):
@@ -92,10 +125,16 @@ def clear_other_versions(directory: Path, peer: str, name: str, *, heir: Path | 
                 part.rename(heir)
 
 
-def is_own_part(descriptor: int) -> bool:
+def is_own_part(descriptor: int, directory: Path) -> bool:
     """False for a part file that another user made, or that is another file under a second name."""
     status = os.fstat(descriptor)
-    return stat.S_ISREG(status.st_mode) and status.st_nlink == 1 and is_own(status)
+    if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1:
+        return False
+    if is_own(status):
+        return True
+    # A share or an exFAT disk chooses the owner itself, so ask it whom this process's files belong to.
+    with tempfile.NamedTemporaryFile(dir=directory, prefix=".dep2p-") as probe:
+        return os.fstat(probe.fileno()).st_uid == status.st_uid
 
 
 def is_at(descriptor: int, path: Path) -> bool:

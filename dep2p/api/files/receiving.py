@@ -3,18 +3,21 @@
 import errno
 import logging
 import os
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 import anyio
+import anyio.lowlevel
 from anyio.to_thread import run_sync
 
+from dep2p.api.files.backlog import FileBacklog, UnreadFile
 from dep2p.api.files.options import ReceiveFileOptions
 from dep2p.api.files.partial_file import BATCH_ITEMS, Declined, PartialFile, already_there
+from dep2p.api.files.parts import KnownParts
 from dep2p.api.files.transfer import (
     END_S,
     HASH_BYTES_PER_S_MIN,
@@ -48,9 +51,12 @@ _BATCH_S: Final = 0.5
 """On a slow link a batch is written before it is full, so that the progress moves."""
 _STORED_MAX: Final = 1_024
 """The latest transfers that a receiver remembers, for senders that have missed the verdict."""
+_PREDECESSOR_S: Final = 5.0
+"""How often to look whether an earlier receiver in the directory has ended, and has left files."""
 _OFFER_S: Final = 30.0
 _IDLE_S: Final = 120.0
 """The idle timeout of a sender. Before START it needs time to read back the bytes that it sent earlier."""
+_PRESENT: Final = "the file is already present"
 
 _logger = logging.getLogger("dep2p.messaging")
 
@@ -73,32 +79,74 @@ class FailedTransfer(NamedTuple):
     detail: str
 
 
+class _ArrivingFiles:
+    """The files that an earlier run has left, and then the new ones."""
+
+    def __init__(self, backlog: FileBacklog, new: AsyncIterator[UnreadFile]) -> None:
+        self.left: deque[UnreadFile] = deque()
+        self.has_loop = False
+        self._backlog = backlog
+        self._new = new
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> FileTransfer:
+        self.has_loop = True
+        while True:
+            if self.left:
+                await anyio.lowlevel.checkpoint()
+            unread = self.left.popleft() if self.left else await anext(self._new)
+            if self._backlog.take(unread):
+                return unread.file
+
+
 @asynccontextmanager
 async def received_files(
     accepting: AbstractAsyncContextManager[AsyncIterator[TransferStream]],
+    name: str,
     directory: Path,
     options: ReceiveFileOptions,
     progress: OnProgress | None,
 ) -> AsyncGenerator[AsyncIterator[FileTransfer], None]:
     """See `Client.receive_files`."""
     inbox, room = _prepared_inbox(directory, options), anyio.Semaphore(_UNREAD_MAX)
-    arrived, files = anyio.create_memory_object_stream[FileTransfer]()
+    arrived, files = anyio.create_memory_object_stream[UnreadFile]()
+    backlog = FileBacklog(directory, f"{name} {options.get('sender') or ''}")
+    arrivals = _ArrivingFiles(backlog, files)
 
     async def take(stream: TransferStream) -> None:
-        if (done := await inbox.take(stream, progress or _ignore, _log_failure)) is not None:
-            await arrived.send(done)
+        listed: list[UnreadFile] = []
+        await inbox.take(stream, progress or _ignore, _log_failure, lambda file: listed.append(backlog.add(file)))
+        for unread in listed:
+            await arrived.send(unread)
         room.release()
+
+    async def follow_predecessor() -> None:
+        while backlog.has_predecessor:
+            await anyio.sleep(_PREDECESSOR_S)
+            for unread in backlog.inherit(await run_sync(backlog.find_lists)):
+                await arrived.send(unread)
 
     async def take_all(streams: AsyncIterator[TransferStream]) -> None:
         async for stream in streams:
             await room.acquire()
             group.start_soon(take, stream)
 
-    with arrived, files, unwrap_single():
-        async with accepting as streams, anyio.create_task_group() as group:
-            group.start_soon(take_all, streams)
-            yield files
-            group.cancel_scope.cancel()
+    try:
+        with arrived, files, unwrap_single():
+            async with accepting as streams, anyio.create_task_group() as group:
+                arrivals.left += backlog.inherit(await run_sync(backlog.find_lists))
+                group.start_soon(follow_predecessor)
+                group.start_soon(take_all, streams)
+                yield arrivals
+                group.cancel_scope.cancel()
+        if not arrivals.has_loop:  # the program only wants the files stored
+            backlog.discard_own()
+    finally:
+        arrivals.left.clear()
+        if (count := backlog.close()) and arrivals.has_loop:
+            _logger.warning("files in %s wait for the next receive_files: %d", one_line(str(directory)), count)
 
 
 def _prepared_inbox(directory: Path, options: ReceiveFileOptions) -> "FileInbox":
@@ -139,6 +187,7 @@ def _log_failure(failed: FailedTransfer) -> None:
 class _Attempt:
     """The stream on which a transfer runs."""
 
+    on_stored: OnProgress
     scope: anyio.CancelScope = field(default_factory=anyio.CancelScope)
     ended: anyio.Event = field(default_factory=anyio.Event)
     is_storing: bool = False
@@ -153,6 +202,7 @@ class FileInbox:
         self._bounds = bounds
         self._force = force
         self._only = only
+        self._parts = KnownParts(directory)
         self._running: Counter[str] = Counter()
         self._slots = anyio.Semaphore(TRANSFERS_MAX)
         self._attempts: dict[tuple[str, bytes], _Attempt] = {}
@@ -160,14 +210,20 @@ class FileInbox:
         """The digests of the latest files, by sender and transfer id."""
 
     async def take(
-        self, stream: TransferStream, progress: OnProgress, on_failure: Callable[[FailedTransfer], None]
+        self,
+        stream: TransferStream,
+        progress: OnProgress,
+        on_failure: Callable[[FailedTransfer], None],
+        on_stored: OnProgress = _ignore,
     ) -> FileTransfer | None:
         """Receive one file. An error goes to ``on_failure``, ends only this transfer, and makes the result None.
 
         The result is also None if the transfer goes on over another stream, or has ended on an earlier one.
+        ``on_stored`` gets the result before its sender is confirmed.
         """
         peer = str(stream.peer)
         core = FileReceiver()
+        cancellation: BaseException | None = None
 
         def report(reason: str, detail: str) -> None:
             on_failure(FailedTransfer(peer, None if core.offer is None else core.offer.name, reason, detail))
@@ -176,7 +232,7 @@ class FileInbox:
             try:
                 if self._only is not None and peer != self._only:
                     raise Declined(FileVerdictCode.REFUSED, "files from this peer are not accepted here")
-                return await self._serve(stream, core, progress)
+                return await self._serve(stream, core, progress, on_stored)
             except Declined as reason:
                 asks_again = (
                     reason.code is FileVerdictCode.EXISTS and core.offer is not None and core.offer.sha256 is None
@@ -191,12 +247,18 @@ class FileInbox:
         except Dep2pError as error:
             interrupted = isinstance(error, StreamClosedError)
             report("interrupted" if interrupted else "failed", str(error))
+        except anyio.get_cancelled_exc_class() as error:
+            cancellation = error  # raised after the close, which would warn: the sender takes no end for a verdict
         finally:
             with suppress(Dep2pError):
                 await stream.aclose()
+        if cancellation is not None:
+            raise cancellation
         return None
 
-    async def _serve(self, stream: TransferStream, core: FileReceiver, progress: OnProgress) -> FileTransfer | None:
+    async def _serve(
+        self, stream: TransferStream, core: FileReceiver, progress: OnProgress, on_stored: OnProgress
+    ) -> FileTransfer | None:
         peer = str(stream.peer)
         first = core.on_item(await _next(stream, _OFFER_S))
         assert isinstance(first, FileOffer | FileMove)  # the core accepts nothing else first
@@ -208,12 +270,13 @@ class FileInbox:
             return None
         if (digest := self._stored.get((peer, first.transfer_id))) is not None:
             with suppress(Dep2pError):  # the file has arrived, even if its sender again does not learn that
-                await _confirm_present(stream, core, first, digest)
+                await _agree_on_present(stream, core, first, digest)
+                await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, _PRESENT, digest))
             return None
         # This comes before the slot: a refused peer must not keep slots from others.
         if self._running[peer] >= TRANSFERS_PER_PEER_MAX:
             raise Declined(FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are already running")
-        with self._registered(peer, first.transfer_id) as attempt, attempt.scope:
+        with self._registered(peer, first.transfer_id, on_stored) as attempt, attempt.scope:
             async with self._slots:
                 return await self._receive(stream, core, first, attempt, progress)
         return None
@@ -226,8 +289,10 @@ class FileInbox:
             await attempt.ended.wait()
 
     @contextmanager
-    def _registered(self, peer: str, transfer_id: bytes | None) -> Generator[_Attempt, None, None]:
-        attempt = _Attempt()
+    def _registered(
+        self, peer: str, transfer_id: bytes | None, on_stored: OnProgress
+    ) -> Generator[_Attempt, None, None]:
+        attempt = _Attempt(on_stored)
         self._running[peer] += 1
         if transfer_id is not None:
             self._attempts[peer, transfer_id] = attempt
@@ -255,28 +320,39 @@ class FileInbox:
         except UnicodeEncodeError as error:
             text = f"the receiver's locale ({error.encoding}) cannot write this name: run it with PYTHONUTF8=1"
             raise Declined(FileVerdictCode.BAD_NAME, text) from None
-        if not self._force and await run_sync(already_there, self._directory, offer):
-            assert offer.sha256 is not None
-            await _confirm_present(stream, core, offer, offer.sha256)
-            self._remember(stream.peer, offer, offer.sha256)
-            return self._result(stream, offer, offer.size, 0.0, offer.sha256)
+        if not self._force and offer.sha256 is not None and await run_sync(already_there, self._directory, offer):
+            await _agree_on_present(stream, core, offer, offer.sha256)
+            attempt.is_storing = True
+            present = self._result(stream, offer, offer.size, 0.0, offer.sha256)
+            return await self._confirm(stream, core, attempt, present, _PRESENT)
         if offer.size > self._bounds.file_bytes_max:
             raise Declined(
                 FileVerdictCode.REFUSED,
                 f"a file of {byte_count(offer.size)} exceeds the limit of {byte_count(self._bounds.file_bytes_max)}",
             )
         started_s = time.monotonic()
-        partial = await run_sync(_open, self._directory, stream.peer, offer, self._force, self._bounds.free_bytes_min)
+        partial = await run_sync(
+            _open, self._directory, stream.peer, offer, self._force, self._bounds.free_bytes_min, self._parts
+        )
         try:
             started_at = await self._fill(stream, core, offer, partial, progress)
             attempt.is_storing = True
             await run_sync(lambda: partial.finish(force=self._force))
         finally:
             partial.close()
-        self._remember(stream.peer, offer, partial.digest())
+        stored = self._result(stream, offer, started_at, time.monotonic() - started_s, partial.digest())
+        return await self._confirm(stream, core, attempt, stored, "")
+
+    async def _confirm(
+        self, stream: TransferStream, core: FileReceiver, attempt: _Attempt, file: FileTransfer, detail: str
+    ) -> FileTransfer:
+        assert core.offer is not None
+        digest = bytes.fromhex(file.sha256)
+        self._remember(stream.peer, core.offer, digest)
+        attempt.on_stored(file)
         with suppress(Dep2pError):  # the file has arrived, even if its sender does not learn that
-            await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "", partial.digest()))
-        return self._result(stream, offer, started_at, time.monotonic() - started_s, partial.digest())
+            await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, detail, digest))
+        return file
 
     def _result(
         self, stream: TransferStream, offer: FileOffer, started_at: int, seconds: float, sha256: bytes
@@ -328,8 +404,8 @@ class FileInbox:
                 await stream.send(core.ready_item())
 
 
-async def _confirm_present(stream: TransferStream, core: FileReceiver, offer: FileOffer, digest: bytes) -> None:
-    """Report without any data that the file is there. The sender has named ``digest``, now or in an earlier END."""
+async def _agree_on_present(stream: TransferStream, core: FileReceiver, offer: FileOffer, digest: bytes) -> None:
+    """Agree without any data that the file is there. The sender has named ``digest``, now or in an earlier END."""
     await stream.send(core.answer_item(offer.size, digest, is_resumed=True))
     start = core.on_item(await _next(stream, _IDLE_S + offer.size / HASH_BYTES_PER_S_MIN))
     if not isinstance(start, FileStart) or start.offset != offer.size:
@@ -337,11 +413,12 @@ async def _confirm_present(stream: TransferStream, core: FileReceiver, offer: Fi
     end = core.on_item(await _next(stream))
     if not isinstance(end, FileEnd) or end.sha256 != digest:
         raise Declined(FileVerdictCode.CHECKSUM, "the file changed while it was being sent")
-    await _conclude(stream, core, FileVerdict(FileVerdictCode.OK, "the file is already present", digest))
 
 
-def _open(directory: Path, peer: str, offer: FileOffer, force: bool, free_bytes_min: int) -> PartialFile:
-    return PartialFile.open(directory, peer, offer, force=force, free_bytes_min=free_bytes_min)
+def _open(
+    directory: Path, peer: str, offer: FileOffer, force: bool, free_bytes_min: int, known: KnownParts
+) -> PartialFile:
+    return PartialFile.open(directory, peer, offer, force=force, free_bytes_min=free_bytes_min, known=known)
 
 
 async def _conclude(stream: TransferStream, core: FileReceiver, verdict: FileVerdict) -> None:

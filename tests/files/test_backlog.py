@@ -1,0 +1,163 @@
+"""Each confirmed file reaches a loop, in this run or the next, whatever the inbox's size and owner."""
+
+import errno
+import os
+import shutil
+from contextlib import suppress
+
+import pytest
+import trio
+
+from dep2p import FileTransfer
+from dep2p.api.files import backlog
+from dep2p.api.files.backlog import FileBacklog
+from dep2p.api.files.parts import is_own_part
+
+NAMES = [f"scan-{number}.tif" for number in range(4)]
+
+
+def receiving(world, folder="scans", **options):
+    return world.members["bob"].receive_files(world.folder / folder, name="scans", free_bytes_min=0, **options)
+
+
+async def send(world, names=NAMES, size_bytes=10):
+    for name in names:
+        assert isinstance(await world.send(world.file(size_bytes, name), name="scans"), FileTransfer)
+
+
+async def yielded(files):
+    names = []
+    with trio.move_on_after(12):
+        async for file in files:
+            names.append(file.path.name)
+    return names
+
+
+async def next_run(world, folder="scans", **options):
+    await trio.sleep(1)
+    async with receiving(world, folder, **options) as files:
+        return await yielded(files)
+
+
+@pytest.mark.parametrize("taken", [0, 1])
+async def test_the_next_run_yields_the_waiting_files_once_and_in_order(opened, autojump_clock, monkeypatch, taken):
+    monkeypatch.setattr(backlog, "_LIST_BYTES", 300)
+    async with opened() as world:
+        with suppress(KeyError):
+            async with receiving(world) as files:
+                await send(world)
+                for _ in range(taken):
+                    await anext(files)
+                shutil.copytree(world.folder / "scans", world.folder / "killed")  # what a kill would leave
+                raise KeyError
+        assert await next_run(world, sender=world.ids["hub"]) == []
+        for folder in ("scans", "killed"):
+            assert await next_run(world, folder) == NAMES[taken:]
+            assert sorted(os.listdir(world.folder / folder)) == NAMES
+
+
+async def test_a_moved_or_changed_file_is_left_out_and_one_sent_again_is_not(opened, autojump_clock, caplog):
+    async with opened() as world:
+        async with receiving(world) as files:
+            await send(world, [*NAMES, NAMES[0]])
+            await anext(files)
+        assert "wait for the next receive_files: 4" in caplog.text
+        (world.folder / "scans" / NAMES[1]).unlink()
+        (world.folder / "scans" / NAMES[2]).write_text("other")
+        assert await next_run(world) == [NAMES[3], NAMES[0]]
+        assert f"{NAMES[2]} has changed" in caplog.text
+
+
+async def test_a_receiver_gets_the_files_of_an_overlapping_one_only_when_that_ends(opened, autojump_clock):
+    async with opened() as world:
+        earlier = listed(world.folder / "scans")
+        async with receiving(world) as files:
+            assert await yielded(files) == []
+            earlier.close()
+            assert await yielded(files) == NAMES
+
+
+async def test_a_file_that_is_replaced_before_the_loop_gets_it_is_reported(opened, autojump_clock, caplog):
+    async with opened() as world, receiving(world, overwrite=True) as files:
+        for size_bytes in (1, 2):
+            await send(world, ["a"], size_bytes)
+            await anext(files)
+        assert "was replaced" not in caplog.text
+        for size_bytes in (3, 4):
+            await send(world, ["a"], size_bytes)
+        assert await yielded(files) == ["a", "a"] and caplog.text.count("was replaced") == 1
+
+
+async def test_a_share_that_sets_the_owner_takes_files_and_keeps_nothing_hidden(opened, autojump_clock, monkeypatch):
+    monkeypatch.setattr("dep2p.api.files.parts.is_own", lambda _status: False)
+    async with opened() as world:
+        async with receiving(world):
+            await send(world)
+        assert sorted(os.listdir(world.folder / "scans")) == NAMES
+
+
+async def test_a_large_inbox_is_not_listed_for_each_file(opened, autojump_clock, monkeypatch):
+    listings = []
+    async with opened() as world, receiving(world):
+        for number in range(600):
+            (world.folder / "scans" / str(number)).touch()
+        with monkeypatch.context() as patch:
+            for real in (os.listdir, os.scandir):
+                patch.setattr(os, real.__name__, lambda path, real=real: listings.append(str(path)) or real(path))
+            await send(world)
+    assert listings.count(str(world.folder / "scans")) == 1
+
+
+async def test_a_receiver_that_stops_during_a_file_does_not_warn_of_its_stream(opened, autojump_clock, caplog):
+    async with opened() as world:
+        await world.send_during(lambda: world.stop("receiving"), world.file(3_000_000), timeout_s=5)
+    assert not world.arrived and "was closed during" not in caplog.text
+
+
+def listed(folder):
+    folder.mkdir(exist_ok=True)
+    waiting = FileBacklog(folder, "scans ")
+    for name in NAMES:
+        (folder / name).touch()
+        waiting.add(FileTransfer(folder / name, "peer", 0, 0, 0))
+    return waiting
+
+
+def inherited(folder):
+    heir = FileBacklog(folder, "scans ")
+    return [each.file.path.name for each in heir.inherit(heir.find_lists()) if heir.take(each)]
+
+
+@pytest.mark.parametrize(
+    ("change", "names", "warning"),
+    [
+        (lambda text: text[:-9], NAMES[:-1], "damaged line"),
+        (lambda text: text.replace(NAMES[0], "../outside"), NAMES[1:], "damaged line"),
+        (lambda text: text.replace("-v1", "-v2"), [], "newer dep2p"),
+    ],
+    ids=["torn", "path", "newer"],
+)
+def test_what_cannot_be_read_of_a_list_is_reported(tmp_path, caplog, change, names, warning):
+    listed(tmp_path).close()
+    (path,) = tmp_path.glob(".*.unread")
+    path.write_text(change(path.read_text()))
+    assert inherited(tmp_path) == names and warning in caplog.text
+    assert path.exists() is (warning == "newer dep2p")
+
+
+def test_a_list_that_cannot_be_written_is_reported(tmp_path, monkeypatch, caplog):
+    def fail(*_arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(backlog, "_write_at", fail)
+    assert listed(tmp_path).close() == 0 and "would not be yielded after a restart: No space" in caplog.text
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_the_part_or_list_of_another_user_is_refused(tmp_path, caplog):
+    listed(tmp_path).close()
+    (path,) = tmp_path.glob(".*.unread")
+    os.chown(path, 1, 1)
+    with path.open() as file:
+        assert not is_own_part(file.fileno(), tmp_path)
+    assert inherited(tmp_path) == [] and "this user has not written it" in caplog.text
