@@ -1,6 +1,7 @@
 """Logical streams: items both ways over a libp2p stream of their own, with its back-pressure and half-close."""
 
 import logging
+import sys
 from collections import deque
 from collections.abc import AsyncIterator
 from functools import cache
@@ -109,6 +110,8 @@ class MessageStream:
         self._opened = False
         self._error: Dep2pError | None = None
         self._error_reported = False
+        self._earlier_error = sys.exception()
+        """An error that the program was handling before it had this stream."""
         self._refused_item: MessageTooLargeError | None = None
         self._failed = trio.Event()
         self._handler_scope: trio.CancelScope | None = None
@@ -469,13 +472,27 @@ class MessageStream:
         """Close this side, tell the peer that nothing more will be read, and wait briefly for it to close. Idempotent.
 
         Waits at most ``Limits.close_timeout_s``. What was sent still reaches the peer, but its handler may stop when it
-        sends: to know that everything was handled, call `send_eof` and iterate to the end first.
+        sends: to know that everything was handled, call `send_eof` and iterate to the end first. The peer sees a normal
+        end, so after an error call `reset` instead; closing an unfinished stream during an exception logs a warning.
         """
+        if self.bytes_out and not (self.is_over or self.is_unwanted or self._machine.sent_end):
+            self._warn_if_unwinding()
         try:
             with trio.move_on_after(self._limits.close_timeout_s):
                 await self.finish()
         finally:
             self._left.set()  # not earlier: it wakes the task of `Node.accept`, which also calls `finish`
+
+    def _warn_if_unwinding(self) -> None:
+        """A reset would be wrong: a program may send a last item about its error, and then close."""
+        error = sys.exception()
+        if error is not self._earlier_error and not isinstance(error, StopAsyncIteration | None):
+            logger.warning(
+                "the stream %r was closed during %s, so its peer sees a normal end: call reset() after an error, or "
+                "send_eof() if all was sent",
+                self.name,
+                type(error).__name__,
+            )
 
     async def finish(self) -> None:
         """Do the same as `aclose` without a limit in time, then close the transport's stream, too."""
