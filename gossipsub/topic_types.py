@@ -1,15 +1,14 @@
 """Messages and results of topics, for apps with a node of their own and for those of a daemon."""
 
-import copy
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, Self, TypedDict
+from typing import TYPE_CHECKING, Final, Generic, Literal, TypedDict
 
 from msgspec import Struct
 
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import WrongTypeError, check_number, check_text
-from dep2p.base.encoding.bodies import BodyDecoder, BodyT, Payload, encode_message
+from dep2p.base.encoding.bodies import BodyT, Payload, encode_message
 from dep2p.base.slips import listed, warn_of_text_flags, warn_of_unix_time
 from dep2p.base.text.quantities import HISTORY_MAX_S, finite_history_s
 from dep2p.errors import InvalidBodyError
@@ -335,6 +334,10 @@ def catch_up_of(options: HistoryOptions, *, group: str | None, public: bool) -> 
     return CatchUp(last, since_s, durable or "", reports_caught_up=options.get("caught_up", False))
 
 
+UNREAD_MARK: Final = "_is_unread"
+"""An attribute of an `InvalidMessage`'s error. A field of the dataclass would show in its public form."""
+
+
 @dataclass(frozen=True, slots=True)
 class InvalidMessage(Lagged):
     """In a subscription's ``decoded``: a message whose body does not match the type. It is a gap with ``count`` 1."""
@@ -343,28 +346,12 @@ class InvalidMessage(Lagged):
     """The message as received, with its body as bytes."""
     error: InvalidBodyError
 
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
 
-class DecodedMessages(Generic[BodyT]):
-    """The items of a subscription with decoded bodies, and an `InvalidMessage` in place of each that does not fit."""
-
-    def __init__(self, items: AsyncIterator[TopicMessage | Lagged], decoder: BodyDecoder) -> None:
-        self._items = items
-        self._decoder = decoder
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> TopicMessage[BodyT] | Lagged:
-        item = await anext(self._items)
-        if isinstance(item, Lagged):
-            return item
-        try:
-            body = self._decoder.message(item)
-        except InvalidBodyError as error:
-            return InvalidMessage(1, item, error)
-        decoded: TopicMessage[Any] = copy.copy(item)  # other subscriptions share the message
-        decoded.body = body
-        return decoded
+        def __getattribute__(self, name: str) -> object:
+            if name in ("message", "error"):  # as with a future's exception, only an unread one is reported
+                getattr(object.__getattribute__(self, "error"), "__dict__", {}).pop(UNREAD_MARK, None)
+            return object.__getattribute__(self, name)
 
 
 class PublishResult(Struct, frozen=True, gc=False):

@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Generic, Literal, NamedTuple, Protocol, Self, TypeVar, Unpack, overload
 
+from dep2p.api.decoded_messages import DecodedMessages, IgnoredMessages
 from dep2p.api.mqtt_hint import warn_of_mqtt_filter
 from dep2p.api.receipts import ReliablePublish
 from dep2p.base.aliases.hooks import given_body, reads_old_keywords
@@ -18,7 +19,6 @@ from dep2p.gossipsub.topic_types import (
     Acknowledgement,
     AcknowledgementOptions,
     CatchUp,
-    DecodedMessages,
     Lagged,
     OnFull,
     OnNoPeers,
@@ -221,6 +221,8 @@ class MessageHold(Protocol):
 class BaseSubscription(ABC):
     """An iterator over the messages of a topic."""
 
+    _ignored: IgnoredMessages | None = None
+
     @overload
     def decoded(self, body_type: type[T]) -> AsyncIterator[TopicMessage[T] | Lagged]: ...
 
@@ -230,8 +232,21 @@ class BaseSubscription(ABC):
     def decoded(self, body_type: object) -> AsyncIterator[TopicMessage[Any] | Lagged]:
         """Iterate with each body decoded and validated as ``body_type``. A message that does not match is replaced by
         an :class:`InvalidMessage`, which is a `Lagged`. Raises ``TypeError`` for a type that cannot be decoded.
+
+        If the loop goes on without reading that item's ``message`` or ``error``, a warning is logged, and a durable
+        name counts the message as lost.
         """
-        return DecodedMessages[Any](self, decoder_of(body_type))
+        if self._ignored is None:
+            self._ignored = IgnoredMessages()
+        return DecodedMessages[Any](self, decoder_of(body_type), self._ignored, self._skip)
+
+    def _skip(self, message: TopicMessage) -> None:
+        """Have a durable name record an invalid message as lost. No receipt fails, since senders rely on that."""
+        if self._has_durably_in_hand(message):
+            self._hold().finish(TopicFailure("its body has the wrong type", is_deliberate=False))
+
+    def _has_durably_in_hand(self, message: TopicMessage) -> bool:
+        return False
 
     def hold(self) -> Callable[[], Awaitable[None]]:
         """Keep the message that the loop has just got unconfirmed, although the loop reads on. Use it to collect a

@@ -38,7 +38,8 @@ class ReaderLoss(Enum):
     DAMAGED = "they were damaged before a durable subscription read them (this node's log has its name)"
     SKIPPED = (
         "a durable handler raised an error and skipped them (this node's log has its name). `dep2p queue durable "
-        "reset` goes back to them, and retry_delay_s retries such messages"
+        "reset` goes back to them, and retry_delay_s retries such messages. A body of the wrong type is skipped in "
+        "any case, also by a loop that ignores its InvalidMessage"
     )
     MISSING = (
         "no capturing member had them for a durable subscription (this node's log has its name). "

@@ -107,6 +107,9 @@ class HistorySubscription(Subscription):
         """Whether to report a handler's failure. A deliberate rejection is no loss, and no receipt waits for it."""
         return not failure.is_deliberate
 
+    def _has_durably_in_hand(self, message: TopicMessage) -> bool:
+        return self._feeder.is_durable and self._given.get(trio.lowlevel.current_task()) is message
+
     def _is_leaving(self) -> bool:
         return self._is_over and self._feeder.is_durable
 
