@@ -33,6 +33,7 @@ def until_output_closes() -> Generator[None, None, None]:
     import anyio
 
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def look() -> None:  # asyncio cannot wait for a hang-up alone, and a pipe is nearly always writable
         nonlocal timer

@@ -174,6 +174,10 @@ class BaseTopic(ABC, Generic[SubscriptionT, TopicPublishT]):
 
     @property
     @abstractmethod
+    def name(self) -> str: ...
+
+    @property
+    @abstractmethod
     def realm_id(self) -> RealmId | None: ...
 
     @property

@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
+from dep2p.errors.outside_text import one_line
+
 _UNIX_TIMES_S: Final = (1.5e9, 3e9)
 """The years 2017 to 2065. Programs write 1e9 or a hundred years when they mean "for ever"."""
 
@@ -13,7 +15,7 @@ def warn_once(text: str, logger: str = "dep2p") -> None:
     """Log a warning, unless this process has logged the same one lately."""
     import logging  # most commands start without it
 
-    logging.getLogger(logger).warning("%s", text)
+    logging.getLogger(logger).warning("%s", one_line(text))
 
 
 def warn_of_text_flags(call: str, **flags: object) -> None:

@@ -2,9 +2,11 @@
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
 from enum import IntEnum
 from functools import cached_property
-from typing import ClassVar, Final, Self, TypeVar
+from typing import ClassVar, Final, Self, TypeVar, cast
 
 from dep2p.errors.outside_text import printable
 from dep2p.errors.pickling import reduce_error
@@ -427,12 +429,17 @@ class RejectMessage(Exception):
 
 class RetryMessage(Exception):
     """Raised by a queue consumer's handler: retry the message after ``delay_s`` seconds (None uses the consumer's
-    ``retry`` setting).
+    ``retry`` setting). The delay may also be a ``timedelta``, or a number as text, as in a Retry-After header.
     """
 
-    def __init__(self, reason: str = "", *, delay_s: float | None = None) -> None:
+    def __init__(self, reason: str = "", *, delay_s: float | str | timedelta | None = None) -> None:
         super().__init__(reason)
-        self.delay_s = delay_s
+        if isinstance(delay_s, timedelta):
+            delay_s = delay_s.total_seconds()
+        elif isinstance(delay_s, str):
+            with suppress(ValueError):  # the consumer warns of it; an error here would replace the handler's reason
+                delay_s = float(delay_s)
+        self.delay_s: float | None = cast("float | None", delay_s)
 
 
 class SessionClosedError(Dep2pError):

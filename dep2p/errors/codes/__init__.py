@@ -283,7 +283,8 @@ _ROWS: Final = (
         "this node is not in that realm",
         "The call needs a realm that this node has not joined, or the node is in several realms and the call does not "
         "specify one.",
-        "See `dep2p realm ls`; join with `dep2p realm join`, or name one with --realm.",
+        "See `dep2p realm ls`. Create a realm with `dep2p realm new NAME`, join one with `dep2p realm join`, "
+        "or name one with --realm.",
         404,
         EXIT_NOT_FOUND,
     ),

@@ -3,11 +3,12 @@
 import asyncio
 import functools
 from contextlib import AsyncExitStack
+from datetime import timedelta
 
 import pytest
 import trio
 
-from dep2p import Dep2pError, QueueOptions
+from dep2p import Dep2pError, QueueOptions, RetryMessage
 from dep2p.api import unentered
 from dep2p.testing import run_seeded
 from tests.openings.program import Program
@@ -83,6 +84,27 @@ def test_work_that_nothing_can_run_fails_its_job(play, opening):
 
     (letter,) = play(scenario)
     assert ("plain def" if opening == "blocking" else "yield") in letter.reasons[-1]
+
+
+@pytest.mark.parametrize(
+    ("delay", "waited_s"), [("20", 20), (timedelta(seconds=20), 20), ("soon", 1), ([20], 1), (None, 1)]
+)
+def test_a_retry_waits_as_long_as_it_says_or_warns(play, warned, delay, waited_s):
+    times = []
+
+    async def handle(_job):
+        times.append(trio.current_time())
+        raise RetryMessage(delay_s=delay)
+
+    async def scenario(world):
+        jobs = await world.program.queues.create("jobs")
+        await jobs.publish(b"")
+        async with jobs.consumer("workers", handle):
+            await trio.sleep(30)
+
+    play(scenario)
+    assert times[1] - times[0] == pytest.approx(waited_s, abs=1)
+    assert len(warned("delay_s")) == (delay in ("soon", [20]))
 
 
 BLOCKS = {
