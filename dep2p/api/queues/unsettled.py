@@ -49,7 +49,7 @@ class UnsettledWatch:
         if not self._has_warned:
             self._has_warned = True
             _logger.warning(
-                "a consume loop of %r left a message unfinished, which counts as a failed attempt: call "
+                "a consume loop of %r left a message unfinished, which uses up an attempt: call "
                 "message.finish() when the work is done, or use consumer(), which does that for you",
                 message.queue,
             )
