@@ -86,7 +86,7 @@ def test_the_readable_jobs_are_saved_the_others_counted_and_the_original_kept(cl
     (recorded,) = LossRecord(home).unacknowledged
     got, lost = at_node(home, drain)
     assert len(got) + lost == len(JOBS) - 1 and lost in (1, 2)
-    assert f"gave up {lost} messages" in said(done) and f"gave up {lost} messages" in recorded.text
+    assert f"gave up {lost} message" in said(done) and f"gave up {lost} message" in recorded.text
 
 
 def test_later_damage_is_refused_again(cli, home, store):

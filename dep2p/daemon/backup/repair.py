@@ -42,7 +42,8 @@ def _salvage(path: Path, data_dir: Path) -> str:
     try:
         if not salvage.copy_closed():
             return f"{path} cannot be repaired ({salvage.failure}): restore a backup. {EMPTY_REMEDY}"
-        lost = [f"{salvage.lost_messages:,} messages"] if salvage.lost_messages else []
+        count = salvage.lost_messages
+        lost = ["1 message" if count == 1 else f"{count:,} messages"] if count else []
         lost += [f"an unknown number of {what}" for what in salvage.lost_records]
         given_up = " and ".join(lost)
         if given_up:
