@@ -5,7 +5,6 @@ is therefore checked by a copy of the type's validator that stops at the first w
 """
 
 import sys
-import threading
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
 from functools import cached_property
@@ -17,7 +16,6 @@ from dep2p.base.encoding.shapes import is_list, is_map, is_sequence
 _SMALL_BYTES: Final = 1_024
 """A body up to this size goes to the type's own validator."""
 _COLLECTIONS: Final = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
-_BUILDING: Final = threading.Lock()
 
 
 class _ValidatorsBySize(NamedTuple):
@@ -105,15 +103,14 @@ class PydanticValidator:
 @contextmanager
 def _without_own_validators(classes: Iterable[Any]) -> Generator[None, None, None]:
     """pydantic 2.11 ignores the schema of each class that is marked as complete, and has no option against that."""
-    with _BUILDING:
-        complete = [each for each in classes if vars(each).get("__pydantic_complete__")]
+    complete = [each for each in classes if vars(each).get("__pydantic_complete__")]
+    for each in complete:
+        each.__pydantic_complete__ = False
+    try:
+        yield
+    finally:
         for each in complete:
-            each.__pydantic_complete__ = False
-        try:
-            yield
-        finally:
-            for each in complete:
-                each.__pydantic_complete__ = True
+            each.__pydantic_complete__ = True
 
 
 def _failing_fast(schema: object, configs: dict[object, object]) -> object:
