@@ -80,7 +80,7 @@ async def test_a_session_that_is_opened_again_has_its_body_and_no_restart_is_cla
 async def test_the_session_of_a_program_that_has_died_ends(autojump_clock):
     async with virtual_world("daemon") as world:
         sessions = serve(world.peer, 1)
-        await world.program.sessions.start(world.peer.peer_id, "work")
+        _kept = await world.program.sessions.start(world.peer.peer_id, "work")
         await trio.sleep(600)
         assert sessions[0].is_attached
         world.daemon.is_reachable = False

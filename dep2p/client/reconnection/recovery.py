@@ -3,6 +3,7 @@
 import contextvars
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
 import anyio
@@ -24,6 +25,11 @@ class RecoveryTask(Generic[T]):
         self._watch = watch
         self._work = work
         self._loop = None if runs_in_trio() else sys.modules["asyncio"].get_running_loop()
+        self._call_soon: Callable[[Callable[[], None]], object] = (
+            sys.modules["trio"].lowlevel.current_trio_token().run_sync_soon
+            if self._loop is None
+            else self._loop.call_soon_threadsafe
+        )
         self._context = contextvars.copy_context()
         self._scope = anyio.CancelScope()
         self._task: object = None
@@ -75,6 +81,11 @@ class RecoveryTask(Generic[T]):
         self._scope.cancel()
         if self._task is None:
             self._end()
+
+    def cancel_soon(self) -> None:
+        """Do as `cancel`, from any thread or from the garbage collector."""
+        with suppress(RuntimeError):  # the event loop has ended, and the work with it
+            self._call_soon(self.cancel)
 
     async def aclose(self) -> None:
         """Do as `cancel`, and wait for the task."""

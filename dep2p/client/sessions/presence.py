@@ -1,6 +1,7 @@
 """The open call by which a daemon knows that the program of a session lives, however long it makes no other."""
 
 import logging
+import weakref
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -21,14 +22,18 @@ class SessionPresence:
     """Holds that call in a task of its own, and opens it again after a lost connection or a restart of the daemon.
 
     The reader cannot be left to do that: it may be busy for longer than the daemon or the server would wait.
+    The task refers to its session only weakly, and ends when the program has dropped that.
     """
 
-    def __init__(self, transport: Transport, path: str, resume: Callable[[], Awaitable[None]]) -> None:
-        """``resume`` attaches the session to a daemon that does not have it."""
+    def __init__(
+        self, transport: Transport, path: str, resume: Callable[[int], Awaitable[None]], attachments: int
+    ) -> None:
+        """``resume(attachments)``, a method of the session, attaches it to a daemon that does not have it."""
         self._transport = transport
         self._path = path
-        self._resume = resume
         self._task = RecoveryTask(transport.watch, self._run)
+        self._resume = weakref.WeakMethod(resume, self._dropped)
+        self._attachments = attachments
         self.taken_over: Dep2pError | None = None
         """The daemon's error, once another program has the session."""
         self._task.start()
@@ -36,6 +41,10 @@ class SessionPresence:
     def end(self) -> None:
         """Close the call, after which the daemon waits a minute for another. Idempotent."""
         self._task.cancel()
+
+    def _dropped(self, _method: object) -> None:
+        if not self._task.has_ended:
+            self._task.cancel_soon()
 
     async def _run(self) -> None:
         try:
@@ -54,5 +63,5 @@ class SessionPresence:
         except StopAsyncIteration:
             return
         except SessionNotFoundError:
-            if self._transport.watch.bounds.feed_s:
-                await self._resume()
+            if self._transport.watch.bounds.feed_s and (resume := self._resume()) is not None:
+                await resume(self._attachments)

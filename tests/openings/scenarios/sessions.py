@@ -221,11 +221,13 @@ async def handler_answers_late(world, wait_s):
     return await session.request(b"", timeout_s=wait_s + 10)
 
 
-async def end_of_pushes(world, leave, pause_s):
+async def end_of_pushes(world, leave, pause_s, *, watches=False):
     """Return the error that a handler's pushes end with."""
     ends = []
 
     async def push(session):
+        if watches:
+            assert session.close_reason is None
         try:
             while True:
                 await session.push(b"price")
@@ -245,11 +247,17 @@ async def end_of_pushes(world, leave, pause_s):
 async def client_closes_during_a_push(world):
     return [
         isinstance(each, SessionClosedError)
-        for each in await end_of_pushes(world, lambda session: session.aclose(), 0.001)
+        for each in await end_of_pushes(world, lambda session: session.aclose(), 0.001, watches=True)
     ]
 
 
 @gives(["SessionFailedError"])
+async def client_stays_away_from_a_watching_handler(world):
+    ends = await end_of_pushes(world, lambda session: session.detach(), 2, watches=True)
+    return list(map(name_of, ends))
+
+
+@gives(["SessionFailedError"], of_clients=[], of_blocking=["SessionFailedError"])
 async def client_stays_away(world):
     return list(map(name_of, await end_of_pushes(world, lambda session: session.detach(), 2)))
 
