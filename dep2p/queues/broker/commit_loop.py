@@ -364,7 +364,7 @@ class CommitLoop:
         self.commits.kick()
 
     def _scan(self, read: Read) -> list[MessageRow]:
-        return self.store.scan(read.partition, read.from_seq, items_max=read.items_max, bytes_max=read.bytes_max)
+        return read.rows_of(self.store)
 
     def _unread(self, read: Read) -> None:
         """Request a page that could not be read again, the next time its channels are checked."""

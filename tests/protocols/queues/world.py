@@ -97,7 +97,7 @@ class World:
             self.registry.committed(batch)
             return True
         for read in self.registry.pump(self.now, self.wall_us):
-            rows = self.store.scan(read.partition, read.from_seq, items_max=read.items_max, bytes_max=read.bytes_max)
+            rows = read.rows_of(self.store)
             self.registry.loaded(read, rows)
         if not self.registry.has_changes:
             return bool(self.registry.awake)

@@ -123,19 +123,20 @@ def test_messages_that_outrank_no_ready_one_are_not_read(priority):
     assert (world.consumer(channel, 1).bodies(), channel.deferred) == ([b"0"], 0)
 
 
-@pytest.mark.parametrize(("between", "is_alone"), [(0, False), (15, False), (16, True), (40, True), (None, True)])
-def test_a_stored_urgent_message_is_read_alone_unless_the_next_is_near(between, is_alone):
+@pytest.mark.parametrize(("count", "between", "named"), [(1, 0, 1), (2, 40, 2), (70, 4, 64), (70, 3, 0)])
+def test_stored_urgent_messages_are_read_by_their_numbers_unless_they_fill_a_page(count, between, named):
     world, queue, channel = started()
     world.publish(queue, *jobs(10))
-    world.publish(queue, b"urgent", priority=1)
-    if between:
-        world.publish(queue, *jobs(between))
-    if between is not None:
-        world.publish(queue, b"next", priority=1)
-    world.registry.cache.drop(queue.logs[1], [11])
-    reads = recorded_reads(world)
+    for _ in range(count):
+        world.publish(queue, b"urgent", priority=1)
+        if between:
+            world.publish(queue, *jobs(between))
+    seqs = tuple(11 + each * (between + 1) for each in range(count))
+    world.registry.cache.drop(queue.logs[1], seqs)
+    reads, loaded = [], world.registry.loaded
+    world.registry.loaded = lambda read, rows: reads.append((read.from_seq, read.seqs)) or loaded(read, rows)
     assert world.consumer(channel, 1).bodies() == [b"urgent"]
-    assert reads == [(1, 11, 1 if is_alone else 1_024)]
+    assert reads == [(11, seqs[:named])]
 
 
 def test_the_page_of_a_ready_message_is_read_before_one_further_ahead():
