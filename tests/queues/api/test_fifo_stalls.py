@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dep2p import RetryMessage
+from dep2p.client import ChannelLimits
 from tests.queues.api.test_prefetch import remote_queue
 
 pytestmark = pytest.mark.parametrize("kind", ["node", "client"])
@@ -53,7 +54,7 @@ async def test_only_long_retries_leave_their_room_to_other_keys(autojump_clock, 
         healthy.append(message.key)
 
     async with remote_queue(kind) as jobs:
-        for number in range(40):
+        for number in range(100):
             await jobs.publish(b"failing", key=f"customer {number}")
         await jobs.publish(b"healthy", key="another")
         async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
@@ -75,3 +76,57 @@ async def test_the_next_worker_knows_that_a_job_has_failed(autojump_clock, kind)
             async with jobs.consumer("billing", handle, mode="fifo"):
                 await trio.sleep(1)
     assert runs == [(b"created", 1), (b"created", 2), (b"paid", 1)]
+
+
+async def test_an_outage_spares_most_of_a_backlog(autojump_clock, kind):
+    async def handle(_message):
+        if trio.current_time() < healed_s:
+            raise RetryMessage("the database is down", delay_s=30)
+
+    async with remote_queue(kind, max_attempts=2) as jobs:
+        for number in range(400):
+            await jobs.publish(b"job", key=f"customer {number}")
+        healed_s = trio.current_time() + 55
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
+            await trio.sleep(100)
+        info = await jobs.info()
+    assert info.messages == 0
+    assert 0 < info.dead <= 200
+
+
+async def test_very_many_failing_keys_only_delay_a_healthy_one(autojump_clock, kind, caplog):
+    healthy = []
+
+    async def handle(message):
+        if message.body == b"failing":
+            raise RetryMessage("closed", delay_s=600)
+        healthy.append(message.key)
+
+    async with remote_queue(kind) as jobs:
+        for number in range(160):
+            await jobs.publish(b"failing", key=f"customer {number}")
+        await jobs.publish(b"healthy", key="another")
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
+            await trio.sleep(5)
+            assert not healthy
+            await trio.sleep(35)
+    assert healthy == ["another"]
+    assert caplog.text.count("looks like an outage") == 1
+
+
+@pytest.mark.parametrize(("changed", "own", "expected"), [(7, None, 7), (2, None, 2), (7, 3, 3)])
+async def test_a_running_worker_obeys_a_changed_limit_on_attempts(autojump_clock, kind, changed, own, expected):
+    runs = []
+
+    async def handle(message):
+        runs.append(message.attempts)
+        raise RetryMessage("closed", delay_s=5)
+
+    async with remote_queue(kind, max_attempts=4) as jobs:
+        await jobs.publish(b"job", key="a")
+        async with jobs.consumer("billing", handle, mode="fifo", max_attempts=own):
+            await trio.sleep(2)
+            await jobs._queues.set_channel_limits(jobs.name, "billing", ChannelLimits(max_attempts=changed))
+            await trio.sleep(60)
+        assert (await jobs.info()).dead == 1
+    assert runs == list(range(1, expected + 1))
