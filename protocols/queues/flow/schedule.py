@@ -14,7 +14,8 @@ class Timing(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """
 
     cron: Annotated[str, Meta(max_length=256)] = ""
-    """Minute, hour, day, month and weekday, as in Debian's crontab(5); or ``@hourly``, ``@daily`` and so on."""
+    """Minute, hour, day, month and weekday, as in Debian's crontab(5); or ``@hourly``, ``@daily`` and so on. Of six
+    fields, the first is the second."""
     every_s: Annotated[int, Meta(ge=0, le=315_360_000)] = 0
     """Seconds between runs. An interval of whole days keeps its time of day in the time zone."""
     start_s: Annotated[int, Meta(ge=0, le=2**33)] = 0
@@ -28,6 +29,21 @@ class Timing(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if bool(self.cron) is bool(self.every_s):
             raise ValueError("a schedule needs either `cron` or `every_s`")
+
+
+class FormerProgress(Struct, frozen=True, kw_only=True):
+    """The fields of a `StoredSchedule` before the clock went back. They apply again if that clock was the wrong one."""
+
+    publisher: bytes
+    made_s: int
+    next_s: int
+    last_s: int
+    destination: str
+
+    @property
+    def reached_s(self) -> int:
+        """The time up to which no run is left to publish."""
+        return max(self.made_s, self.last_s)
 
 
 class StoredSchedule(Struct, frozen=True, kw_only=True):
@@ -48,6 +64,8 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     """The shard that knows its numbers, in a queue on several nodes."""
     set_by: str = ""
     """The member that set it last, by peer id; empty for the broker's own programs."""
+    former: tuple[FormerProgress, ...] = ()
+    """Its progress before each restart from an earlier time, until the clock has passed that again."""
 
 
 def schedule_key(first_partition: int, name: str) -> str:

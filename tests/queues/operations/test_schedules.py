@@ -31,6 +31,9 @@ async def _runs(queues: Queues) -> list[int]:
         ("30 2 * * *", 0, "2027-03-27T12:00", ["28 03:00 CEST", "29 02:30 CEST"]),
         ("30 2 * * *", 0, "2027-10-30T12:00", ["31 02:30 CEST", "01 02:30 CET"]),
         ("@hourly", 0, "2027-10-31T01:30", ["31 02:00 CEST", "31 02:00 CET"]),
+        ("@midnight", 0, "2027-03-27T12:00", ["28 00:00 CET", "29 00:00 CEST"]),
+        ("0 9 * * SAT-SUN", 0, "2027-03-24T12:00", ["27 09:00 CET", "28 09:00 CEST"]),
+        ("0 9 * * sun-sun", 0, "2027-03-24T12:00", ["28 09:00 CEST", "04 09:00 CEST"]),
         ("", 86_400, "2027-03-26T12:00", ["27 12:00 CET", "28 12:00 CEST"]),
         ("", 43_200, "2027-03-27T12:00", ["28 00:00 CET", "28 13:00 CEST"]),
     ],
@@ -128,3 +131,20 @@ async def test_a_member_can_replace_and_list_all_schedules_at_each_limit(autojum
         with pytest.raises(QueueFullError, match=limit):
             await broker.queues.set_schedule("jobs", "more", never, b"")
         assert len(await member.at(broker).schedules("jobs")) == most
+
+
+@pytest.mark.parametrize("boots", [1, 2])
+@pytest.mark.parametrize("timing", [Timing(cron="*/5 * * * *", missed="all"), Timing(every_s=300)])
+async def test_boots_with_a_clock_that_is_behind_repeat_no_run(autojump_clock, machine_clock, timing, boots):
+    async with cluster(1) as nodes:
+        await nodes.sides[0].queues.create("jobs")
+        await nodes.sides[0].queues.set_schedule("jobs", "s", timing, b"x")
+        await trio.sleep_until(650)
+        for _ in range(boots):
+            await nodes.kill(0)
+            machine_clock.wrong_by_s -= 86_400
+            await nodes.restart(0)
+            await trio.sleep(20)
+        machine_clock.wrong_by_s = 0
+        await trio.sleep_until(1_000)
+        assert await _runs(nodes.sides[0].queues) == [300, 600, 900]

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dep2p.api.control.encoding import decode_headers, encode_headers
 from dep2p.base.seams import entropy
@@ -27,7 +27,7 @@ from dep2p.errors import (
 )
 from dep2p.protocols.queues.admin import Done
 from dep2p.protocols.queues.attributes import encode_attributes, encode_options, readable_attributes
-from dep2p.protocols.queues.flow.schedule import StoredSchedule, schedule_key
+from dep2p.protocols.queues.flow.schedule import FormerProgress, StoredSchedule, schedule_key
 from dep2p.protocols.queues.message import author_mark
 from dep2p.protocols.queues.names import check_name
 from dep2p.protocols.queues.operations.schedules import DeleteSchedule, ScheduleInfo, ScheduleList, SetSchedule
@@ -50,6 +50,8 @@ _PER_NODE_MAX: Final = 10_000
 _MESSAGE_BYTES_MAX: Final = 16_384
 _LOOK_S: Final = 30.0
 """The interval for checking the wall clock, which jumps after the machine has slept."""
+_FORMER_MAX: Final = 8
+"""The most rewinds that a schedule remembers: the last, and those that had come furthest."""
 _BACKOFF: Final = Backoff(first_s=0.5, max_s=10.0)
 
 
@@ -198,11 +200,31 @@ class QueueSchedules:
             return False
         # As another producer: the queue would refuse the lower numbers of the same one.
         rewound = replace(schedule, made_s=made_s, next_s=next_s, publisher=entropy.token_bytes(16))
-        await self._note(queue, name, schedule, replace(rewound, last_s=min(schedule.last_s, now_s)))
+        furthest = sorted(schedule.former, key=lambda each: -each.reached_s)[: _FORMER_MAX - 1]
+        former = (*furthest, msgspec.convert(schedule, FormerProgress, from_attributes=True))
+        await self._note(queue, name, schedule, replace(rewound, last_s=min(schedule.last_s, now_s), former=former))
         logger.warning("the clock has gone back: the schedule %r of the queue %r is restarting", name, queue.name)
         return True
 
+    async def _undo_rewind(self, queue: Queue, name: str, schedule: StoredSchedule) -> bool:
+        """Return to the former progress if the clock has jumped over it, as when NTP corrects a machine without a clock
+        battery. Forget it if the clock has got there run by run. Returns whether the schedule has changed."""
+        now_s = self._now_s
+        passed = [each for each in schedule.former if each.reached_s <= now_s]
+        if not passed:
+            return False
+        furthest = max(passed, key=lambda each: each.reached_s)
+        changed = replace(schedule, former=tuple(each for each in schedule.former if each not in passed))
+        is_late = now_s - schedule.next_s > _LOOK_S
+        if schedule.next_s < furthest.reached_s or (is_late and schedule.next_s < furthest.next_s):
+            changed = replace(changed, **asdict(furthest))
+            logger.info("the clock is ahead again: the schedule %r of the queue %r resumes", name, queue.name)
+        await self._note(queue, name, schedule, changed)
+        return True
+
     async def _run_due(self, queue: Queue, name: str, schedule: StoredSchedule) -> None:
+        if await self._undo_rewind(queue, name, schedule):
+            return
         runs, missed, following_s = Timetable(schedule.timing, schedule.made_s).due(schedule.next_s, self._now_s)
         times = [*runs, following_s]
         if missed:

@@ -1,6 +1,7 @@
 """The times of a schedule's runs, in Unix seconds. cronsim reads cron expressions, and follows Debian's cron where the
 clock changes: a time that is skipped runs right after the change, and a time that comes twice runs once."""
 
+import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from itertools import count, islice, takewhile
@@ -16,10 +17,14 @@ _COUNTED_MAX: Final = 10_000
 _NICKNAMES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
     "@weekly": "0 0 * * 0",
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
 }
+_UP_TO_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b(?=\S*\s*$)", re.IGNORECASE)
+"""A range in the last field that ends with Sunday, which cronsim takes there only as 7."""
 
 
 class Timetable:
@@ -56,8 +61,9 @@ class Timetable:
             return map(self._interval_run, count((unix_s - self._first_s) // every_s - direction, direction))
         from cronsim import CronSim, CronSimError
 
+        expression = _UP_TO_SUNDAY.sub(r"\1-7", _NICKNAMES.get(cron, cron))
         try:
-            runs = CronSim(_NICKNAMES.get(cron, cron), datetime.fromtimestamp(unix_s, self._zone), direction < 0)
+            runs = CronSim(expression, datetime.fromtimestamp(unix_s, self._zone), direction < 0)
         except (CronSimError, ValueError) as error:
             raise ValueError(
                 f"{cron!r} is not a cron expression ({error}): write minute, hour, day, month and weekday, like "
