@@ -63,6 +63,11 @@ def expand(
         return await queues.expand(queue, partitions, nodes=await nodes_of(run, client, node))
 
     found = run.with_calls(body)
+    if found.added and any(each.node for each in found.partitions):
+        run.warn(
+            "the new shards do not know earlier ids: an id of `put --id` or `publish_once` from before now can be "
+            "stored once more, if it is repeated within the queue's deduplication window"
+        )
     if run.json:
         run.emit(reply_fields(found))
     elif found.added:

@@ -318,6 +318,7 @@ class BaseProducer(ABC):
         accepts: dict[int, frozenset[Kind]] = {}
         for index, answer in answers.items():
             accepts[index] = ALL_KINDS - {Kind.DELAYED} if answer.options.order == "strict" else ALL_KINDS
+        self._core.fit_batches(min(map(_lasting_room, answers.values())))
         self._do(self._core.route(table, now, accepts))
 
     async def _dispatch(self, dispatch: Dispatch) -> None:
@@ -364,6 +365,12 @@ class BaseProducer(ABC):
 
     def _forget_over(self) -> None:  # noqa: B027
         """Drop the state of messages that will not be retried."""
+
+
+def _lasting_room(queue: QueueInfo) -> int:
+    """Return for how many messages a queue has room once its workers have done all that is due."""
+    delayed = max((each.deferred for each in queue.channels), default=0)
+    return queue.options.items_max - delayed // max(1, len(queue.shards))
 
 
 def messages_of(sends: Iterable[PendingMessage]) -> list[Any]:

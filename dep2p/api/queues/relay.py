@@ -12,13 +12,15 @@ from dep2p.api.queues.relay_flow import NumberedBroker, OutboxWork, RelayFlow
 from dep2p.api.sql.database_thread import DatabaseThread
 from dep2p.api.sql.relay_database import OutboxDatabase, RelayBatch
 from dep2p.base.concurrency.exception_groups import unwrap_single
-from dep2p.errors import Dep2pError, StoreLockedError, StreamClosedError
+from dep2p.errors import Dep2pError, QueueFullError, StoreLockedError, StreamClosedError
 from dep2p.protocols.timing.backoff import Backoff
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 RELAY_RETRY: Final = Backoff(0.1, 10.0)
 """Delays between the tries of a relay."""
+_WHOLE_TRIES: Final = 5
+"""After so many tries, which take three seconds, a batch goes to a full queue row by row."""
 _WAIT_S: Final = 0.25
 """How often a wait for the database checks for cancellation."""
 _SILENT_S: Final = 10.0
@@ -35,7 +37,7 @@ class BaseOutboxRelay:
             raise ValueError(f"poll_s is {poll_s}: it must be from 0.001 to 3,600")
         self._library = library
         self._database = OutboxDatabase(address, table)
-        self._flow = RelayFlow(broker, OutboxWork(self._set_apart, self._send_to))
+        self._flow = RelayFlow(broker, OutboxWork(self._set_apart, self._divide, self._send_to))
         self.counts: Counter[str] = self._flow.counts
         """Counters: ``published`` (including batches repeated after a crash), ``refused``, ``failed``, and
         ``redirected`` (messages that were reassigned to another node of a distributed queue)."""
@@ -107,7 +109,7 @@ class BaseOutboxRelay:
                     with self._library.move_on_after(self._poll_s):
                         await self._wake.wait()
                     continue
-                done = await self._flow.publish(batch)
+                done = await self._flow.publish(batch, has_waited=failures >= _WHOLE_TRIES)
                 self._flow.problem, failures = "", 0
             except StoreLockedError as error:
                 self._flow.report(str(error))
@@ -115,7 +117,8 @@ class BaseOutboxRelay:
                 return
             except Exception as error:  # an error of the database's driver, of any class
                 failures += 1
-                self._flow.report(f"the outbox is stalled: {type(error).__name__}: {error}")
+                if failures >= _WHOLE_TRIES or not isinstance(error, QueueFullError):  # not for each row's short wait
+                    self._flow.report(f"the outbox is stalled: {type(error).__name__}: {error}")
                 self.counts["failed"] += 1
                 await self._library.sleep(RELAY_RETRY.after(failures))
                 if not isinstance(error, Dep2pError):
@@ -148,6 +151,9 @@ class BaseOutboxRelay:
 
     async def _set_apart(self, batch: RelayBatch, error: str) -> None:
         await self._call(self._database.set_apart, batch, error)
+
+    async def _divide(self, batch: RelayBatch) -> None:
+        await self._call(self._database.divide, batch)
 
     async def _send_to(self, batch: RelayBatch, destinations: Sequence[str]) -> list[int]:
         return await self._call(self._database.send_to, batch, destinations)

@@ -47,6 +47,7 @@ class OutboxWork(Struct, frozen=True):
     """The steps of a relay at its database, `OutboxDatabase`, each in a thread."""
 
     set_apart: Callable[[RelayBatch, str], Awaitable[None]]
+    divide: Callable[[RelayBatch], Awaitable[None]]
     send_to: Callable[[RelayBatch, Sequence[str]], Awaitable[list[int]]]
 
 
@@ -62,17 +63,20 @@ class RelayFlow:
         """Queues that the relay knows to be on several nodes."""
         self._unreached: dict[int, None] = {}
         """Numbers of batches that never reached their node: they may go to another one."""
+        self._crowded = ""
+        """The queue whose last batch was divided. Its next one does not wait for room as a whole."""
 
-    async def publish(self, batch: RelayBatch) -> RelayBatch | None:
-        """Publish a batch. Returns it when it is in the queue; None when it was refused and set apart, or has new
-        destinations."""
+    async def publish(self, batch: RelayBatch, *, has_waited: bool) -> RelayBatch | None:
+        """Publish a batch. Returns it when it is in the queue; None when it was refused and set apart or divided, or
+        has new destinations."""
         try:
             if not await self._took(batch):
                 return None
         except QueueFullError as error:
-            if not error.is_about_batch or len(batch.ids) == 1:
+            if len(batch.ids) == 1 or not (error.is_about_batch or has_waited or batch.queue == self._crowded):
                 raise
-            await self._work.set_apart(batch, str(error))  # not even the empty queue would take them together
+            self._crowded = batch.queue
+            await self._work.divide(batch)  # a queue that holds delayed messages may never have room for all at once
             return None
         except (OverloadedError, PeerNotFoundError):  # the batch is not at fault
             raise
@@ -87,6 +91,8 @@ class RelayFlow:
                     error,
                 )
             return None
+        if len(batch.ids) > 1 and batch.queue == self._crowded:
+            self._crowded = ""
         self.counts["published"] += len(batch.ids)
         return batch
 
@@ -99,7 +105,9 @@ class RelayFlow:
             if not batch.destination and batch.queue in self._distributed:
                 raise QueueIsDistributedError(f"the queue {batch.queue!r} is on several nodes")
             publisher = (batch.publisher, batch.number)
-            await self._broker.publish_sequenced(batch.queue, batch.messages, publisher, batch.destination)
+            points = await self._broker.publish_sequenced(batch.queue, batch.messages, publisher, batch.destination)
+            if len(points) < len(batch.ids):  # the database was restored from before the batch was divided
+                raise ProtocolError(f"the broker returned {len(points)} ids for {len(batch.ids)} messages")
             return True
         except (QueueIsDistributedError, PartitionMovedError) as error:
             why = error

@@ -14,7 +14,7 @@ from typing import Annotated, Final, NamedTuple, Protocol
 import msgspec
 
 from dep2p.api.control.queues import STAGED_ROWS_MAX, CommitStage, StageRows
-from dep2p.errors import MessageTooLargeError, PartitionMovedError, QueueMessageNotFoundError
+from dep2p.errors import MessageTooLargeError, PartitionMovedError, QueueFullError, QueueMessageNotFoundError
 from dep2p.protocols.queues.admin import AdminRequest, DescribeQueue, R
 from dep2p.protocols.queues.attributes import decode_attributes, encode_options
 from dep2p.protocols.queues.names import logical_partition
@@ -99,8 +99,9 @@ class StagedRows:
             yield done
         if done >= count or not self._sort(call, done, target.queue, queue.options.message_bytes_max):
             return
+        rows_max = most = min(_CHUNK_ROWS, queue.options.items_max)
         while done < count:
-            messages, place = self._chunk(done, min(_CHUNK_ROWS, queue.options.items_max)), ""
+            messages, place = self._chunk(done, rows_max), ""
             if queue.shards:
                 places = target.destinations(messages, False)
                 messages, place = messages[: len(list(takewhile(places[0].__eq__, places)))], places[0]
@@ -109,6 +110,12 @@ class StagedRows:
             except PartitionMovedError:  # after any other error, this shard may have the messages
                 target.destinations(messages, True)
                 raise
+            except QueueFullError:  # a queue that holds delayed messages may never have room for all at once
+                if len(messages) == 1:
+                    raise
+                rows_max = len(messages) // 2
+                continue
+            rows_max = min(most, 2 * rows_max)
             yield done
 
     def _sort(self, call: CommitStage, done: int, queue: str, body_bytes_max: int) -> bool:

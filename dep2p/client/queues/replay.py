@@ -1,7 +1,7 @@
 """Importing and backups, over the control API."""
 
 from base64 import b64encode
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -9,23 +9,30 @@ import anyio
 import anyio.to_thread
 
 from dep2p.api.control.queues import BackupSummary, BatchMessage, NewQueueBatch, PublishedBatch
+from dep2p.api.queues.batch_room import BatchRoom, import_in_parts
 from dep2p.base.seams import time
 from dep2p.client.queues.calls import BrokerCalls, queue_path
 from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
-from dep2p.protocols.queues.clients.replay import delay_left_s, import_batches
+from dep2p.protocols.queues.clients.replay import delay_left_s
 from dep2p.protocols.queues.wire.admin import reply_fields
 
 _ROOM_TIMEOUT_S: Final = 600.0
 """How long a batch waits for queue space. The call's timeout is longer, so that the daemon reports the cause."""
 
 
-async def import_messages(calls: BrokerCalls, queue: QueueInfo, messages: Iterable[MessageInfo]) -> int:
-    """See `ClientQueues.import_messages`."""
-    count, path = 0, f"{queue_path(queue.name)}/publishes"
-    for batch in import_batches(messages, queue.options.items_max):
-        fields = reply_fields(NewQueueBatch(messages=tuple(map(_imported, batch)), timeout_s=_ROOM_TIMEOUT_S))
-        count += len((await calls.ask(PublishedBatch, "POST", path, fields, timeout_s=2 * _ROOM_TIMEOUT_S)).ids)
-    return count
+async def import_messages(
+    calls: BrokerCalls, queue: QueueInfo, messages: Iterable[MessageInfo], on_part: Callable[[int], None] | None = None
+) -> int:
+    """See `ClientQueues.import_messages`. ``on_part`` gets the size of each part that is stored."""
+    path = f"{queue_path(queue.name)}/publishes"
+
+    async def publish(part: Sequence[MessageInfo]) -> None:
+        fields = reply_fields(NewQueueBatch(messages=tuple(map(_imported, part)), timeout_s=_ROOM_TIMEOUT_S))
+        await calls.ask(PublishedBatch, "POST", path, fields, timeout_s=2 * _ROOM_TIMEOUT_S)
+        if on_part is not None:
+            on_part(len(part))
+
+    return await import_in_parts(BatchRoom(calls.operate, queue.name), messages, queue.options.items_max, publish)
 
 
 def _imported(message: MessageInfo) -> BatchMessage:

@@ -12,10 +12,12 @@ from msgspec.structs import replace
 from dep2p.api.control.encoding import encode_item
 from dep2p.api.control.errors import DaemonUnreachableError, code_of
 from dep2p.api.control.queues import BatchMessage, NewQueueBatch, PublishedBatch, QueuedMany
+from dep2p.api.queues.batch_room import BatchRoom
 from dep2p.base.seams import entropy
 from dep2p.client.queues.calls import BrokerCalls, is_malformed, queue_path
 from dep2p.client.reconnection.outages import NOT_NOW, Outages
-from dep2p.errors import Dep2pError, QueueFullError, QueueIsDistributedError
+from dep2p.errors import Dep2pError, QueueFullError, QueueIsDistributedError, RequestTimeoutError
+from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.operations.catalog import ANSWER_TIMEOUT_S
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.protocols.queues.wire.frames import PUBLISHER_BYTES
@@ -27,6 +29,8 @@ _BATCH_BYTES: Final = 786_432
 _ROOM: Final = Backoff(first_s=0.01, max_s=0.5)
 """The backoff for retrying when the queue is full."""
 _WAIT_REPORTED_S: Final = 1.0
+_ROOM_ANSWER_S: Final = 3.0
+"""How long a question about the queue's room may delay a publish."""
 
 
 class StreamPublish:
@@ -47,6 +51,7 @@ class StreamPublish:
         """``template``: a message with the options of all. For the others see `ClientQueues.publish_from`."""
         self._calls = calls
         self._path = f"{queue_path(queue)}/publishes"
+        self._room = BatchRoom(self._ask_briefly, queue)
         self._template = template
         self._overhead_bytes = len(encode(template))
         self._timeout_s = math.inf if timeout_s is None else timeout_s
@@ -122,6 +127,10 @@ class StreamPublish:
         until_s = anyio.current_time() + self._timeout_s
         while bodies:
             part = bodies[:most]
+            if self._publisher is None:  # such a batch is not refused at once, but waits until all of it fits
+                asked_s = anyio.current_time()
+                del part[await self._room.take([len(each) for each in part]) :]
+                until_s += anyio.current_time() - asked_s
             try:
                 ids = await self._post_over_outages(part, until_s)
             except Dep2pError as error:
@@ -145,6 +154,11 @@ class StreamPublish:
             )
             bodies, most, tries = bodies[len(part) :], 2 * len(part), 0
             until_s = anyio.current_time() + self._timeout_s
+
+    async def _ask_briefly(self, request: AdminRequest[R]) -> R:
+        with anyio.move_on_after(_ROOM_ANSWER_S):
+            return await self._calls.operate(request)
+        raise RequestTimeoutError("the broker has not described its queue in time")
 
     async def _post_over_outages(self, bodies: list[bytes], until_s: float) -> tuple[str, ...]:
         async def attempt() -> tuple[str, ...] | Dep2pError:

@@ -1,15 +1,22 @@
 """The publishes of this node that wait for room in its own queues."""
 
+import logging
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final
+
+import trio
 
 from dep2p.base.concurrency.latch import Latch
 from dep2p.errors import QueueFullError
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.queue import Queue
 
+logger: logging.Logger = logging.getLogger("dep2p.queues")
+
+_REPORTED_S: Final = 30.0
+"""A batch that has waited so long is logged: beside delayed messages, it may never fit."""
 _PASSED_MAX: Final = 8
 """How many publishes a later one may pass, because it fits and they do not. This bounds the cost of each retry."""
 
@@ -20,16 +27,27 @@ class WaitingPublish:
     ``take`` gives it to the queue, or raises. Its argument says that an earlier publish of one of its keys waits.
     """
 
-    __slots__ = ("decided", "error", "keys", "queue", "take")
+    __slots__ = ("decided", "error", "is_batch", "keys", "queue", "take")
 
     def __init__(self, queue: Queue, messages: Sequence[NewMessage], take: Callable[[bool], None]) -> None:
         self.queue: Queue = queue
         self.keys: dict[str, None] = {each.key: None for each in messages if each.key}
+        self.is_batch: bool = len(messages) > 1
         self.take: Callable[[bool], None] = take
         self.decided: Latch = Latch()
         """Set when the queue has taken it, or has refused it for good."""
         self.error: Exception | None = None
         """The queue's last refusal."""
+
+    async def wait(self) -> None:
+        """Wait until it is decided."""
+        if self.is_batch:
+            with trio.move_on_after(_REPORTED_S):
+                await self.decided.wait()
+            if self.decided.is_set:
+                return
+            logger.warning("a publish has waited for %g s: %s", _REPORTED_S, self.error)
+        await self.decided.wait()
 
     def attempt(self, *, is_behind: bool) -> bool:
         """Offer it to its queue, and return whether it is now decided."""

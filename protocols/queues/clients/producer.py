@@ -64,7 +64,7 @@ class PendingMessage:
 class SendQueue:
     """The messages of one order key that wait to be sent, or one message without a key."""
 
-    __slots__ = ("in_flight", "is_queued", "is_single", "key", "not_before", "sends")
+    __slots__ = ("divided", "in_flight", "is_queued", "is_single", "key", "not_before", "sends")
 
     def __init__(self, key: str) -> None:
         self.key: str = key
@@ -74,6 +74,8 @@ class SendQueue:
         self.is_queued: bool = False
         self.is_single: bool = False
         """Whether its messages go one by one: a batch was refused, and only the bad message shall fail."""
+        self.divided: list[PendingMessage] = []
+        """A batch that did not fit into its queue. Its messages go one by one, and still share their attempts."""
 
 
 class SendFailure(Enum):
@@ -303,8 +305,12 @@ class ProducerCore:
             self._fetch(now, effects)
         if failure is SendFailure.REFUSED and len(dispatch.sends) > 1:
             queue.is_single = True
+        elif isinstance(error, QueueFullError) and len(dispatch.sends) > 1:
+            queue.divided = list(dispatch.sends)
+        elif isinstance(error, QueueFullError) and dispatch.sends[0] in queue.divided:
+            self._count_try(list(queue.divided), queue, failure, error, now, effects)
         else:
-            self._count_try(dispatch, queue, failure, error, now, effects)
+            self._count_try(dispatch.sends, queue, failure, error, now, effects)
         for send in dispatch.sends:
             if send.is_withdrawn and not send.is_over:
                 self._remove(send)
@@ -313,7 +319,7 @@ class ProducerCore:
 
     def _count_try(
         self,
-        dispatch: Dispatch,
+        sends: Iterable[PendingMessage],
         queue: SendQueue,
         failure: SendFailure,
         error: Exception,
@@ -321,7 +327,7 @@ class ProducerCore:
         effects: list[ProducerEffect],
     ) -> None:
         stays = self.is_strict and bool(queue.key)
-        for send in dispatch.sends:
+        for send in sends:
             send.tries += 1
             has_one = send.kind is Kind.TRANSACTIONAL
             if failure is SendFailure.REFUSED or has_one or (not stays and send.tries >= self.attempts_max):
@@ -363,6 +369,8 @@ class ProducerCore:
     def _remove(self, send: PendingMessage) -> None:
         queue = _queue_of(send)
         queue.sends.remove(send)
+        if send in queue.divided:
+            queue.divided.remove(send)
         self._open.pop(send, None)
         self._unsettled.pop(send, None)
         send.is_over = True
@@ -384,6 +392,11 @@ class ProducerCore:
             self.counts["routes_taken"] += 1
         self._release_routeless(now)
         return self._go_on(now)
+
+    def fit_batches(self, room_items: int) -> None:
+        """Make batches of at most half of a queue's room, so that few have to time out and be divided."""
+        if not self.is_strict:
+            self._batch_items = max(1, min(BATCH_ITEMS, room_items // 2))
 
     def route_failed(self, error: Exception, now: float) -> list[ProducerEffect]:
         """Take a failed fetch of the route table: messages that cannot wait fail; strict key queues wait."""
@@ -486,7 +499,7 @@ class ProducerCore:
         effects.append(Dispatch(queue, sends, candidate.id))
 
     def _batch(self, queue: SendQueue, head: PendingMessage) -> list[PendingMessage]:
-        if queue.is_single or head.kind is not Kind.ORDERED:
+        if queue.is_single or queue.divided or head.kind is not Kind.ORDERED:
             queue.is_single = queue.is_single and len(queue.sends) > 1
             return [head]
         sends: list[PendingMessage] = []

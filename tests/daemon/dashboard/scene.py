@@ -206,7 +206,7 @@ async def _programs(scene: Scene, *, task_status: TaskStatus[None]) -> None:
         ann.sessions.serve("prices", _prices)
         for client in (ann, bob, carol):
             await client.handlers_ready()
-        await bob.sessions.start(scene.ids["ann"], "prices")
+        _kept_open = await bob.sessions.start(scene.ids["ann"], "prices")
         await reject_some(ann, "mail", ["550 mailbox unavailable", "timeout after 30 s", scene.markup])
         await (await ann.queues.create("invoices")).publish_many([b"invoice"] * 1_284)
         await ann.queues.create("thumbnails")

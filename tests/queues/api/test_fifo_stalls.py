@@ -130,3 +130,14 @@ async def test_a_running_worker_obeys_a_changed_limit_on_attempts(autojump_clock
             await trio.sleep(60)
         assert (await jobs.info()).dead == 1
     assert runs == list(range(1, expected + 1))
+
+
+async def test_a_worker_that_gets_no_answer_about_the_limit_uses_the_last_one(autojump_clock, kind):
+    async def handle(_message):
+        raise RetryMessage("closed", delay_s=1)
+
+    async with remote_queue(kind, max_attempts=4) as jobs, jobs.consumer("billing", handle, mode="fifo") as worker:
+        worker._attempt_limit._describe = trio.sleep_forever
+        await jobs.publish(b"job", key="a")
+        await trio.sleep(7)
+        assert (await jobs.info()).dead == 1

@@ -2,6 +2,7 @@
 
 import sqlite3
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,9 @@ from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.queues.service.realm_queues import LocalQueues
+from dep2p.testing import open_nodes
 from tests.messaging.nodes import REALM
+from tests.queues.broker.test_exclusive import until
 from tests.queues.nodes import exported, queue_sides, running_engine
 
 
@@ -452,3 +455,31 @@ def test_a_file_may_have_an_unusual_name(name, tmp_path, monkeypatch) -> None:
     database.open()
     database.close()
     assert (tmp_path / name).is_file()
+
+
+@pytest.mark.parametrize("event", ["takeover", "restore"])
+async def test_a_batch_that_was_divided_at_a_full_queue_may_come_again_whole(
+    app: App, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dep2p.api.queues.relay._WHOLE_TRIES", 1)
+    app.order(1, 2, 3)
+    with closing(OutboxDatabase(app.path, "dep2p_outbox")) as earlier, closing(sqlite3.connect("")) as backup:
+        whole = earlier.step(None)
+        app.db.backup(backup)
+        async with open_nodes(1) as (node,):
+            queues = node.queues.of()
+            await queues.create("jobs", {"items_max": 3})
+            await queues.create_channel("jobs", "workers")
+            await queues.publish("jobs", b"0")
+            async with queues.relay(app.path) as relay:
+                await until(lambda: len(app.left()) == 1)
+            assert await _bodies(queues) == [0, 1, 2]
+            await queues.empty_all("jobs")
+            if event == "takeover":
+                await queues.publish_sequenced("jobs", whole.messages, (whole.publisher, whole.number))
+                assert await _bodies(queues) == []
+            else:
+                backup.backup(app.db)
+            async with queues.relay(app.path) as relay:
+                await relay.flush()
+            assert await _bodies(queues) == ([3] if event == "takeover" else [1, 2, 3])

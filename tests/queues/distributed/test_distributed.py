@@ -485,3 +485,17 @@ async def test_what_is_refused(autojump_clock: trio.testing.MockClock) -> None:
         assert not shards(one)
         with pytest.raises(QueueNotFoundError):
             await queues.publish("jobs", b"x")
+
+
+@pytest.mark.parametrize("order", ["strict", "best_effort"])
+async def test_an_id_without_a_key_counts_once_between_publishers_with_an_old_and_a_new_table(
+    autojump_clock: trio.testing.MockClock, order: str
+) -> None:
+    async with cluster(3) as nodes:
+        controller, early, late = nodes.sides
+        await make(controller.queues, [controller], 1, order=order)
+        await early.at(controller).publish("jobs", b"")
+        await controller.queues.expand("jobs", 2, nodes=[late.peer])
+        for each in "abcdefgh":
+            first, again = [await side.at(controller).publish_once("jobs", b"", each) for side in (early, late)]
+            assert (again.id, again.already) == (first.id, True)
