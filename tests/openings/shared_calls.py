@@ -79,6 +79,7 @@ LABELS |= {"BlockingClient": "Node", "Queues": "NodeQueues"}
 _NOT_CALLS_OF_PROGRAMS = {
     "Node.open",
     "cancel_and_report",
+    "seek_and_report",
     "Session.close",
     "working",
     "move_deadline",

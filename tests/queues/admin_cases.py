@@ -37,7 +37,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "offsets": {"queue": "jobs", "partition": 0, "start": 0.0, "items_max": 5},
     "columns": {"queue": "jobs", "after": 0, "until": {"offset": 1, "end": 1, "ahead": 0, "log": 1, "run": 1}},
     "producer": {"queue": "jobs", "publisher": "0" * 32},
-    "seek": {"queue": "jobs", "channel": "a", "to": 0.0},
+    "seek": {"queue": "jobs", "channel": "a", "to": 0.0, "keep_unfinished": True, "dry_run": True},
     "message_size": {"queue": "jobs", "message_bytes_max": 5_000_000},
     "retain": {"queue": "jobs", "retention_s": 5.0, "retention_items": 5, "retention_bytes": 5},
     "dead": {"queue": "jobs", "channel": "a", "after": 0, "count": 5},

@@ -12,6 +12,7 @@ from dep2p.errors import QueueAccessError, QueueMessageNotFoundError
 from dep2p.protocols.queues.admin import MessageInfo
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker import log_reader
+from tests.queues.distributed.test_distributed import cluster
 from tests.queues.nodes import exported, queue_sides
 
 everywhere = pytest.mark.parametrize("where", ["own", "member", "distributed"])
@@ -150,3 +151,40 @@ async def test_a_seek_needs_the_right_and_never_overtakes_a_key(autojump_clock: 
                 held = await anext(messages)
                 assert held.body == body
                 await held.finish()
+
+
+@everywhere
+@pytest.mark.parametrize("keeps", [False, True])
+async def test_a_seek_counts_or_keeps_older_delayed_jobs(autojump_clock, caplog, where, keeps):
+    async with jobs(where) as queues:
+        await queues.publish_many("jobs", [b"99"] * 3, delay_s=200)
+        ids = await history(queues)
+        assert (await queues.seek_and_report("jobs", "w", ids[10], dry_run=True)).dropped == 3
+        assert await queues.seek("jobs", "w", ids[10], keep_unfinished=keeps) == (5 if keeps else 2)
+        assert await drained(queues, "w") == [10, 11]
+        await trio.sleep(200)
+        assert await drained(queues, "w") == ([99] * 3 if keeps else [])
+    assert ("has dropped 3 unfinished" in caplog.text) is not keeps
+
+
+@pytest.mark.parametrize("exclusive", [False, True])
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_kept_retry_has_its_time_and_its_attempts(autojump_clock, crashes, exclusive):
+    async with cluster(1) as nodes:
+        queues = nodes.sides[0].queues
+        await queues.create("jobs", {"retention_s": 600.0})
+        await queues.create_channel("jobs", "w", exclusive=exclusive)
+        ids = [await queues.publish("jobs", b"%d" % n, key=f"k{n}") for n in range(3)]
+        async with queues.consume("jobs", "w", exclusive=exclusive, count=3) as messages:
+            async for message in messages:
+                await (message.requeue(delay_s=200) if message.body == b"0" else message.finish())
+        await queues.seek("jobs", "w", ids[2], keep_unfinished=True)
+        if crashes:
+            await nodes.kill(0)
+            await nodes.restart(0)
+        got = []
+        async with nodes.sides[0].queues.consume("jobs", "w", exclusive=exclusive, count=2) as messages:
+            async for message in messages:
+                got.append((message.body, message.attempts, trio.current_time() > 190))
+                await message.finish()
+    assert got == [(b"2", 1, False), (b"0", 2, True)]

@@ -26,11 +26,12 @@ from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import PAYLOAD_BYTES_MAX
 from dep2p.cli.framework.quantities import parse_bytes, parse_history_seconds, parse_seconds
+from dep2p.errors import ProtocolError
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
     from dep2p.client import Client
-    from dep2p.protocols.queues.admin import MessageInfo
+    from dep2p.protocols.queues.admin import MessageInfo, SeekOutcome
 
 _POSITIONS: Final = (
     "start, end, a message's id, a time like 2026-03-01T14:00 (local, or with a zone), or an age like 2h"
@@ -98,22 +99,44 @@ def seek(
     queue: QueueArgument,
     channel: ChannelArgument,
     to: Annotated[str, typer.Option("--to", help="The position of the first message to deliver.", metavar="POSITION")],
+    keep_unfinished: Annotated[
+        bool, typer.Option("--keep-unfinished", help="Keep earlier messages that are unfinished, such as delayed ones.")
+    ] = False,
     yes: YesOption = False,
     *,
     at: QueueTarget,
 ) -> None:
     """Move a channel back or forward: it gets all stored messages from there on, and none before."""
     position, named = parse_position(to, "--to"), f"{printable(queue)}, channel {printable(channel)}"
-    ask(run, f"move {named} to {printable(to)}, skip all messages before it and redeliver all others?", yes=yes)
 
-    async def body(client: "Client") -> int:
-        return await (await at.queues(client)).seek(queue, channel, position)
+    async def count(client: "Client") -> None:
+        queues = await at.queues(client)
+        try:
+            dropped = (await queues.seek_and_report(queue, channel, position, dry_run=True)).dropped
+        except (ValueError, ProtocolError):  # a node before 0.12.0; the seek itself reports a wrong argument
+            run.warn("cannot count the unfinished messages before that position: this drops them, even delayed ones")
+            return
+        if dropped:
+            run.warn(
+                f"this drops {dropped:,} unfinished messages before that position, including any that are not due yet: "
+                "to keep them, add --keep-unfinished"
+            )
 
-    waiting = run.with_calls(body)
+    async def body(client: "Client") -> "SeekOutcome":
+        queues = await at.queues(client)
+        return await queues.seek_and_report(queue, channel, position, keep_unfinished=keep_unfinished)
+
+    if not keep_unfinished:
+        run.with_calls(count)
+    earlier = "keep the unfinished" if keep_unfinished else "skip all"
+    ask(run, f"move {named} to {printable(to)}, {earlier} messages before it and redeliver all later ones?", yes=yes)
+    done = run.with_calls(body)
     if run.json:
-        run.emit({"queue": queue, "channel": channel, "messages": waiting})
+        counts = {"dropped": done.dropped} if done.dropped else {}  # an older broker does not count
+        run.emit({"queue": queue, "channel": channel, "messages": done.messages, **counts})
     else:
-        run.say(f"moved {named}: {waiting:,} messages are waiting")
+        lost = f", and {done.dropped:,} were dropped" if done.dropped else ""
+        run.say(f"moved {named}: {done.messages:,} messages are waiting{lost}")
 
 
 @with_target
@@ -197,7 +220,7 @@ def import_messages(
     at: QueueTarget,
 ) -> None:
     """Publish exported messages, with their keys, tags, headers, priorities and due times. They get new ids."""
-    from dep2p.protocols.queues.clients.replay import import_batches
+    from dep2p.client.queues import replay
 
     imported = left_out = 0
 
@@ -209,11 +232,14 @@ def import_messages(
             else:
                 yield message
 
-    async def body(client: "Client") -> None:
+    def count(messages: int) -> None:
         nonlocal imported
+        imported += messages
+
+    async def body(client: "Client") -> None:
         queues = await at.queues(client)
-        for batch in import_batches(islice(wanted(), skip, None), (await queues.info(queue)).options.items_max):
-            imported += await queues.import_messages(queue, batch)
+        calls = queues._calls  # pyright: ignore[reportPrivateUsage]
+        await replay.import_messages(calls, await queues.info(queue), islice(wanted(), skip, None), count)
 
     try:
         run.with_client(body)
