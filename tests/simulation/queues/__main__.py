@@ -7,10 +7,11 @@ import multiprocessing
 import os
 import sys
 import traceback
-from collections import defaultdict
+from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import reduce
 
+from tests.simulation.effects import print_effects
 from tests.simulation.queues.contract import RULES, account_of, breaches_of
 from tests.simulation.queues.plan import EXTRAS, QueuePlan, queue_plan_of
 from tests.simulation.queues.story import simulate_queue
@@ -48,24 +49,28 @@ def main(arguments):
 
 
 def _outcome(plan, echo=None):
-    """Return the rules that a plan breaches, and its account."""
+    """Return the rules that a plan breaches, its account, and the kinds of faults that took effect."""
     try:
         history = simulate_queue(plan, echo)
         breaches = breaches_of(history)
-        return list(breaches), account_of(history, breaches)
+        return list(breaches), account_of(history, breaches), {each.kind for each in history.faults}
     except Exception:  # the other seeds still run
-        return [_CRASH], f"{plan}\n{traceback.format_exc()}"
+        return [_CRASH], f"{plan}\n{traceback.format_exc()}", set()
 
 
 def _sum_up(plans, outcomes):
     seeds_of, failed = defaultdict(list), 0
-    for plan, (rules, account) in zip(plans, outcomes, strict=True):
+    planned, effective = Counter(), Counter()
+    for plan, (rules, account, faults) in zip(plans, outcomes, strict=True):
+        planned.update(set(plan.faults))
+        effective.update(faults)
         print(account, flush=True)
         failed += bool(rules)
         for rule in rules:
             seeds_of[rule].append(plan.seed)
     for rule, seeds in sorted(seeds_of.items()):
         print(f"{len(seeds):4} ({len(seeds) / len(plans):.1%}) {rule}; seeds", *seeds[:12])
+    print_effects(planned, effective)
     print(f"{failed} of {len(plans)} seeds have a breach")
     return 1 if failed else 0
 

@@ -9,6 +9,7 @@ import trio
 
 from dep2p import Dep2pError
 from dep2p.client import create_outbox, publish_in
+from tests.simulation.effects import refuse_wrong_argument
 from tests.simulation.queues.history import Job
 from tests.simulation.queues.plan import BUSY_S
 from tests.simulation.queues.programs import QUEUE
@@ -71,7 +72,8 @@ class Producers:
                 try:
                     await queues.publish_once(QUEUE, job.name.encode(), job.name, **options)
                     job.accepted_s = trio.current_time()
-                except Dep2pError:
+                except Dep2pError as error:
+                    refuse_wrong_argument(error)
                     await trio.sleep(1)
             await trio.sleep(self._rng.expovariate(1 / 20))
 

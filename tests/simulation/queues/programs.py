@@ -1,12 +1,11 @@
 """Runs the programs of a story on their machines."""
 
-import contextlib
-
 import trio
 
 from dep2p import Dep2pError
 from dep2p.base.concurrency.exception_groups import leaves
 from dep2p.testing.virtual_time import on_machine
+from tests.simulation.effects import refuse_wrong_argument
 from tests.simulation.programs import REALM
 
 QUEUE, CHANNEL = "q", "c"
@@ -25,6 +24,8 @@ class Supervisor:
                         await program(client.queues.at(self._peers[0], realm=REALM))
                 break
             except* (Dep2pError, OSError) as errors:
+                for error in leaves(errors):
+                    refuse_wrong_argument(error)
                 self._history.note(program.__name__, "exits:", repr(leaves(errors)[0]))
             await trio.sleep(1)
 
@@ -32,8 +33,7 @@ class Supervisor:
         """Make an operator's call, and note where the partitions are afterwards."""
 
         async def operator(queues):
-            with contextlib.suppress(ValueError):  # a move to where the partition is
-                await call(queues)
+            await call(queues)
             for each in (await queues.route(QUEUE)).partitions:
                 self._history.brokers[each.partition].add(self._peers.machine_of.get(each.node, 0))
 

@@ -1,11 +1,14 @@
 """`python -m tests.simulation.queues --seed N --verbose` shows a seed that fails here."""
 
+from dataclasses import replace
+
 import pytest
 
 from tests.effort import IS_FULL_RUN
 from tests.seeding import seed_of
-from tests.simulation.queues.__main__ import main
+from tests.simulation.queues.__main__ import _outcome, _sum_up, main
 from tests.simulation.queues.contract import account_of, breaches_of
+from tests.simulation.queues.faults import Faults
 from tests.simulation.queues.plan import queue_plan_of
 from tests.simulation.queues.story import simulate_queue
 
@@ -19,7 +22,7 @@ def check(seed):
     assert any(run.is_done for job in history.jobs.values() for run in job.runs)
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [*range(24), 71_200_039, 71_200_086])
 def test_a_seed_keeps_the_rules(seed):
     check(seed)
 
@@ -42,3 +45,19 @@ def test_a_wrong_field_of_a_plan_is_refused(assignment, capsys):
     with pytest.raises(SystemExit) as exited:
         main(["--set", assignment])
     assert exited.value.code == 2 and "error:" in capsys.readouterr().err
+
+
+MOVING = replace(queue_plan_of(0), kind="push", shards=2, partitions=2, extras=(), faults=("move",), machine=1)
+
+
+def test_the_fault_move_moves_a_shard():
+    brokers = simulate_queue(MOVING).brokers
+    assert len(brokers[min(brokers)]) == 2
+
+
+def test_a_step_with_a_wrong_argument_fails_its_seed_and_counts_as_no_fault(monkeypatch, capsys):
+    monkeypatch.setattr(Faults, "_move", lambda self, _to: self._operate(lambda queues: queues.move("q", 0, "self")))
+    assert _sum_up([MOVING], [_outcome(MOVING)]) == 1
+    text = capsys.readouterr().out
+    assert "has a wrong argument" in text
+    assert "never took effect: move" in text
