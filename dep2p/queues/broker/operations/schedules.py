@@ -218,7 +218,12 @@ class QueueSchedules:
         is_late = now_s - schedule.next_s > _LOOK_S
         if schedule.next_s < furthest.reached_s or (is_late and schedule.next_s < furthest.next_s):
             changed = replace(changed, **asdict(furthest))
-            logger.info("the clock is ahead again: the schedule %r of the queue %r resumes", name, queue.name)
+            logger.warning(
+                "the clock has jumped forward: the schedule %r of the queue %r skips the times that it had already "
+                "passed before the clock went back",
+                name,
+                queue.name,
+            )
         await self._note(queue, name, schedule, changed)
         return True
 
