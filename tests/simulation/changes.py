@@ -10,6 +10,7 @@ import trio
 from dep2p import Dep2pError, MemberTerms
 from dep2p.errors import PeerNotFoundError, QueueNotFoundError
 from dep2p.protocols.rights.roles import Role
+from tests.simulation.effects import refuse_wrong_argument
 from tests.simulation.fleet import NO_RIGHTS
 from tests.simulation.programs import REALM
 
@@ -33,6 +34,7 @@ class Changes:
             "replay": self._replay,
             "overlap": self._overlap,
         }
+        """Each returns False if it found nothing to act on."""
 
     async def _insist(self, number, command, *arguments):
         """Return the result of a command, which gets a client of the machine."""
@@ -42,6 +44,7 @@ class Changes:
                 async with self._fleet.client(number) as client:
                     return await command(client, *arguments)
             except Dep2pError as error:
+                refuse_wrong_argument(error)
                 failure = error
             if not self._is_absent(number):  # a machine that is off for weeks would use up all tries
                 tries += 1
@@ -159,12 +162,14 @@ class Changes:
     async def _replay(self, step):
         count = await self._insist(step.machine, lambda client: client.outbox.replay())
         self._note(step.machine, "replayed", detail=count)
+        return bool(count)
 
     async def _overlap(self, step):
         old = self._fleet.users[step.actor]
-        if old.is_reading:
+        if was_reading := old.is_reading:
             old.supersede()
             new = await self._fleet.add_user(old.actor)
             new.may_start.set()
             await trio.sleep(step.lasts_s)
             old.exit(math.inf)
+        return was_reading

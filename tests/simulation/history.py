@@ -39,6 +39,8 @@ class Fault(Struct):
     step: Step
     began_s: float
     ended_s: float = math.inf
+    took_effect: bool = True
+    """False if it found nothing to act on."""
 
 
 class History:
