@@ -67,6 +67,12 @@ class PublishExpired(Struct, frozen=True):
     message: RpcMessage
 
 
+class PublishNotQueued(Struct, frozen=True):
+    """A publish that should wait for a reader found the queue full, and went only to subscribers that do not read."""
+
+    topic: str
+
+
 class TopicsNotJoined(Struct, frozen=True):
     """Deprecated and never returned: a pattern matches any number of topics."""
 
@@ -122,6 +128,7 @@ Effect = (
     | Validate
     | PublishAccepted
     | PublishExpired
+    | PublishNotQueued
     | TopicsNotJoined
     | OpenStream
     | ResetStream

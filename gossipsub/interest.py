@@ -27,6 +27,20 @@ class RealmInterest:
         known = self._core.topics.get(name)
         return () if known is None else dict.fromkeys(known.readers())
 
+    def hubs(self) -> Collection[PeerId]:
+        """Return the neighbours that are hubs."""
+        return self._core.hubs
+
+    def has_greeted(self, peer: PeerId) -> bool:
+        """Whether this node has a neighbour's greeting, and has sent its own."""
+        state = self._core.peers.get(peer)
+        return state is not None and state.writable and state.role is not None
+
+    def is_told(self, peer: PeerId) -> bool:
+        """Whether a neighbour relies on news of subscriptions. A leaf without watches asks before it publishes."""
+        state = self._core.peers.get(peer)
+        return state is None or not (self._core.is_hub and state.is_leaf) or bool(state.watches)
+
     def absent_subscribers(self, topic: str, now: float) -> list[PeerId]:
         """Return the peers that subscribed to a topic until they disconnected, a short time ago."""
         return self._core.absent.of(topic, now)

@@ -54,15 +54,21 @@ class PendingPublishes:
     def __len__(self) -> int:
         return sum(len(waiting) for waiting in self._by_topic.values())
 
+    def __contains__(self, topic: str) -> bool:
+        return topic in self._by_topic
+
     def topics(self) -> list[str]:
         """The topics of what waits."""
         return list(self._by_topic)
 
+    def has_room(self, size: int) -> bool:
+        """Whether a payload of this size fits."""
+        params = self._params
+        return len(self) < params.pending_publish_items_max and self._bytes + size <= params.pending_publish_bytes_max
+
     def check(self, size: int) -> None:
         """Raises :class:`NoPeersSubscribedError` when there is no room for a payload of this size."""
-        if len(self) >= self._params.pending_publish_items_max or (
-            self._bytes + size > self._params.pending_publish_bytes_max
-        ):
+        if not self.has_room(size):
             raise NoPeersSubscribedError(
                 "no peer is subscribed yet, and the queue of publishes that wait for one is full"
             )

@@ -1,11 +1,11 @@
 """Own publishes: checked before anything is sent, to the mesh, a fanout, or all subscribers."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from dep2p.errors import MessageTooLargeError, NoPeersSubscribedError, NotInRealmError
 from dep2p.errors.size_advice import raise_node_limit
-from dep2p.gossipsub.effects import Deliver, Lane, PublishAccepted, PublishExpired, Send
+from dep2p.gossipsub.effects import Deliver, Effect, Lane, PublishAccepted, PublishExpired, PublishNotQueued, Send
 from dep2p.gossipsub.events import Publish
 from dep2p.gossipsub.gossip.idontwant import IDontWant
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
@@ -38,6 +38,7 @@ class Publisher:
         "_idontwant",
         "_pending",
         "_rate",
+        "is_unread",
         "seqnos",
     )
 
@@ -59,6 +60,8 @@ class Publisher:
         self.seqnos: Seqnos = seqnos
         self._pending = PendingPublishes(core.params)
         self._rate = rate
+        self.is_unread: Callable[[str], bool] = lambda _topic: False
+        """Whether a topic has subscribers, but nobody reads it there. Queued publishes then go on waiting."""
         self._checked: set[str] = set()
         self._has_options = core.params.flood_publish or core.params.emit_self or core.params.idontwant_on_publish
 
@@ -66,6 +69,11 @@ class Publisher:
     def pending(self) -> int:
         """Publishes that wait for a peer."""
         return len(self._pending)
+
+    @property
+    def has_held(self) -> bool:
+        """Whether a publish waits although its topic has subscribers."""
+        return any(map(self.is_unread, self._pending.topics()))
 
     def publish(self, event: Publish, now: float) -> None:
         """Publish, or raise before anything has happened.
@@ -90,7 +98,9 @@ class Publisher:
         if core.is_leaf and (targets or event.if_no_peers != "queue"):
             targets = targets | hubs_yet_to_answer(core, event.topic)
         queued = False
-        if not targets:
+        if targets and event.if_no_peers == "queue":
+            queued = self._waits_for_reader(event.topic, size, now)
+        elif not targets:
             if event.if_no_peers == "error":
                 raise NoPeersSubscribedError(f"no peer is subscribed to {event.topic!r}: nothing was sent")
             if event.if_no_peers == "queue":
@@ -119,6 +129,20 @@ class Publisher:
             self._send(message, event.ref, targets)
         if core.params.emit_self and any(route.delivers for route in routes):
             core.out.effects.append(Deliver(message, None))
+
+    def holds(self, name: str) -> bool:
+        """Whether a queued publish needs `publish`, because it must wait for a reader, or follow others that do."""
+        return name in self._pending or self.is_unread(name)
+
+    def _waits_for_reader(self, name: str, size_bytes: int, now: float) -> bool:
+        """Decide on a queued publish whose topic has subscribers. That never fails, even if none of them reads."""
+        if not self.is_unread(name):
+            self._release(name, now)
+            return False
+        if not (has_room := self._pending.has_room(size_bytes)):
+            self._core.count("drop: publish without peers")
+            self._core.out.effects.append(PublishNotQueued(name))
+        return has_room
 
     def _size_advice(self, size_bytes: int) -> str:
         if self._compose_with_headers is None:
@@ -356,9 +380,19 @@ class Publisher:
         """Send the publishes that wait for a first peer of the topic or pattern."""
         core = self._core
         for name in (topic.name,) if topic.pattern is None else self._pending.topics():
-            if topic in core.routes(name):
-                for ref, message in self._pending.take(name):
-                    self._send(message, ref, self.all_targets(core.routes(name), now))
+            if topic in core.routes(name) and name in self._pending and not self.is_unread(name):
+                self._release(name, now)
+
+    def _release(self, name: str, now: float) -> None:
+        for ref, message in self._pending.take(name):
+            self._send(message, ref, self.all_targets(self._core.routes(name), now))
+
+    def release(self, now: float) -> list[Effect]:
+        """Send the waiting publishes for whose topics `is_unread` no longer holds."""
+        for name in self._pending.topics():
+            if self.all_targets(self._core.routes(name), now) and not self.is_unread(name):
+                self._release(name, now)
+        return self._core.out.take()
 
     def next_deadline(self) -> float | None:
         """When a queued publish has waited too long."""

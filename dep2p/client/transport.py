@@ -108,6 +108,10 @@ class Transport:
         self._headers = [("host", self._address.host_header), ("user-agent", _user_agent())]
         self._headers.append((PROCESS_HEADER, f"{_PROCESS} {_command_marks()}"))
         self._member = member
+        self.unconfirmed_feeds: int = 0
+        """How many feeds have begun with `RouteAnswer.is_unconfirmed`."""
+        self.flushed_feeds: int = 0
+        """How many of those a flush has covered since."""
         self.is_embedded: bool = False
         """Whether its node runs in this process."""
         target = LINK_PATH
@@ -461,6 +465,7 @@ class Transport:
         try:
             if (status := await answer.head()) >= 400:
                 raise _problem(status, await answer.rest())
+            self.unconfirmed_feeds += answer.is_unconfirmed
             yield answer
         finally:
             answer.close()
@@ -568,6 +573,7 @@ class Body:
         self._exchange = exchange
         self._first = b""
         self.content_type: str = ""
+        self.is_unconfirmed: bool = False
 
     async def head(self) -> int:
         """Wait for the answer to begin; return its status. Raises DaemonUnreachableError."""
@@ -578,6 +584,7 @@ class Body:
         except msgspec.DecodeError as error:
             raise unexpected_answer(str(error)) from None
         self._first, self.content_type = head.body, head.content_type
+        self.is_unconfirmed = head.is_unconfirmed
         return head.status
 
     async def piece(self) -> bytes:

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import trio
@@ -11,7 +11,7 @@ from dep2p.api.control.governance import is_last_admin
 from dep2p.api.realms import NO_REALM, BaseRealm
 from dep2p.base.arguments import check_text
 from dep2p.errors import NotInRealmError
-from dep2p.host.interface import Host
+from dep2p.host.interface import Connection, Host
 from dep2p.messaging.service import Messaging
 from dep2p.node.services import RealmServices
 from dep2p.protocols.realm.hub_messages import MemberQuery
@@ -43,6 +43,22 @@ async def dial_if_member(realms: Iterable[Joined], peer: PeerId, timeout_s: floa
         if membership.topology.is_reachable(peer):
             await membership.connect(peer, timeout_s=timeout_s)
             return
+
+
+async def meet_member(
+    joined: Joined, connection: Connection, addrs: Sequence[str], timeout_s: float | None
+) -> Connection:
+    """Wait until a connected member and this node know each other's subscriptions, and return their connection.
+
+    That round trip may show that an old connection had already ended, and the member is then dialed once more. Raises
+    as `Membership.connect`.
+    """
+    with trio.move_on_after(math.inf if timeout_s is None else timeout_s):
+        await joined.pubsub.meet(connection.peer)
+        if connection.is_closed:
+            connection = await joined.membership.connect(connection.peer, addrs, timeout_s=timeout_s)
+            await joined.pubsub.meet(connection.peer)
+    return connection
 
 
 def warn_if_last_admin(joined: Joined) -> None:

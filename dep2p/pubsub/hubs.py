@@ -14,6 +14,10 @@ from dep2p.pubsub.network import HubLink
 from dep2p.types import PeerId
 
 _ANSWER_S: Final = 10.0
+_ATTACH_S: Final = 2.0
+_BE_CHOSEN_S: Final = 0.5
+"""Shorter, because a leaf that keeps another hub does not say so."""
+_ATTACH_ROUND_TRIPS: Final = 8
 _LOOK_S: Final = 0.06
 
 
@@ -80,6 +84,16 @@ class PubSubHubs:
         """Wait until a neighbour is a hub."""
         while not self.connected():
             await self._waiting.park()
+
+    async def wait_until_attached(self, peer: PeerId) -> None:
+        """After a leaf and a full member have connected, wait briefly until the leaf has taken a hub."""
+        if self.is_leaf and not self._uplink.is_leaf_peer(peer):
+            with trio.move_on_after(self._uplink.timeout_s(_ATTACH_S, _ATTACH_ROUND_TRIPS, peer)):
+                await self.wait_for_hub()
+        elif not self.is_leaf and self._uplink.is_leaf_peer(peer):
+            with trio.move_on_after(self._uplink.timeout_s(_BE_CHOSEN_S, _ATTACH_ROUND_TRIPS, peer)):
+                while peer not in self._router.peers(None):
+                    await self._waiting.park()
 
     async def wait_while_starting(self) -> None:
         """Wait for the first hub while that is expected. Until then a leaf cannot know that nobody subscribes."""

@@ -27,7 +27,7 @@ class HubLink(Protocol):
 
     def expects_hub(self) -> bool: ...
     def is_leaf_peer(self, peer: PeerId) -> bool: ...
-    def timeout_s(self, usual_s: float, round_trips: int) -> float: ...
+    def timeout_s(self, usual_s: float, round_trips: int, peer: PeerId | None = None) -> float: ...
 
 
 class NoHubLink:
@@ -39,7 +39,7 @@ class NoHubLink:
     def is_leaf_peer(self, peer: PeerId) -> bool:
         return False
 
-    def timeout_s(self, usual_s: float, round_trips: int) -> float:
+    def timeout_s(self, usual_s: float, round_trips: int, peer: PeerId | None = None) -> float:
         return usual_s
 
 

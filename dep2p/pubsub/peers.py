@@ -12,6 +12,7 @@ from dep2p.host.interface import (
     PeerDisconnected,
     is_tunnelled,
 )
+from dep2p.protocols.realm.marks import FLUSH_MARK
 from dep2p.realm.interface import RealmGate
 from dep2p.realm.topology import Topology
 from dep2p.types import PeerId
@@ -28,6 +29,10 @@ class Neighbours(Protocol):
 
     def knows_hubs(self, connection: Connection, /) -> bool:
         """Whether the peer takes roles, reports and watches."""
+        ...
+
+    def answers_flushes(self, peer: PeerId, /) -> bool:
+        """Whether the peer answers the questions of `Flushes`."""
         ...
 
     def is_wanted(self, connection: Connection, /) -> bool:
@@ -82,6 +87,9 @@ class RealmNeighbours:
 
     def knows_hubs(self, connection: Connection) -> bool:
         return True
+
+    def answers_flushes(self, peer: PeerId) -> bool:
+        return any(FLUSH_MARK in self._gate.features(each) for each in self._host.connections(peer))
 
     def is_wanted(self, connection: Connection) -> bool:
         """Circuits and a leaf's other connections are closed when idle, so topics go through the hubs instead."""
@@ -139,6 +147,9 @@ class PublicNeighbours:
         return not connection.is_closed
 
     def knows_hubs(self, connection: Connection) -> bool:
+        return False
+
+    def answers_flushes(self, peer: PeerId) -> bool:
         return False
 
     def is_wanted(self, connection: Connection) -> bool:

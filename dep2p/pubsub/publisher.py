@@ -99,6 +99,7 @@ class Publishing:
         self.log: PublishLog = PublishLog()
         self.backpressure: Backpressure = Backpressure(router, links, sender, limits.pubsub_slow_peer_s)
         self._say_again_s = float("-inf")
+        self._quiet_until_s = float("-inf")
         self.published: PublishAccepted | None = None
         """The router's result of the publish that is being performed; the performer sets it."""
         self.dropping: dict[PeerId, None] | None = None
@@ -173,8 +174,19 @@ class Publishing:
     ) -> PublishResult:
         """Do `publish` without waiting for any queue. Raises RateLimitedError, with nothing done, at the rate limit."""
         if_no_peers = _checked(on_no_peers)
-        result = self.publish_at_once(topic, body, origin, headers)
+        is_held = on_no_peers == "queue" and self._router.publisher.holds(topic)
+        result = None if is_held else self.publish_at_once(topic, body, origin, headers)
         return result or self._route(Publish(topic, body, 0, if_no_peers, headers), origin)
+
+    def report_not_queued(self, topic: str) -> None:
+        """Log a `PublishNotQueued`, at most once a minute. The router counts each."""
+        if trio.current_time() >= self._quiet_until_s:
+            self._quiet_until_s = trio.current_time() + _SAY_AGAIN_S
+            logger.warning(
+                "publishes to %r are dropped: nobody reads the topic, and the queue of those that wait for a reader is "
+                "full. Start a subscriber, or use a queue for messages that must wait",
+                topic,
+            )
 
     def _route(self, event: Publish, origin: object | None) -> PublishResult:
         self._performer.wake()

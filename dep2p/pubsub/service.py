@@ -42,7 +42,10 @@ from dep2p.gossipsub.topic_types import (
 from dep2p.gossipsub.tracing.libp2p_events import TraceBuffer
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
+from dep2p.pubsub.announcer import SubscriptionAnnouncer
 from dep2p.pubsub.backpressure import ROOM_DEADLINE
+from dep2p.pubsub.entry_waits import EntryWaits
+from dep2p.pubsub.flushes import Flushes
 from dep2p.pubsub.hubs import PubSubHubs
 from dep2p.pubsub.joined_topics import JoinedTopics
 from dep2p.pubsub.local_delivery import LocalReaders
@@ -52,7 +55,7 @@ from dep2p.pubsub.router_shell import RouterShell
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import PatternOwner, SharedTopic, Topic, group_of
 from dep2p.pubsub.trace_sink import RouterTrace, depths_of
-from dep2p.pubsub.types import DistantReaders, GroupReaders, ReliableTopics, TopicStatus
+from dep2p.pubsub.types import DeclaredReaders, DistantReaders, GroupReaders, ReliableTopics, TopicStatus
 from dep2p.pubsub.validation import IN_VALIDATOR, Validation
 from dep2p.traces.schema import Depth
 from dep2p.tracing.event_log import TraceLog
@@ -89,6 +92,7 @@ class PubSub:
 
     def __init__(self, host: Host, identity: Identity, limits: Limits, network: PubSubNetwork, *, rng: Rng) -> None:
         shell = self._shell = RouterShell(host, identity, limits, network, rng=rng)
+        self._host = host
         self._own, self._limits, self._wire = identity.peer_id, limits, network.wire
         self._router, self._links, self._access = shell.router, shell.links, shell.access
         self._publishing, self._matching, self._holds = shell.publishing, shell.joined.matching, shell.joined.holds.by
@@ -101,6 +105,9 @@ class PubSub:
         self.topics_by_name: Mapping[str, SharedTopic] = shell.joined.by_name
         self.interest: RealmInterest = shell.interest
         self.hubs: PubSubHubs = shell.hubs
+        self.flushes: Flushes = shell.flushes
+        self.entry_waits: EntryWaits = EntryWaits(shell.flushes, shell.counters)
+        self._declared: DeclaredReaders | None = None
         self.local: LocalReaders = shell.local
         self.logged: LoggedTopics = shell.logged
         self.validators: Validation = shell.validation
@@ -147,6 +154,8 @@ class PubSub:
                 if publisher.pending:
                     await self.hubs.wait_while_starting()
                     await self.hubs.round_trip()
+                if publisher.has_held:  # a reader's table may be on its way
+                    await self.flushes.with_all()
                 while self._links.has_unsent:  # noqa: ASYNC110  (many queues; once in a life)
                     await trio.sleep(0.01)
                 if self._links.has_written_messages:  # a device may be switched off next
@@ -192,6 +201,19 @@ class PubSub:
         """Exchange topics with a connected member directly."""
         self._links.add(peer)
 
+    async def meet(self, peer: PeerId) -> None:
+        """Wait until this node and a member that it has just connected to know each other's subscriptions."""
+        await self.hubs.wait_until_attached(peer)
+        await self.flushes.with_peer(peer)
+
+    async def flush(self) -> None:
+        """Do as `meet` for all connected members."""
+        if self.hubs.is_leaf:
+            async with trio.open_nursery() as nursery:
+                for each in filter(self._links.neighbours.is_admitted, self._host.connections()):
+                    nursery.start_soon(self.hubs.wait_until_attached, each.peer)
+        await self.flushes.with_all()
+
     def set_leaf(self, is_leaf: bool) -> None:
         """Take the role of a leaf or give it up. A change ends the streams of all neighbours."""
         if is_leaf != self.hubs.is_leaf:
@@ -217,9 +239,16 @@ class PubSub:
         self.require_subscribe(pattern)
         pattern_tokens(pattern)
         named = None if group is None else group_of(pattern, group, self.realm_id)
-        return Subscription(
+        subscription = Subscription(
             PatternOwner(self.joined, pattern), buffer_items, buffer_bytes, on_full, group=named, keep_seat=keep_seat
         )
+        return self.announcing(pattern, subscription)
+
+    def announcing(self, name: str, subscription: Subscription) -> Subscription:
+        """Make entering a subscription wait until the neighbours know of it. Called by topics."""
+        if self.realm_id is not None:
+            subscription.announcer = SubscriptionAnnouncer(self.entry_waits, self.topics_by_name, name)
+        return subscription
 
     def topics(self) -> list[TopicStatus]:
         """The joined topics and patterns, in the order of joining."""
@@ -326,7 +355,7 @@ class PubSub:
                 body = self._access.outgoing(topic, body)
             if self._shell.rests:
                 self.wake()
-            if on_no_peers in ("error", "queue", "ok"):
+            if on_no_peers in ("error", "ok") or (on_no_peers == "queue" and not self._router.publisher.holds(topic)):
                 result = publishing.publish_at_once(topic, body, origin, checked)
         if result is None:
             return await publishing.publish(
@@ -399,6 +428,9 @@ class PubSub:
 
     async def find_subscribers(self, topic: str, on_no_peers: OnNoPeers) -> None:
         """Wait for the connections and answers that a publish needs. Called by the MQTT broker too."""
+        if on_no_peers == "queue" and self.hubs.is_leaf and self._declared is not None:
+            self.hubs.watch(topic)  # both answers take one round trip
+            await self._declared.learn(topic)
         if self.hubs.is_starting:
             self.hubs.watch(topic)
             await self.hubs.wait_while_starting()
@@ -457,6 +489,8 @@ class PubSub:
             return False
         if self._waiting.lines and any((topic, id(origin)) in self._waiting.lines for topic in topics):
             return False
+        if on_no_peers == "queue" and any(map(self._router.publisher.holds, dict.fromkeys(topics))):
+            return False
         readers = self.joined.local_readers(topics[0], origin)
         size_bytes = sum(map(len, bodies)) + sum([each.size_bytes for each in headers]) if readers else 0
         if not all(one.has_ample_room(len(bodies), size_bytes) for one in readers):
@@ -468,6 +502,18 @@ class PubSub:
         if messages and self._matching(topics[0]):
             self.local.deliver_own_run(messages, bodies, readers, origin)
         return bool(messages)
+
+    def hold_queued_by(self, declared: DeclaredReaders) -> None:
+        """Keep queued publishes from subscribers that do not read. Call `release_queued` when the readers change."""
+        self._declared = declared
+        self._router.publisher.is_unread = declared.is_unread
+
+    def release_queued(self) -> None:
+        """Send the queued publishes whose topics have a reader now."""
+        if self._router.publisher.pending:
+            self.wake()
+            now = trio.current_time()
+            self._shell.perform(self._router.publisher.release(now), now)
 
     def outgoing(self, topic: str, body: bytes) -> bytes:
         """Return the payload of a local publish. Raises AccessDeniedError, SealedContentError. Called by the log."""

@@ -100,6 +100,7 @@ class TopicNetwork(Protocol):
     def mesh(self, topic: str) -> list[PeerId]: ...
     def scores(self) -> dict[PeerId, float]: ...
     def require_subscribe(self, topic: str) -> None: ...
+    def announcing(self, name: str, subscription: Subscription) -> Subscription: ...
     def leave(self, state: "SharedTopic") -> None: ...
 
 
@@ -309,7 +310,7 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
     def _subscribe(self, reading: ReaderOptions) -> Subscription:
         self._pubsub.require_subscribe(self.name)
         named = None if reading.group is None else group_of(self.name, reading.group, self._pubsub.realm_id)
-        return Subscription(
+        subscription = Subscription(
             self._state,
             reading.items,
             reading.size_bytes,
@@ -318,6 +319,7 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
             group=named,
             keep_seat=reading.keep_seat,
         )
+        return self._pubsub.announcing(self.name, subscription)
 
     def peers(self) -> list[PeerId]:
         """List the known subscribers: neighbours, and those that hubs report. A leaf may know only eight."""

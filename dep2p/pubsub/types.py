@@ -41,6 +41,17 @@ TopicValidator = Callable[[TopicMessage], ValidatorVerdict] | Callable[[TopicMes
 """Judges a message of others before it is delivered and forwarded. An exception means IGNORE, and is logged."""
 
 
+class DeclaredReaders(Protocol):
+    """Tells the subscribers that read a topic from those that are merely in it."""
+
+    async def learn(self, topic: str) -> None:
+        """On a leaf, wait briefly until its hub has sent a topic's readers."""
+
+    def is_unread(self, topic: str) -> bool:
+        """Whether a topic has subscribers, and a message to them would reach no reader."""
+        ...
+
+
 class DistantReaders(Protocol):
     """Knows the subscribers of a realm that are not neighbours now."""
 

@@ -250,9 +250,7 @@ class BlockingClient(Blocking):
         self, name: str, method: Callable[..., object], arguments: tuple[object, ...], keywords: Mapping[str, object]
     ) -> object:
         assert self._hand_over is not None
-        if name == "flush":
-            method = self._hand_over.flush
-        if name.startswith("publish"):
+        if name == "flush" or name.startswith("publish"):
             await self._hand_over.move()
         return await super()._perform(name, method, arguments, keywords)
 

@@ -64,6 +64,14 @@ def paused_deploy(draft):
     draft.send_around(sender, at_s, pause_s)
 
 
+def first_message(draft):
+    """A subscriber starts again, and its publishers send at the moment when its subscribe returns."""
+    at_s, pause_s = draft.moment_s(), draft.rng.choice([1, _PAUSE_MAX_S, 80])
+    sender, reader = _subscription(draft)
+    draft.step(at_s, "deploy", reader, pause_s, amount=1)
+    draft.send(sender, at_s + pause_s + 10, count=1)
+
+
 def overlapping_deploy(draft):
     """The new process of a busy durable handler or worker starts before the old one ends."""
     source, store = draft.machines(2)

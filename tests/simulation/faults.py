@@ -4,6 +4,7 @@ import contextlib
 import math
 import shutil
 from collections import defaultdict
+from functools import partial
 
 import trio
 
@@ -97,6 +98,9 @@ class Faults:
                     user.crash(math.inf)
                 case "deploy":
                     user.exit(step.lasts_s)
+                    for sender in self._history.plan.senders if step.amount else ():
+                        if sender.channel == user.actor.channel:
+                            user.on_subscribed.append(partial(self._users[sender.name].send, step.amount, 0))
                 case "unsubscribe":
                     user.exit(math.inf)
                 case "stuck":

@@ -91,6 +91,7 @@ FEATURES = {
     "scripts": Feature(scripts, rules=("seats",), share=0.08),
     "loop": Feature(workloads.loop, share=0.1),
     "transient": Feature(transient.add_to, share=0.1),
+    "first-message": Feature(days.first_message, rules=("seats",), share=0.15),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),

@@ -1,4 +1,4 @@
-"""Holds SUBACK until other sites know the subscription, so that the client gets what is published there afterwards."""
+"""Holds SUBACK until other members know the subscription, so that the client gets what they publish afterwards."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -7,6 +7,7 @@ import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.protocols.mqtt.site import MqttSite
+from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId
 
 _TIMEOUT_S: Final = 1.0
@@ -15,8 +16,10 @@ _TIMEOUT_S: Final = 1.0
 class InterestWait:
     """Waits only for sites that answer. One that has failed or timed out is skipped until it answers again."""
 
-    def __init__(self, sites: Mapping[PeerId, MqttSite]) -> None:
+    def __init__(self, sites: Mapping[PeerId, MqttSite], pubsub: PubSub) -> None:
         self._sites = sites
+        self._pubsub = pubsub
+        self._flushed_version = -1
         self._silent: set[MqttSite] = set()
         self._waiting = WaitQueue()
 
@@ -29,6 +32,17 @@ class InterestWait:
         """Note that a site has not answered."""
         self._silent = {each for each in self._sites.values() if each is site or each in self._silent}
         self._waiting.wake_all()
+
+    async def wait_for_all(self) -> list[PeerId]:
+        """Do `wait`, and meanwhile wait for this node's neighbours, whose programs publish too."""
+        if (version := self._pubsub.joined.readers_version) == self._flushed_version:
+            return await self.wait()
+        unaware: list[PeerId] = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._pubsub.flushes.with_all)
+            unaware = await self.wait()
+        self._flushed_version = version
+        return unaware
 
     async def wait(self) -> list[PeerId]:
         """Wait until the sites have the subscriptions of this moment, and return those that lack them."""

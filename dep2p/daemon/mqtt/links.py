@@ -87,7 +87,7 @@ class SiteLinks:
         self._withdrawn_at_s: dict[MqttSite, float] = {}
         self._announced: dict[PeerId, None] = {}
         self._version = -1
-        self.interest: InterestWait = InterestWait(broker.federation.sites)
+        self.interest: InterestWait = InterestWait(broker.federation.sites, joined.pubsub)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled."""

@@ -12,6 +12,7 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
+from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.delivery.context import DeliveryContext
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.errors import Dep2pError, ProtocolError, StreamClosedError
@@ -24,6 +25,7 @@ from dep2p.protocols.delivery.readers.wire import (
     FRAME_BYTES_MAX,
     ReadersMessage,
     ScopeRequest,
+    TablesFlush,
     decode_readers_frame,
     encode_readers_frame,
     readers_protocol,
@@ -49,6 +51,10 @@ class ReaderLinks:
     def __init__(self, context: DeliveryContext, host: Host, known: KnownReaders, hubs: PubSubHubs) -> None:
         self.on_change: Callable[[], None] = lambda: None
         """Called when `is_complete` may have changed, for example because a link has delivered all readers or ended."""
+        self.declare_own: Callable[[], None] = lambda: None
+        """Brings this node's own table up to date, before a flush."""
+        self.progress: WaitQueue = WaitQueue()
+        """Woken whenever a link has received something, or has ended."""
         self.scope: tuple[str, ...] = ()
         self._context = context
         self._gate = context.gate
@@ -104,6 +110,24 @@ class ReaderLinks:
         That is so if this node's invite names a third member, and neither end has heard from the rest of the realm.
         """
         return self._equals[link].is_among_newcomers and any(each != link.peer for each in self._topology.introducers)
+
+    def is_linked(self, peer: PeerId) -> bool:
+        """Whether this node has a link with ``peer``, or one of the two is about to open one."""
+        if peer in self._by_peer or peer in self._opened:
+            return True
+        connection = self._gate.verified_connection(peer)
+        if connection is None or is_tunnelled(connection) or connection.is_limited:
+            return False
+        return not (self._topology.is_leaf or self._topology.is_leaf_peer(peer))
+
+    def exchange_with(self, peer: PeerId) -> ReadersExchange | None:
+        """Return the exchange on the newest link with ``peer``, once it has begun."""
+        links = self._by_peer.get(peer)
+        return self._exchange(links[-1]) if links else None
+
+    def wake(self, peer: PeerId) -> None:
+        """Send what `exchange_with` has queued."""
+        self._by_peer[peer][-1].wake()
 
     def want(self, topic: str) -> None:
         """On a leaf, request a topic's readers from the hub, and their changes from now on."""
@@ -214,6 +238,7 @@ class ReaderLinks:
             exchanges.pop(link, None)
         self._scopes.set(link, ())
         self._known.review_soon()
+        self.progress.wake_all()
         self.on_change()
 
     # Messages
@@ -244,12 +269,15 @@ class ReaderLinks:
         try:
             for frame in frames:
                 for message in decode_readers_frame(frame):
+                    if isinstance(message, TablesFlush) and not message.is_answer:
+                        self.declare_own()
                     (self._exchange(link) or self._answering(link, message)).handle(message)
         finally:
             self._reading = None
         if link in self._leaves:
             self._scopes.set(link, self._leaves[link].scope)
         link.wake()
+        self.progress.wake_all()
         if self.is_complete != was_complete:
             for other in list(filter(self._leaves_doubt, self._equals)):
                 other.end(StreamClosedError("this node knows the realm now"))

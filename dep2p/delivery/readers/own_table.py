@@ -66,11 +66,18 @@ class OwnTable:
         self._rows = _rows_after_start(stored.rows if stored.version else undeclared)
         self._changed = trio.Event()
         self._is_frozen = False
+        self._is_outdated = False
         joined.on_readers_changed = self._note_change
         self._update(self._running())
 
     def _note_change(self) -> None:
+        self._is_outdated = True
         self._changed.set()
+
+    def declare_now(self) -> None:
+        """Declare the changes that wait for the rate limit, since a flush must follow them. Flushes have their own."""
+        if self._is_outdated and not self._is_frozen:
+            self._update(self._running())
 
     async def run(self) -> None:
         """Update the table whenever a reader starts, ends or times out, until cancelled or frozen."""
@@ -98,6 +105,7 @@ class OwnTable:
         return self._known.directory.get(self._known.own).table.rows
 
     def _update(self, running: Iterable[ReaderRow]) -> None:
+        self._is_outdated = False
         awaited: list[str] = []
         if (programs := self._joined.outcomes) is not None:
             awaited = programs.awaited_filters()

@@ -297,10 +297,9 @@ class RetainedValues:
             else:
                 pubsub.router_trace.open_reader(stack, pubsub.router_trace.stored_reader(topic, "retained"))
                 stack.callback(pubsub.router_trace.close_reader, stack)
-            async with RetainedSubscription(
-                self._keepers, self._running(), topic, owner, buffer, is_resumed=is_resumed
-            ) as subscription:
-                yield subscription
+            values = RetainedSubscription(self._keepers, self._running(), topic, owner, buffer, is_resumed=is_resumed)
+            async with pubsub.announcing(topic, values) if is_live else values:
+                yield values
 
     # For members
 

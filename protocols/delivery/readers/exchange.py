@@ -29,6 +29,7 @@ from dep2p.protocols.delivery.readers.wire import (
     ScopeRequest,
     StaleMembers,
     TableNews,
+    TablesFlush,
     TablesGreeting,
     member_named,
 )
@@ -94,6 +95,11 @@ class ReadersExchange(ABC):
         self._first: list[ReadersMessage] = []
         self._due: dict[PeerId, None] = {}
         self._last: ExchangeComplete | None = None
+        self._flushes_asked = 0
+        self._question: TablesFlush | None = None
+        self._answer: TablesFlush | None = None
+        self.flushed: int = 0
+        """The number of the latest `flush` that the neighbour has answered."""
 
     @abstractmethod
     def handle(self, message: ReadersMessage) -> None:
@@ -102,6 +108,22 @@ class ReadersExchange(ABC):
     def tell(self, member: PeerId) -> None:
         """Queue an update about a member's readers for the neighbour."""
         self._due[member] = None
+
+    def flush(self) -> int:
+        """Queue a question, and return its number. Once `flushed` has reached it, both ends have each other's news."""
+        self._flushes_asked += 1
+        self._question = TablesFlush(self._flushes_asked)
+        return self._flushes_asked
+
+    def _on_flush(self, flush: TablesFlush) -> None:
+        if flush.is_answer:
+            self.flushed = flush.number
+        else:
+            self._answer = TablesFlush(flush.number, is_answer=True)
+
+    def _is_comparing(self) -> bool:
+        """Whether this end has yet to learn which tables the neighbour lacks. A flush must not overtake those."""
+        return False
 
     def take(self, bytes_max: int) -> list[ReadersMessage]:
         """Remove and return the next messages to send, up to about ``bytes_max``."""
@@ -115,6 +137,9 @@ class ReadersExchange(ABC):
         if self._last is not None and not self._due:
             messages.append(self._last)
             self._last = None
+        if not self._due and not self._is_comparing():
+            messages += [each for each in (self._answer, self._question) if each is not None]
+            self._answer = self._question = None
         return messages
 
     def _news(self, member: PeerId) -> TableNews | None:
@@ -144,6 +169,9 @@ class EqualExchange(ReadersExchange):
         self._first.append(self._greeting)
         self._awaited: type[TablesGreeting | HeldStamps] | None = TablesGreeting
 
+    def _is_comparing(self) -> bool:
+        return self._awaited is not None
+
     def _stamps(self) -> dict[PeerId, TableStamp]:
         return {each: self._stamp(each) for each in self._node.offered()}
 
@@ -166,6 +194,8 @@ class EqualExchange(ReadersExchange):
                     self._due.pop(member, None)
             case ExchangeComplete():
                 self.is_complete = True
+            case TablesFlush():
+                self._on_flush(message)
             case _:
                 raise self._unexpected(message)
 
@@ -200,6 +230,9 @@ class LeafExchange(ReadersExchange):
         """The excerpts that the leaf had before this link, and that the hub has not sent again."""
         self.ask(scope)
 
+    def _is_comparing(self) -> bool:
+        return self._asked is not None
+
     def _held(self) -> dict[PeerId, _Excerpt]:
         others = ((member, each) for member, each in self._directory.members.items() if member != self._node.own)
         return {member: _excerpt_of(each, each.table.rows or each.rows) for member, each in others if each.rows}
@@ -225,6 +258,8 @@ class LeafExchange(ReadersExchange):
                     self._node.take_excerpt(member, message)
             case ExchangeComplete() if self._asked is not None:
                 self._on_complete(message)
+            case TablesFlush():
+                self._on_flush(message)
             case _:
                 raise self._unexpected(message)
 
@@ -262,6 +297,8 @@ class HubExchange(ReadersExchange):
                 self._last = ExchangeComplete()
             case TableNews() if message.member == peer_id_bytes(self._peer):
                 self._node.take_table(self._peer, message)
+            case TablesFlush():
+                self._on_flush(message)
             case _:
                 raise self._unexpected(message)
 

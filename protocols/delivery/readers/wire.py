@@ -77,7 +77,14 @@ class StaleMembers(Struct, array_like=True, tag=5):
     members: Annotated[list[_Member], Meta(max_length=ASKED_MAX)]
 
 
-ReadersMessage = TablesGreeting | ScopeRequest | HeldStamps | TableNews | ExchangeComplete | StaleMembers
+class TablesFlush(Struct, array_like=True, omit_defaults=True, tag=6):
+    """Follows all that its sender had to tell. The receiver of a question answers with the same number."""
+
+    number: Annotated[int, Meta(ge=1, lt=2**62)]
+    is_answer: bool = False
+
+
+ReadersMessage = TablesGreeting | ScopeRequest | HeldStamps | TableNews | ExchangeComplete | StaleMembers | TablesFlush
 _decode: Final = msgpack.Decoder(list[ReadersMessage]).decode
 
 

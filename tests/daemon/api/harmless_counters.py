@@ -5,6 +5,8 @@ HARMLESS = (
     "delivery_mesh_lanes_stalled delivery_mesh_messages_dropped",
     # The leaf keeps these messages and serves their readers itself, or they have arrived after all.
     "delivery_uploads_failed delivery_cursors_malformed delivery_parcels_malformed delivery_messages_acknowledged_late",
+    # The subscriptions arrive a little later, and the log says so. A member that stays silent is named as down.
+    "pubsub_flushes_skipped pubsub_flushes_unanswered",
     # Any stranger can cause these, and the limits behind them protect the members.
     "clocks_refused control_dashboard_refused_* control_tls_handshake_failed control_tls_token_wrong",
     "host_connections_replaced_per_peer_max host_dial_address_malformed host_dial_back_*",

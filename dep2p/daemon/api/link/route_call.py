@@ -7,7 +7,7 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
-from dep2p.api.control.link import RouteAnswer, RouteOp
+from dep2p.api.control.link import UNCONFIRMED_HEADER, RouteAnswer, RouteOp
 from dep2p.daemon.asgi import SEND_NOW, WAS_CANCELLED, ASGIApp, Message, Scope
 from dep2p.daemon.http.connection import PIECES_WRITTEN
 from dep2p.errors import ProtocolError
@@ -127,6 +127,7 @@ class RouteCall:
         if message["type"] == "http.response.start":
             headers: dict[bytes, bytes] = dict(message["headers"])
             self._head = RouteAnswer(message["status"], headers.get(b"content-type", b"").decode("latin-1"))
+            self._head.is_unconfirmed = UNCONFIRMED_HEADER in headers
             if b"content-length" not in headers:
                 self._send_head()
             return

@@ -100,7 +100,7 @@ export function Samples({ name, realm, on = true, names, actions }) {
     ),
   );
   const empty = !on
-    ? "Follow the topic to see its messages. Programs still get all of them."
+    ? "Follow the topic to see its messages. Programs still get all of them, but a plain publish then raises no error if nobody else subscribes."
     : seen
       ? "Listening. No message has arrived yet."
       : "Joining…";

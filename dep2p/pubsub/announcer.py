@@ -1,0 +1,49 @@
+"""The wait of one subscription, at its entry, until the neighbours know it."""
+
+from collections.abc import Mapping
+
+import trio
+
+from dep2p.base.concurrency.exception_groups import unwrap_single
+from dep2p.pubsub.entry_waits import EntryWaits
+from dep2p.pubsub.subscription import Subscription
+from dep2p.pubsub.topic import SharedTopic
+from dep2p.tracing.event_log import PROGRAM
+
+
+class SubscriptionAnnouncer:
+    """Implements `Announcer` for a subscription to the topic or pattern ``name``."""
+
+    def __init__(self, waits: EntryWaits, joined: Mapping[str, SharedTopic], name: str) -> None:
+        self.is_confirmed: bool = False
+        self._waits = waits
+        self._joined = joined
+        self._name = name
+        self._program = PROGRAM.get()
+        self._refund = 0.0
+
+    async def wait(self, subscription: Subscription) -> None:
+        """Wait for the neighbours. Nobody reads meanwhile, so a busy topic ends this before the buffer overflows."""
+        if self._repeats_confirmed(subscription):
+            self.is_confirmed = True
+            return
+        with unwrap_single():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_when_filling, subscription, nursery.cancel_scope)
+                if (refund := await self._waits.wait(self._program)) is not None:
+                    self.is_confirmed, self._refund = True, refund
+                nursery.cancel_scope.cancel()
+
+    def _repeats_confirmed(self, subscription: Subscription) -> bool:
+        """Whether the neighbours know an equal subscription of this node, so that this one tells them nothing."""
+        oldest = next(iter(self._joined[self._name].subscriptions))
+        return oldest.group == subscription.group and oldest.announcer is not None and oldest.announcer.is_confirmed
+
+    def note_used(self) -> None:
+        """Note that the subscription has ended after it got a message."""
+        self._waits.refund(self._program, self._refund)
+
+
+async def _cancel_when_filling(subscription: Subscription, waiting: trio.CancelScope) -> None:
+    await subscription.until_reader_needed()
+    waiting.cancel()

@@ -1,0 +1,63 @@
+"""``on_no_peers="queue"`` waits for a member that reads the topic, and not for one that is merely in it."""
+
+import pytest
+import trio
+
+from dep2p import GossipParams
+from tests.pubsub.members import LooseMembers, bodies_of
+
+each_role = pytest.mark.parametrize("is_leaf", [False, True], ids=["full member", "leaf"])
+
+
+async def two_more():
+    yield b"2"
+    yield b"3"
+
+
+@each_role
+@pytest.mark.parametrize("scene", ["viewer", "late viewer", "viewer met later", "ended subscriber", "handle"])
+async def test_queued_publishes_reach_the_first_reader_in_order(autojump_clock, is_leaf, scene):
+    async with LooseMembers() as members:
+        hub, author, reader = await members.open(), await members.open(leaf=is_leaf), await members.open("client")
+        await members.connect(reader, hub)
+        if scene != "viewer met later":
+            await members.connect(author, hub)
+        await trio.sleep(10)
+        if scene.startswith("viewer"):
+            await members.enter_async_context(hub.pubsub().readers.viewing("jobs.>"))
+        elif scene == "handle":
+            await members.enter_async_context(await hub.join("jobs.a"))
+        elif scene == "ended subscriber":
+            async with reader.subscribe("jobs.a"):
+                pass
+        await trio.sleep(2)
+        assert (await author.publish("jobs.a", b"1", on_no_peers="queue")).queued
+        await author.publish_from("jobs.a", two_more(), on_no_peers="queue")
+        if scene == "late viewer":
+            await members.enter_async_context(hub.pubsub().readers.viewing("jobs.>"))
+        elif scene == "viewer met later":
+            await members.connect(author, hub)
+        await trio.sleep(10)
+        async with reader.subscribe("jobs.a") as messages:
+            await author.publish("jobs.a", b"4", on_no_peers="queue")
+            assert await bodies_of(messages) == [b"1", b"2", b"3", b"4"]
+
+
+@each_role
+async def test_the_first_publish_to_a_real_reader_is_not_queued(autojump_clock, is_leaf):
+    async with LooseMembers() as members:
+        reader = await members.open()
+        async with reader.subscribe("jobs"):
+            author = await members.open(leaf=is_leaf, bootstrap=reader.listen_addrs())
+            assert (await author.publish("jobs", b"", on_no_peers="queue")).sent_to == (reader.peer_id,)
+
+
+async def test_a_full_queue_beside_a_viewer_counts_and_logs_its_drops_and_raises_nothing(autojump_clock, caplog):
+    async with LooseMembers() as members:
+        author, viewer = await members.pair(pubsub_params=GossipParams(pending_publish_items_max=2))
+        await members.enter_async_context(viewer.pubsub().readers.viewing("jobs"))
+        await members.connect(author, viewer)
+        results = [await author.publish("jobs", b"", on_no_peers="queue") for _ in range(5)]
+        assert [each.queued for each in results] == [True, True, False, False, False]
+        assert author.pubsub().counters()["router_drop_publish_without_peers"] == 3
+        assert caplog.text.count("publishes to 'jobs' are dropped") == 1
