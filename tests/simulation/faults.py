@@ -14,6 +14,8 @@ from tests.simulation.history import Fault
 from tests.simulation.plan import ACTOR_FAULTS, DAEMON_STEPS, HOUR_S, NETWORK_FAULTS, ROLLBACKS
 from tests.simulation.scripts import run_script
 
+_USER_FAULTS = (*ACTOR_FAULTS, "unplug", "deploy", "unsubscribe", "late")
+
 
 @contextlib.contextmanager
 def _listed(items, item, on_change):
@@ -32,16 +34,19 @@ class Faults:
 
     async def cause(self, step):
         """Return when the fault has healed. Those that stop the same daemon take turns."""
+        if step.kind in _USER_FAULTS and step.actor not in self._history.plan.actors:
+            raise ValueError(f"the step {step.kind!r} names {step.actor!r}, which is no actor of the plan")
         async with self._turns[step.actor or step.machine, step.kind in DAEMON_STEPS or step.kind]:
             self._history.faults.append(fault := Fault(step, trio.current_time()))
             self._history.note(step.actor or step.machine, "fault", detail=step.kind)
             if step.kind in self._changes:
-                await self._changes[step.kind](step)
+                fault.took_effect = await self._changes[step.kind](step) is not False
             elif step.kind == "script":
                 await run_script(self._world, self._history, step)
             elif step.kind in DAEMON_STEPS:
                 await self._interrupt(step)
             else:
+                fault.took_effect = step.kind not in _USER_FAULTS or step.actor in self._users
                 with self._impaired(step):
                     await trio.sleep(step.lasts_s)
             fault.ended_s = trio.current_time()
@@ -88,7 +93,7 @@ class Faults:
         if step.kind == "clock":
             world.set_clock(number, step.amount)
             undo.callback(world.set_clock, number, 0)
-        elif step.kind not in (*ACTOR_FAULTS, "unplug", "deploy", "unsubscribe", "late"):
+        elif step.kind not in _USER_FAULTS:
             raise ValueError(f"no step has the kind {step.kind!r}: see faults.py and changes.py")
         elif user := self._users.get(step.actor):
             match step.kind:

@@ -1,6 +1,7 @@
 """What a sweep prints, and when it fails."""
 
 import pytest
+from msgspec.structs import replace
 
 from tests.simulation.contract import Breach
 from tests.simulation.plan import Actor, Plan, Step
@@ -35,3 +36,12 @@ def test_a_blocking_breach_fails_with_the_story_of_its_message(verdict, capsys):
     parts = "1 fault  stop", "(TOPIC_LANES) for machine 1", "s accepted s#2", "1 healed", "r got s#2", "0 confirmed s#2"
     assert sorted(parts, key=text.index) == list(parts)
     assert "s#1" not in text
+
+
+def test_a_fault_that_never_took_effect_is_listed(verdict, capsys):
+    assert sweep([replace(PLAN, steps=(*PLAN.steps, Step(1, "replay", 0)))]) == 0
+    assert "never took effect: replay\n" in capsys.readouterr().out
+
+
+def test_a_step_with_a_wrong_argument_fails_its_seed(verdict):
+    assert sweep([replace(PLAN, steps=(Step(0, "crash", 1, "nobody"),))]) == 1
