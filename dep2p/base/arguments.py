@@ -167,6 +167,23 @@ def unchecked(function: F) -> F:
     return function
 
 
+def opened_by(usage: str) -> Callable[[F], F]:
+    """Decorator for an ``__init__`` that programs do not call. Its error names ``usage``, not internal parameters."""
+
+    def decorate(initialise: F) -> F:
+        @wraps(initialise)
+        def checked(owner: object, /, *args: object, **kwargs: object) -> None:
+            try:
+                inspect.signature(initialise).bind(owner, *args, **kwargs)
+            except TypeError:
+                raise TypeError(f"a {type(owner).__name__} is opened, not constructed: use {usage}") from None
+            initialise(owner, *args, **kwargs)
+
+        return cast(F, checked)
+
+    return decorate
+
+
 def _checked(function: Callable[..., object], name: str) -> Callable[..., object]:
     checks: tuple[list[tuple[str, Check | None]], dict[str, Check | None], Check | None] | None = None
     usual: dict[int, list[tuple[int, type]]] = {}

@@ -10,6 +10,7 @@ from dep2p.api.receipts import ReliablePublish
 from dep2p.api.topics import BaseTopic, ReaderOptions
 from dep2p.base.aliases.hooks import has_old_names
 from dep2p.base.arguments import checks_arguments
+from dep2p.base.slips import listed
 from dep2p.errors import NotInRealmError, TopicNotFoundError
 from dep2p.gossipsub.missed import Heard
 from dep2p.gossipsub.rpc import RpcMessage as RouterMessage
@@ -305,7 +306,7 @@ class Topic(BaseTopic[Subscription, ReliablePublish]):
     @critical_peers.setter
     def critical_peers(self, peers: Sequence[str] | None) -> None:
         """Set the critical peers of the publishes that follow, by every handle of the topic."""
-        self._state.critical_peers = None if peers is None else tuple(peers)
+        self._state.critical_peers = None if peers is None else listed("critical_peers", peers)
 
     def _subscribe(self, reading: ReaderOptions) -> Subscription:
         self._pubsub.require_subscribe(self.name)

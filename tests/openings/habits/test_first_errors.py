@@ -4,6 +4,7 @@ import pytest
 
 import dep2p
 from dep2p import ConfigError, GossipParams, NotInRealmError, ServiceNotFoundError
+from dep2p.client import Client
 from dep2p.config.loader import load_config
 
 
@@ -46,3 +47,10 @@ def test_defaults_fit_a_small_mesh_and_given_values_never_change():
     for name in ("d_score", "d_out"):
         with pytest.raises(ValueError, match=name):
             GossipParams(d=2, d_lo=1, d_hi=3, **{name: getattr(GossipParams(), name)})
+
+
+@pytest.mark.parametrize("arguments", [(), ("team",)])
+@pytest.mark.parametrize("cls", [dep2p.Node, Client])
+def test_a_constructor_names_the_call_that_opens(cls, arguments):
+    with pytest.raises(TypeError, match=f"async with {cls.__name__}.open"):
+        cls(*arguments)

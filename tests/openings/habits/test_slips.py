@@ -1,8 +1,10 @@
 """Foreign wildcards, text for a flag, one text for a list, and a Unix time for a duration."""
 
 import dataclasses
+import inspect
 import re
 import sqlite3
+from collections.abc import Sequence
 from contextlib import closing, suppress
 
 import pytest
@@ -12,7 +14,8 @@ from dep2p import Dep2pError, InviteTerms, MemberTerms, QueueOptions, Realm, Rig
 from dep2p.api.mqtt_hint import mqtt_filter_hint
 from dep2p.base.slips import warn_once
 from dep2p.base.topic_patterns import matches
-from dep2p.testing import open_nodes
+from dep2p.client import Client
+from dep2p.testing import MemoryNetwork, open_nodes
 
 ADDR = "/ip4/127.0.0.1/tcp/4001"
 NOW_S = 1_800_000_000
@@ -184,3 +187,28 @@ def test_a_unix_time_for_a_duration_gets_a_warning(play, warned):
 
     play(scenario)
     assert [text.split()[0] for text in warned("Unix time")] == ["since_s", "expiry_s"]
+
+
+@pytest.mark.parametrize("opener", [dep2p.Node.open, Client.embedded])
+async def test_the_slips_of_an_opening_are_refused_or_get_a_warning(autojump_clock, warned, opener):
+    for name, parameter in inspect.signature(dep2p.Node.open).parameters.items():
+        host = MemoryNetwork().host()
+        if name == "public_pubsub":
+            with pytest.raises(TypeError, match="must be True, False or"):
+                await entered(opener(host=host, identity=host.identity, public_pubsub="false"))
+        elif parameter.default is False and (opener, name) != (Client.embedded, "trace"):
+            await entered(opener(host=host, identity=host.identity, **{name: "false"}))
+            assert warned(f"{name}='false'")
+        elif parameter.annotation == Sequence[str]:
+            with pytest.raises(TypeError, match=f"{name} .* a list"):
+                await entered(opener(host=host, identity=host.identity, **{name: ADDR}))
+
+
+def test_one_critical_peer_is_not_split_into_characters(play, warned):
+    async def scenario(world):
+        topic = await world.program.join("news")
+        topic.critical_peers = world.peer.peer_id
+        assert topic.critical_peers == (world.peer.peer_id,)
+
+    play(scenario)
+    assert warned("critical_peers takes a list")
