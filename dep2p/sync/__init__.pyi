@@ -16,7 +16,6 @@ from dep2p.api.control.rights import BlockedPeer, CreatedToken, TokenSummary
 from dep2p.api.files.options import ReceiveFileOptions
 from dep2p.api.files.transfer import FileTransfer
 from dep2p.api.node import GatheringT, ReceiptT
-from dep2p.api.queues.unsettled import UnsettledWatch
 from dep2p.api.realms import RealmChoice
 from dep2p.api.sessions import Place
 from dep2p.api.sql.app_outbox import create_outbox, publish_in
@@ -499,7 +498,6 @@ class ClientQueueMessage(Generic[BodyT]):
     def touch(self) -> float: ...
 
 class ClientMessages:
-    unsettled: UnsettledWatch
     @overload
     def decoded(self, body_type: type[T]) -> Iterator[ClientQueueMessage[T]]: ...
     @overload
