@@ -102,7 +102,10 @@ class Publisher:
             queued = self._waits_for_reader(event.topic, size, now)
         elif not targets:
             if event.if_no_peers == "error":
-                raise NoPeersSubscribedError(f"no peer is subscribed to {event.topic!r}: nothing was sent")
+                raise NoPeersSubscribedError(
+                    f"no peer is subscribed to {event.topic!r}: nothing was sent. If a subscriber is still starting, "
+                    'on_no_peers="queue" keeps the message for it'
+                )
             if event.if_no_peers == "queue":
                 self._pending.check(size)
                 queued = True

@@ -22,6 +22,7 @@ from dep2p.gossipsub.effects import (
     OpenStream,
     PublishAccepted,
     PublishExpired,
+    PublishNotQueued,
     ResetStream,
     Send,
     TopicsNotJoined,
@@ -350,7 +351,8 @@ class World:
             if other is not None:
                 self.dial(number, other)
         elif isinstance(
-            effect, PublishExpired | ResetStream | HoldPeer | Send | Deliver | MeshesInUse | TopicsNotJoined
+            effect,
+            PublishExpired | PublishNotQueued | ResetStream | HoldPeer | Send | Deliver | MeshesInUse | TopicsNotJoined,
         ):
             return
         elif self._trace is not None:
