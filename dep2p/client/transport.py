@@ -26,7 +26,7 @@ from dep2p.base.seams import time
 from dep2p.base.slips import warn_once
 from dep2p.client.background import runs_in_trio
 from dep2p.client.link.address import DaemonAddress
-from dep2p.client.link.diagnosis import member_refusal, unreachable
+from dep2p.client.link.diagnosis import is_proxy_outage, member_refusal, unreachable
 from dep2p.client.link.forks import ForkedWhileConnectingError
 from dep2p.client.link.shell import QUIET_S, LinkShell
 from dep2p.client.reconnection.outages import DaemonWatch, ReconnectBounds, repeated
@@ -315,14 +315,11 @@ class Transport:
                 return link
         link = await self._connect(self._address, budget, _FORKS_MAX)
         if link.core.welcome is None:
-            refusal = _problem(link.core.http.status, bytes(link.core.http.body))
-            if not isinstance(refusal, ControlError) or refusal.code != _NO_SUCH_PATH:
-                raise refusal
             link = await self._connect(self._bridge(), budget)
         return link
 
     async def _connect(self, address: DaemonAddress, budget: "_TimeBudget", forks_max: int = 0) -> LinkShell:
-        """Return a new link: an open one, or a closed one that the daemon has refused."""
+        """Return a new link: an open one, or a closed one if the daemon has no links. Raises any other refusal."""
         link = self._link = self._make_link(self._opening, budget.left_s)
         budget.start(link)
         self._forget_ended()
@@ -335,8 +332,12 @@ class Transport:
             raise self._failure(error, was_sent=False) from error
         finally:
             self.watch.was_reached = self.watch.was_reached or link.was_connected
-        if self._member is not None and link.core.welcome is None:
-            raise member_refusal(self._member.peer, _problem(link.core.http.status, bytes(link.core.http.body)))
+        if link.core.welcome is None:
+            refusal = _problem(link.core.http.status, bytes(link.core.http.body), was_sent=False)
+            if self._member is not None:
+                raise member_refusal(self._member.peer, refusal)
+            if not isinstance(refusal, ControlError) or refusal.code != _NO_SUCH_PATH:
+                raise refusal
         self.watch.answers()
         return link
 
@@ -716,12 +717,15 @@ def _partly(error: Exception) -> Exception:
     return error
 
 
-def _problem(status: int, content: bytes) -> Exception:
+def _problem(status: int, content: bytes, *, was_sent: bool = True) -> Exception:
     """Return the error of an answer."""
     try:
         problem = _LINES.decode(content)
     except ValueError:
         problem = {"detail": content[:200].decode("latin-1")}
+    if is_proxy_outage(status, problem):
+        detail = f"a proxy cannot reach the daemon, and answers with status {status}"
+        return DaemonUnreachableError(detail, "Check the daemon, and the proxy's log.", was_sent=was_sent)
     return error_from_problem(problem, status)
 
 

@@ -12,13 +12,14 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from http.client import HTTPException, HTTPResponse
 from queue import SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
 from msgspec import msgpack, to_builtins
 
 from dep2p.api.control.link import AnyOp, BatchOutcome, Op, PublishBatchOp, PublishOp, RouteAnswer, RouteOp
 from dep2p.client.link.address import DaemonAddress, connect_blocking
+from dep2p.client.link.diagnosis import is_proxy_outage
 from dep2p.errors import Dep2pError
 from dep2p.protocols.control_link.opening import HEARTBEAT_ID, PIECE_BYTES_MAX, Header, Welcome, request_head
 from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_frame
@@ -189,6 +190,8 @@ class _Bridge:
                 reply = json.loads(answer.read())
             except RecursionError:
                 raise ValueError("the answer is nested too deeply") from None
+        if is_proxy_outage(answer.status, cast(_Fields, reply) if isinstance(reply, dict) else {}):
+            raise ConnectionError("a proxy cannot reach the daemon")
         if answer.status >= 400:
             raise _RefusedError(reply)
         return reply_of(reply)

@@ -29,6 +29,8 @@ SILENCE_MAX_S: Final = 30.0
 HEARTBEAT_ID: Final = REQ_ID_MAX
 """The request id of heartbeats, which no call gets."""
 SWITCHED: Final = 101
+PROXY_STATUSES: Final = (502, 503, 504)
+"""What a reverse proxy answers while the daemon behind it is down."""
 _HEAD_BYTES_MAX: Final = 32_768
 _BODY_BYTES_MAX: Final = 1_048_576
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d{3})")
@@ -102,5 +104,7 @@ class HttpAnswer:
             self.status = int(status[1])
             self._length = int(length[1]) if (length := _LENGTH.search(head)) else 0
         if self.status != SWITCHED and len(self.body) > _BODY_BYTES_MAX:
+            if self.status in PROXY_STATUSES:  # a proxy's error page may have any size
+                return True
             raise ProtocolError(f"the answer has more than {_BODY_BYTES_MAX} bytes")
         return self.status == SWITCHED or len(self.body) >= self._length

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import re
+from collections.abc import Mapping
 from pathlib import Path
 
 from dep2p.api.control.errors import ControlError, DaemonUnreachableError
@@ -12,6 +14,7 @@ from dep2p.base.system.process import require_process
 from dep2p.config import system_service
 from dep2p.errors import ConfigError, OverloadedError, PeerNotFoundError, RequestTimeoutError, StreamClosedError
 from dep2p.protocols.control_link.caller import LinkCrowdedError, LinkLostError, LinkSilentError
+from dep2p.protocols.control_link.opening import PROXY_STATUSES
 
 
 def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bool) -> DaemonUnreachableError:
@@ -30,6 +33,11 @@ def unreachable(where: str, socket: Path | None, error: OSError, *, was_sent: bo
         return DaemonUnreachableError(f"the daemon at {where} does not answer: {cause}", hint, was_sent=was_sent)
     detail = f"cannot reach the daemon at {where}: {_cause(socket, error)}"
     return DaemonUnreachableError(detail, _service_hint(socket), was_sent=was_sent)
+
+
+def is_proxy_outage(status: int, problem: Mapping[str, object]) -> bool:
+    """Whether a reverse proxy says that the daemon is down. The daemon's own answers have a D-code."""
+    return status in PROXY_STATUSES and not re.fullmatch(r"D\d{4}", str(problem.get("code")))
 
 
 def member_refusal(peer: str, refusal: Exception) -> Exception:
@@ -61,7 +69,8 @@ def _cause(socket: Path | None, error: BaseException) -> str:
     while (not isinstance(found, OSError) or found.errno is None) and (found.__cause__ or found.__context__):
         found = first_error(found.__cause__ or found.__context__ or found)
     number = found.errno if isinstance(found, OSError) else None
-    if number in (errno.EACCES, errno.EPERM):  # a socket in a private directory also seems not to exist
+    # A socket in a private directory also seems not to exist. An SSLError has the number of EPERM.
+    if socket is not None and number in (errno.EACCES, errno.EPERM):
         return "it belongs to another user"
     if socket is not None and not os.path.exists(socket):
         return "no such socket; no daemon is running for that data directory" + _lock_holder(socket)

@@ -148,6 +148,7 @@ def watch_with_mqtt_js(farm, page):
 
 def use_plain_http(farm, page):
     token = farm.ask(farm.north, "token create page --rights subscribe:sensors.>")
+    page.route(re.compile("access_token"), lambda route: route.fulfill(status=502), times=1)
     with page.expect_console_message(lambda line: line.text == "sensors.bed-1.temp 31.5"):
         page.evaluate("token => {" + farm.block("EventSource") + "}", token)
     with page.expect_console_message(lambda line: line.text == "sensors.bed-1.temp 24.0"):
