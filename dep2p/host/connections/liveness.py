@@ -13,11 +13,11 @@ logger: logging.Logger = logging.getLogger("dep2p.host")
 
 
 async def watch(pings: PingClient, connection: PeerConnection) -> None:
-    """Ping until the connection ends; end it when a ping is not answered in time."""
+    """Ping until the connection ends; end it when nothing at all arrives within the timeout of a ping."""
     limits = connection.limits
     with pings.keep_stream(connection):
         while not connection.is_closed:
-            started_s = trio.current_time()
+            started_s, before = trio.current_time(), connection.received_bytes
             try:
                 connection.set_rtt(await pings.ping(connection, limits.liveness_timeout_s))
             except ProtocolNotSupportedError:
@@ -25,9 +25,13 @@ async def watch(pings: PingClient, connection: PeerConnection) -> None:
                 logger.debug("%r does not answer pings: only its own end will be noticed", connection)
                 return
             except RequestTimeoutError:
-                _lost(connection, NO_PROBE_ANSWER)
+                if connection.received_bytes == before:  # else the ping or its answer waits behind bulk data
+                    _lost(connection, NO_PROBE_ANSWER)
             except StreamClosedError as error:
-                _lost(connection, f"the liveness probe failed: {error}")
+                if connection.is_closed or connection.received_bytes == before:
+                    _lost(connection, f"the liveness probe failed: {error}")
+                else:  # a peer resets a stream on which it has waited too long
+                    await trio.sleep_until(started_s + limits.liveness_interval_s)
             else:
                 await trio.sleep_until(started_s + limits.liveness_interval_s)
 

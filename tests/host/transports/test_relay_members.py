@@ -156,12 +156,10 @@ async def test_a_stall_of_the_receiver_ends_no_circuit(open_host, eventually, li
                 stalled.set()
                 await resume.wait()
 
-    # A liveness probe waits behind the circuit's data, for as long as a busy machine needs to move that.
-    patient = {"limits": Limits(liveness_timeout_s=240.0), "timeout_s": 240}
     async with (
-        open_host(relay="open", listen=[listen], **patient) as middle,
-        open_host(relay="client", listen=[], trusts=True, **patient) as target,
-        open_host(listen=[], trusts=True, **patient) as source,
+        open_host(relay="open", listen=[listen], timeout_s=240) as middle,
+        open_host(relay="client", listen=[], trusts=True, timeout_s=240) as target,
+        open_host(listen=[], trusts=True, timeout_s=240) as source,
     ):
         await target.dial(middle.peer_id, middle.listen_addrs())
         await eventually(target.listen_addrs)

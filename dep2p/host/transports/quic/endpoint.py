@@ -70,6 +70,7 @@ from dep2p.host.transports.quic.internals import (
     held_by,
     is_handshake_complete,
     new_handshake,
+    on_packet,
     on_peer_close,
     open_early,
     peer_certificates,
@@ -422,11 +423,21 @@ class _QuicMuxer(UpstreamMuxer):
         super().__init__(connection, partial(_QuicByteStream, sender=self._sender, circuits=received.circuits))
         self._quic = connection
         self._received = received
+        self._received_bytes = 0
+        on_packet(aioquic_of(connection), self._count_packet)
         on_peer_close(connection, self._peer_closed)
 
     def bind(self, connection: MuxedConnection) -> None:
         super().bind(connection)
         self._received.bind(self._quic, connection, lambda: len(self._streams))
+
+    @property
+    def received_bytes(self) -> int:
+        """The payload of the peer's packets. It includes acknowledgements, which are all that an uploader hears."""
+        return self._received_bytes
+
+    def _count_packet(self, size_bytes: int) -> None:
+        self._received_bytes += size_bytes
 
     def fail(self, reason: str) -> None:
         super().fail(reason)

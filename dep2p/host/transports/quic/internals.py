@@ -16,7 +16,7 @@ from typing import Protocol
 import trio
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.congestion.base import QuicCongestionControl
-from aioquic.quic.connection import NetworkAddress, QuicConnection, QuicNetworkPath
+from aioquic.quic.connection import NetworkAddress, QuicConnection, QuicNetworkPath, QuicReceiveContext
 from aioquic.quic.events import StreamDataReceived
 from aioquic.quic.packet import QuicFrameType, QuicPacketType
 from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
@@ -264,6 +264,17 @@ def on_peer_close(connection: QUICConnection, peer_closed: Callable[[], None]) -
             peer_closed()
 
     connection._signal_activity = observed  # type: ignore[method-assign]
+
+
+def on_packet(quic: QuicConnection, count: Callable[[int], None]) -> None:
+    """Call ``count`` with the payload size of each decrypted packet. Anyone could forge a mere datagram."""
+    handle = quic._payload_received
+
+    def counted(context: QuicReceiveContext, plain: bytes, crypto_frame_required: bool = False) -> tuple[bool, bool]:
+        count(len(plain))
+        return handle(context, plain, crypto_frame_required)
+
+    quic._payload_received = counted  # type: ignore[method-assign]
 
 
 def stream_bytes(connection: QUICConnection) -> dict[str, int]:
