@@ -22,6 +22,8 @@ nothing once the client is gone.
 """
 UPGRADE: Final = "dep2p.upgrade"
 """The ASGI scope extension that accepts an `OtherProtocol` instead of a response."""
+LONG_POLL: Final = "dep2p.long_poll"
+"""The ASGI scope extension that an application calls before it waits to take messages for its client."""
 
 _logger = logging.getLogger("dep2p.daemon.http")
 _READ_BYTES = 262_144
@@ -29,6 +31,7 @@ _HEAD_BYTES_MAX = 32_768
 _HANGUP_INTERVAL_S = 1.0
 _HEARTBEATS = {b"application/x-ndjson": b" ", b"text/event-stream": b":\n"}
 """By content type. JSON allows spaces before the next line, whereas an empty line would break simple readers."""
+_STATUS_LINE_START = b"HTTP/1.1 "
 _CLOSE = (b"connection", b"close")
 _BODYLESS_STATUSES = (204, 304)
 
@@ -120,6 +123,8 @@ class HttpConnection:
         self._stream = stream
         self._bounds = bounds
         self._write_lock = trio.Lock()
+        self._is_plain_tcp = isinstance(stream, trio.SocketStream) and stream.socket.family != UNIX_FAMILY
+        self._written_ahead = b""
         self._unread = b""
         """Bytes from the client that no h11 connection has read."""
         self._at_eof = False
@@ -203,6 +208,7 @@ class HttpConnection:
         async with trio.open_nursery() as nursery:
             exchange = self._exchange = _Exchange(self, http, request, nursery, self._bounds.heartbeat_s)
             scope["extensions"][PIECES_WRITTEN] = lambda: exchange.pieces_written
+            scope["extensions"][LONG_POLL] = exchange.mark_long_poll
             if exchange.body_read.is_set():
                 scope["extensions"][UPGRADE] = self._upgrade
             nursery.start_soon(self._cut_when_hung_up, exchange)
@@ -280,8 +286,28 @@ class HttpConnection:
                 await exchange.body_read.wait()
         if not self._unread and not self._at_eof and not exchange.has_pipelined:
             await self._fill(_READ_BYTES)
+        if self._at_eof and self._is_plain_tcp:
+            await self._probe(exchange)
         while not self._is_hung_up():  # noqa: ASYNC110  # the kernel has no event for a hang-up that trio can wait for
             await trio.sleep(_HANGUP_INTERVAL_S)
+
+    async def _probe(self, exchange: "_Exchange") -> None:
+        """Write something harmless to a reader: a closed socket answers with a reset, and a half-closed one does not.
+
+        Other calls are not probed, since a client may publish and close without waiting for the answer.
+        """
+        if exchange.is_waiting_poll:
+            await self.write(_STATUS_LINE_START, is_ahead=True)
+        else:
+            await exchange.send_heartbeat()
+
+    def cut_if_reset(self) -> bool:
+        """Return whether a TCP client has refused what was written. Over loopback, that shows right after the write."""
+        if not self._is_plain_tcp or not isinstance(self._stream, trio.SocketStream):
+            return False
+        if was_reset := peer_state(self._stream.socket.fileno()) == "closed":
+            self._cut()
+        return was_reset
 
     def _is_hung_up(self) -> bool:
         """Whether the client is gone.
@@ -319,11 +345,13 @@ class HttpConnection:
         """Whether no request follows the present one."""
         return self._closing
 
-    async def write(self, data: bytes) -> bool:
+    async def write(self, data: bytes, *, is_ahead: bool = False) -> bool:
         """Write all of it; return whether the socket has it. A client that takes nothing for `write_stall_timeout_s` is
-        cut off."""
+        cut off. Data that ``is_ahead`` is the start of the next write, which then leaves it out."""
         if self._broken:
             return False
+        data = data.removeprefix(self._written_ahead)
+        self._written_ahead = data if is_ahead else b""
         try:
             async with self._write_lock:
                 with memoryview(data) as view:
@@ -357,6 +385,8 @@ class _Exchange:
         self._is_end_given = False
         self._nursery = nursery
         self._heartbeat_s = heartbeat_s
+        self._heartbeat = b""
+        self._is_long_poll = False
         self._sent_at_s = 0.0
         self._is_inside_line = False
         self.scope = nursery.cancel_scope
@@ -376,6 +406,15 @@ class _Exchange:
     def has_pipelined(self) -> bool:
         """Whether bytes of a next request are here."""
         return bool(self._http.trailing_data[0])
+
+    def mark_long_poll(self) -> None:
+        """See `LONG_POLL`."""
+        self._is_long_poll = True
+
+    @property
+    def is_waiting_poll(self) -> bool:
+        """Whether this is a long poll whose answer has not begun."""
+        return self._is_long_poll and self._http.our_state is h11.SEND_RESPONSE
 
     async def receive(self) -> Message:
         """Return the next part of the body. After its end, wait for the end of the answer."""
@@ -415,7 +454,8 @@ class _Exchange:
             await self._connection.write(self._http.send(self._head(message)))
             heartbeat = _HEARTBEATS.get(dict(message.get("headers", ())).get(b"content-type", b""))
             if heartbeat and self._has_answer_body:
-                self._nursery.start_soon(self._send_heartbeats, heartbeat)
+                self._heartbeat = heartbeat
+                self._nursery.start_soon(self._send_heartbeats)
         elif message["type"] == "http.response.body":
             data = message.get("body", b"")
             if data:
@@ -424,21 +464,26 @@ class _Exchange:
             is_last = not message.get("more_body", False)
             if is_last:
                 out += self._http.send(h11.EndOfMessage())
-            self.pieces_written += await self._connection.write(out)
+            if await self._connection.write(out) and (is_last or not self._connection.cut_if_reset()):
+                self.pieces_written += 1
             if is_last:
                 self.answered.set()
         else:
             raise RuntimeError(f"cannot send a response of type {message['type']} over HTTP")
 
-    async def _send_heartbeats(self, heartbeat: bytes) -> None:
+    async def _send_heartbeats(self) -> None:
         """Keep clients and proxies from timing out a quiet feed. Heartbeats do not count in `pieces_written`."""
         while True:
             sent_at_s = self._sent_at_s
             await trio.sleep_until(sent_at_s + self._heartbeat_s)
             if self._sent_at_s == sent_at_s:
                 self._sent_at_s = trio.current_time()
-                if self._http.our_state is h11.SEND_BODY and not self._is_inside_line:
-                    await self._connection.write(self._http.send(h11.Data(data=heartbeat)))
+                await self.send_heartbeat()
+
+    async def send_heartbeat(self) -> None:
+        """Write one heartbeat, if the answer is a feed and is between two lines."""
+        if self._heartbeat and self._http.our_state is h11.SEND_BODY and not self._is_inside_line:
+            await self._connection.write(self._http.send(h11.Data(data=self._heartbeat)))
 
     def _head(self, message: Message) -> h11.Response:
         status: int = message["status"]

@@ -12,6 +12,7 @@ import trio.testing
 
 from dep2p.daemon.asgi import ASGIApp, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
+from dep2p.daemon.http.connection import LONG_POLL, PIECES_WRITTEN
 from dep2p.daemon.http.server import HttpServer
 
 BODY = b"x" * 5
@@ -467,3 +468,68 @@ async def test_the_end_of_keep_alive_closes_idle_connections_and_says_so_in_the_
             await server.wait_closed()
         for client in clients:
             await client.aclose()
+
+
+class Reader:
+    """Answers with one message when it is told to, as a feed or as a long poll."""
+
+    def __init__(self, content_type: bytes | None) -> None:
+        self.waits, self.has_message, self.ended = trio.Event(), trio.Event(), trio.Event()
+        self.taken = 0
+        self._content_type = content_type
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        head = {"type": "http.response.start", "status": 200}
+        try:
+            if self._content_type:
+                await send(head | {"headers": [(b"content-type", self._content_type)]})
+            else:
+                scope["extensions"][LONG_POLL]()
+            self.waits.set()
+            await self.has_message.wait()
+            if not self._content_type:
+                await send(head)
+            await send({"type": "http.response.body", "body": b"message\n", "more_body": True})
+            self.taken = scope["extensions"][PIECES_WRITTEN]()
+            await send({"type": "http.response.body"})
+        finally:
+            self.ended.set()
+
+
+PATIENT = ControlBounds(half_close_timeout_s=3_600, heartbeat_s=3_600)
+each_reader = pytest.mark.parametrize("content_type", [b"application/x-ndjson", b"text/event-stream", None])
+
+
+@each_reader
+async def test_over_tcp_a_reader_that_has_closed_ends_without_a_timeout(content_type: bytes | None) -> None:
+    async with connected(app := Reader(content_type), tcp=True, bounds=PATIENT) as client:
+        await client.send_all(GET)
+        await app.waits.wait()
+        if content_type:
+            await client.receive_some()  # closing with unread bytes would send a reset
+        await client.aclose()
+        with trio.fail_after(20):
+            await app.ended.wait()
+
+
+@each_reader
+async def test_over_tcp_a_half_closed_reader_gets_its_message(content_type: bytes | None) -> None:
+    async with connected(app := Reader(content_type), tcp=True, bounds=PATIENT) as client:
+        await client.send_all(GET)
+        await app.waits.wait()
+        received = await client.receive_some() if content_type else b""
+        await client.send_eof()
+        received += await client.receive_some()  # the probe
+        app.has_message.set()
+        received += await everything(client, 20)
+    assert received.startswith(b"HTTP/1.1 200 ") and b"message" in received and app.taken
+
+
+async def test_a_message_that_a_closed_socket_refuses_does_not_count_as_written() -> None:
+    async with connected(app := Reader(b"application/octet-stream"), tcp=True, bounds=PATIENT) as client:
+        await client.send_all(GET)
+        await client.receive_some()
+        await client.aclose()
+        app.has_message.set()
+        await app.ended.wait()
+    assert not app.taken

@@ -19,6 +19,7 @@ from dep2p.daemon.api.routes.queues.reading import broker_and_body, query_alone
 from dep2p.daemon.api.routes.queues.rights import OnQueue
 from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
+from dep2p.daemon.http.connection import LONG_POLL
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.deprecated import routes as deprecated
@@ -80,6 +81,8 @@ class _OperationRoute:
             raise field_problem(error) from None
         if self._kind in _NEED_RUNNING:
             control.lifecycle.require_running()
+        if self._kind is admin.ReceiveMessages and (mark := request.scope.get("extensions", {}).get(LONG_POLL)):
+            mark()
         try:
             answer = deprecated.with_old_fields(reply_fields(await queues.ask(wanted)))
         except ValueError as error:
