@@ -38,7 +38,7 @@ class ControlBounds:
     connections_unproven_max: int = 64
     """TLS connections that have not brought the token; one more replaces the oldest of the address that has most."""
     connections_unproven_per_block_max: int = 16
-    """Those of one IPv4 address, or of one IPv6 network of 64 bits."""
+    """Those of one IPv4 address, or of one IPv6 network of 64 bits. Further ones wait for a place."""
     wrong_token_delay_s: float = 1.0
     """Seconds until a wrong token is answered: with connections_unproven_max, the rate of guesses."""
     link_calls_max: int = 1_536

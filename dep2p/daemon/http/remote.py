@@ -1,7 +1,7 @@
 """The control API for other machines: TLS, then the token; little is held for connections before that.
 
 Any node of the network reaches this port. Until a connection has brought the token it is a stranger's: strangers have
-places of their own, a newcomer replaces the oldest of the address that holds most, and a wrong token is answered late.
+places of their own (`UnprovenPlaces`), and a wrong token is answered late.
 So neither guesses nor idle connections cost much, and no address is ever shut out.
 """
 
@@ -10,7 +10,6 @@ import ipaddress
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -18,8 +17,10 @@ from cachetools import FIFOCache
 
 from dep2p.daemon.asgi import ASGIApp, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
+from dep2p.daemon.http.bearer import bearer_token
 from dep2p.daemon.http.origins import AllowedOrigins
 from dep2p.daemon.http.server import HttpServer
+from dep2p.daemon.http.unproven import UnprovenConnection, UnprovenPlaces
 from dep2p.daemon.problems import Problem, problem_response
 from dep2p.host.server_tls import ServerTls
 
@@ -57,14 +58,6 @@ class TlsStream(trio.abc.HalfCloseableStream):
         await self._stream.aclose()
 
 
-@dataclass(slots=True, eq=False)
-class _UnprovenConnection:
-    """A connection that has not presented the token yet."""
-
-    block: str
-    scope: trio.CancelScope
-
-
 class RemoteControl:
     """Serves the control API on one TLS listener."""
 
@@ -84,13 +77,13 @@ class RemoteControl:
         self.token = token
         self._bounds = bounds
         self._counts = counts
-        self._unproven: dict[_UnprovenConnection, None] = {}
-        self._failures: FIFOCache[str, tuple[int, float]] = FIFOCache(_BLOCKS_LOGGED_MAX)
-        """Wrong tokens of an address block since its last log line, and when that was."""
+        self._unproven = UnprovenPlaces(bounds, self._note_replaced)
+        self._warnings: FIFOCache[tuple[str, str], tuple[int, float]] = FIFOCache(_BLOCKS_LOGGED_MAX)
+        """For an address block and a warning: its repeats since the last log line, and when that was."""
 
     @property
     def unproven_count(self) -> int:
-        """Open connections that have not brought the token."""
+        """Connections that hold a place, and have not brought the token."""
         return len(self._unproven)
 
     async def serve(self, app: ASGIApp, listener: trio.SocketListener, origins: Sequence[str] = ()) -> None:
@@ -102,9 +95,10 @@ class RemoteControl:
         await trio.serve_listeners(handle, [listener])
 
     async def _handle(self, app: ASGIApp, stream: trio.SocketStream, origins: Sequence[str]) -> None:
-        connection = self._admit(_block_of(stream))
+        connection = UnprovenConnection(_block_of(stream), trio.move_on_after(self._bounds.token_timeout_s))
         try:
             with connection.scope:
+                await self._unproven.take(connection)
                 secured = trio.SSLStream(stream, self._tls.context(), server_side=True, https_compatible=True)
                 try:
                     with trio.fail_after(self._bounds.tls_handshake_timeout_s):
@@ -115,58 +109,39 @@ class RemoteControl:
                     return
                 await self._server.handle(AllowedOrigins(_Caller(app, self, connection), origins), TlsStream(secured))
         finally:
-            self._unproven.pop(connection, None)
+            self._unproven.leave(connection)
             await trio.aclose_forcefully(stream)
 
-    def _admit(self, block: str) -> _UnprovenConnection:
-        held = Counter(each.block for each in self._unproven)
-        fullest = ""
-        if held[block] >= self._bounds.connections_unproven_per_block_max:
-            fullest = block
-        elif len(self._unproven) >= self._bounds.connections_unproven_max:
-            fullest = max(held, key=lambda each: held[each])
-        if fullest:
-            oldest = next(each for each in self._unproven if each.block == fullest)
-            del self._unproven[oldest]
-            oldest.scope.cancel()
-            self._counts["tls_connection_replaced"] += 1
-        deadline = trio.current_time() + self._bounds.token_timeout_s
-        connection = _UnprovenConnection(block, trio.CancelScope(deadline=deadline))
-        self._unproven[connection] = None
-        return connection
-
-    async def check(self, scope: Scope, connection: _UnprovenConnection) -> None:
+    async def check(self, scope: Scope, connection: UnprovenConnection) -> None:
         """Raises :class:`Problem` D1008 for a request without the token, after a pause."""
-        given = [value for name, value in scope["headers"] if name == b"authorization"]
-        if len(given) == 1 and (
-            hmac.compare_digest(given[0], f"Bearer {self.token}".encode())
-            or self._is_issued(given[0].removeprefix(b"Bearer "))
-        ):
-            self._unproven.pop(connection, None)
+        given = bearer_token(scope)
+        if given and (hmac.compare_digest(given, self.token.encode()) or self._is_issued(given)):
+            self._unproven.leave(connection, has_token=True)
             connection.scope.deadline = float("inf")
             return
         self._counts["tls_token_wrong"] += 1
-        self._log_failure(connection.block)
+        self._warn(connection.block, "a program on the network sent a wrong token to the control API")
         await trio.sleep(self._bounds.wrong_token_delay_s)
         raise Problem("D1008", "the bearer token is missing or wrong")
 
-    def _log_failure(self, block: str) -> None:
+    def _note_replaced(self, block: str) -> None:
+        self._counts["tls_connection_replaced"] += 1
+        self._warn(block, "the control API closed a TLS connection, because too many had not sent a token yet")
+
+    def _warn(self, block: str, text: str) -> None:
         now_s = trio.current_time()
-        count, logged_s = self._failures.pop(block, (0, float("-inf")))
+        count, logged_s = self._warnings.pop((block, text), (0, float("-inf")))
         count += 1
         if now_s - logged_s >= _LOG_INTERVAL_S:
-            _logger.warning(
-                "a program on the network sent a wrong token to the control API",
-                extra={"address": block, "times": count},
-            )
+            _logger.warning(text, extra={"address": block, "times": count})
             count, logged_s = 0, now_s
-        self._failures[block] = (count, logged_s)
+        self._warnings[block, text] = (count, logged_s)
 
 
 class _Caller:
     """The app as one connection reaches it."""
 
-    def __init__(self, app: ASGIApp, remote: RemoteControl, connection: _UnprovenConnection) -> None:
+    def __init__(self, app: ASGIApp, remote: RemoteControl, connection: UnprovenConnection) -> None:
         self._app = app
         self._remote = remote
         self._connection = connection

@@ -214,6 +214,28 @@ async def test_a_thousand_connections_keep_no_program_with_the_token_out(tmp_pat
         assert len(here.requests) == 7
 
 
+async def test_more_parallel_calls_than_places_are_all_answered(tmp_path: Path) -> None:
+    async def call() -> None:
+        stream = await here.tls()
+        await stream.send_all(f"GET /a HTTP/1.0\r\nauthorization: bearer {TOKEN}\r\n\r\n".encode())
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+
+    async with world(tmp_path, replace(BOUNDS, connections_unproven_per_block_max=2)) as here:
+        async with trio.open_nursery() as calls:
+            for _ in range(30):
+                calls.start_soon(call)
+        assert len(here.requests) == 30
+
+
+async def test_a_replaced_connection_is_counted_and_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with world(tmp_path, replace(BOUNDS, connections_unproven_per_block_max=1, head_timeout_s=60)) as here:
+        idle = await here.tls()
+        await here.tls()
+        assert await read_all(idle) == b""
+        assert here.counts["tls_connection_replaced"] == 1
+    assert "too many had not sent a token" in caplog.text
+
+
 async def test_wrong_tokens_are_one_line_of_the_log_a_minute(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "dep2p.daemon.http"):
         async with world(tmp_path) as here:
@@ -258,8 +280,9 @@ async def test_a_client_of_tls_finds_plain_http_or_nothing_unreachable(tmp_path:
         listeners = await nursery.start(trio.serve_tcp, answer, 0)
         port = listeners[0].socket.getsockname()[1]
         for other in (port, 1):
-            with pytest.raises(DaemonUnreachableError):
+            with pytest.raises(DaemonUnreachableError) as failed:
                 await Transport(None, f"127.0.0.1:{other}", TOKEN, TlsTrust("00" * 32)).call("GET", "/a")
+            assert "another user" not in str(failed.value)
         nursery.cancel_scope.cancel()
 
 
