@@ -1,8 +1,10 @@
 """``dep2p token``: the owner's token, and tokens with fewer rights for programs."""
 
 import ipaddress
+import shlex
 import socket
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -33,7 +35,7 @@ def show(
     name: Annotated[str, typer.Option("--name", help="The context's name in the printed command.")] = "home",
 ) -> None:
     """Print the command that adds this daemon as a context on another machine, and the token that it asks for."""
-    from dep2p.config.contexts import certificate_fingerprint
+    from dep2p.config.contexts import SYSTEM_CA, certificate_fingerprint
 
     config = run.config()
     if not config.control.tls and not config.control.over_realm:
@@ -65,10 +67,35 @@ def show(
     if run.json:
         run.emit({**options, "token": token})
         return
-    run.print(f"dep2p context add {name} " + " ".join(f"--{option} {value}" for option, value in options.items()))
+    if config.control.tls and (certified := _certified_address(cert_file, options["addr"])):
+        options = {"addr": certified, "ca": SYSTEM_CA}  # a fingerprint would fail at the next renewal
+        run.say(f"an authority has signed the certificate. For a private one, replace `{SYSTEM_CA}` by its PEM file.")
+    run.print(
+        f"dep2p context add {name} " + " ".join(f"--{option} {shlex.quote(value)}" for option, value in options.items())
+    )
     run.print(token)
     run.say("run the first line on the other machine; it prompts for the token, which is the second line.")
     run.say("anyone with the token controls this node: treat it like a password. `dep2p token new` replaces it.")
+
+
+def _certified_address(cert_file: Path, address: str) -> str | None:
+    """Return the address with a host that an authority has certified; None for a self-signed certificate."""
+    from cryptography import x509
+
+    try:
+        certificate = x509.load_pem_x509_certificate(read_text(cert_file).encode())
+        if certificate.issuer == certificate.subject:
+            return None
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return address
+    except (OSError, ValueError) as error:
+        raise CliError(f"cannot read the certificate {cert_file}: {error}", "D1004") from None
+    domains = sorted(names.get_values_for_type(x509.DNSName), key=lambda each: "*" in each or each == "localhost")
+    hosts = [each.replace("*", socket.gethostname().partition(".")[0]) for each in domains]
+    hosts += [f"[{each}]" if each.version == 6 else str(each) for each in names.get_values_for_type(x509.IPAddress)]
+    host, _, port = address.rpartition(":")
+    return address if host in hosts or not hosts else f"{hosts[0]}:{port}"
 
 
 def _address(listening: str) -> str:
