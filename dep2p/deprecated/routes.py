@@ -81,7 +81,8 @@ def describe_old_names(paths: dict[str, dict[str, Any]], schemas: dict[str, dict
             add(struct, ANSWER_FIELDS[name], name)
     for old, successor in MESSAGE_FIELDS.items():
         add("NewQueueMessage", old, successor)
-    schemas["NewQueueMessage"] |= {"required": [], "oneOf": [{"required": ["body"]}, {"required": ["data"]}]}
+        schemas["NewQueueMessage"]["properties"][old].pop("default", None)  # a generated client would send both names
+    schemas["NewQueueMessage"] |= {"required": [], **_BODY_OR_DATA}
     add("DeadLetterPage", "dead", "dead_letters")
     schemas["DeadLetterPage"]["properties"]["dead"]["description"] = "Only in answers of the deprecated route."
     query = paths["/v1/queues/{queue}/messages"]["post"]["parameters"]
@@ -91,6 +92,12 @@ def describe_old_names(paths: dict[str, dict[str, Any]], schemas: dict[str, dict
         paths[path][method.lower()] |= {"deprecated": True, "description": f"Use {successor}."}
 
 
+_BODY_OR_DATA: Final = {
+    "if": {"required": ["data"]},
+    "then": {"not": {"required": ["body"]}},
+    "else": {"required": ["body"]},
+}
+"""Generators take a `oneOf` for a union of types, and then lose the fields."""
 _ANSWERS: Final = (
     "DeadLetterInfo",
     "DeliveredMessage",

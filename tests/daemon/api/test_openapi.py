@@ -90,3 +90,16 @@ async def test_generated_calls_get_the_answers_that_the_document_promises(tmp_pa
     assert done.returncode == 0, done.stdout.decode()
     succeeded = {f"{method} {route}" for method, route, status in control.requests if status < 300}
     assert len(succeeded) > len(names) / 3, sorted(set(names) - succeeded)
+
+
+def test_the_document_has_nothing_that_generators_misread(served: Served) -> None:
+    def check(schema):
+        if schema.get("type") in ("integer", "number"):
+            assert schema["format"] in ("int64", "double")
+        assert schema.get("items") is not False
+        assert not {"oneOf", "properties"} <= schema.keys()
+        assert "anyOf" not in schema or schema.get("default") is None
+        return schema
+
+    schemas = served.http.get("/v1/openapi.json").json(object_hook=check)["components"]["schemas"]
+    assert "default" not in schemas["NewQueueMessage"]["properties"]["defer_s"], "a client would send both names"

@@ -4,7 +4,7 @@ import inspect
 import re
 from collections.abc import Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -48,7 +48,8 @@ class FeedLoss(msgspec.Struct, forbid_unknown_fields=True):
 
 def openapi_document(routes: Sequence[ApiRoute]) -> bytes:
     """Return the document as JSON."""
-    return msgspec.json.encode(describe_routes(routes))
+    _suit_generators(document := describe_routes(routes))
+    return msgspec.json.encode(document)
 
 
 def describe_routes(routes: Sequence[ApiRoute]) -> _Json:
@@ -86,6 +87,22 @@ def describe_routes(routes: Sequence[ApiRoute]) -> _Json:
             },
         },
     }
+
+
+def _suit_generators(part: object) -> None:
+    """Give each number its width, since generators assume 32 bits. Drop `items: false`, which some cannot read."""
+    if isinstance(part, dict):
+        schema = cast(_Json, part)
+        if schema.get("type") in ("integer", "number"):
+            schema["format"] = "int64" if schema["type"] == "integer" else "double"
+        if ("$ref" in schema or "anyOf" in schema) and schema.get("default") is not None:
+            del schema["default"]  # it becomes a syntax error in Go
+        if schema.get("items") is False:
+            del schema["items"]  # maxItems says the same
+        _suit_generators(list(schema.values()))
+    elif isinstance(part, list):
+        for each in cast("list[object]", part):
+            _suit_generators(each)
 
 
 def _rename(schema: _Json, old: str, new: str | None) -> None:
