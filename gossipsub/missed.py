@@ -4,13 +4,15 @@ An author numbers its messages over all topics, so a gap in the numbers proves n
 how many messages of a range were for its subscription, and compares that with the number that came.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import Final
 
-from dep2p.base.topic_patterns import matcher
+from dep2p.base.topic_patterns import has_wildcard, matcher
 
 _RUNS_MAX: Final = 8_192
+_STEPS_MAX: Final = 8 * _RUNS_MAX
+"""Bounds the work that one request of any member can cause."""
 _RESTART_GAP: Final = 1 << 28
 """Numbers start at the clock's nanoseconds, so a larger gap means that the author has restarted."""
 
@@ -59,6 +61,28 @@ class PublishLog:
                 count += min(end, high) - max(first, low) + 1
             end = first - 1
         return count
+
+    def count_first(self, questions: Sequence[tuple[str, int, int]]) -> list[int]:
+        """Do as `count` for the first of these, in one scan of the log."""
+        spans: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
+        end, lowest = self.last, min((low for _, low, high in questions if low <= high), default=self.last)
+        for first, topic in reversed(self._runs):
+            if end < lowest:
+                break
+            if topic:
+                spans[topic].append((first, end))
+            end = first - 1
+        counts, steps = list[int](), 0
+        for name, low, high in questions:
+            if steps >= _STEPS_MAX:
+                break
+            found = spans.get(name, [])
+            if has_wildcard(name):
+                found = [span for topic in filter(matcher(name), spans) for span in spans[topic]]
+                steps += max(len(spans), _RUNS_MAX // 4)  # compiling it is work too
+            steps += len(found)
+            counts.append(sum(max(0, min(end, high) - max(first, low) + 1) for first, end in found))
+        return counts
 
 
 class Heard:

@@ -40,17 +40,17 @@ _ANSWERS_PER_S: Final = 2.0
 _BATCH_MAX: Final = 512
 _BATCH_BYTES_MAX: Final = 32_768
 _BATCH_INTERVAL_S: Final = 1.0
-"""A hub leaves half of the author's rate for its own questions."""
+"""Half of the author's rate, so that requests which the network bunches are not refused."""
 _BATCH_WAIT_S: Final = 4.0
 """Less than the timeout, since a subscriber repeats its question only if it gets `_BUSY`."""
 _BUSY: Final = b"\0"
-"""A hub's answer when it could not ask the author in time."""
+"""The answer to a question whose turn did not come in time."""
 
 _Source = tuple[SharedTopic, bytes]
 
 
 class _PassedQuestion:
-    """A question that waits at a hub. Subscribers that ask the same share it."""
+    """A question that waits for the next request to its author. Subscribers that ask the same share it."""
 
     def __init__(self) -> None:
         self.answer = _BUSY
@@ -70,9 +70,9 @@ class MissedMessages:
         """The sources to compare, and whether their author was disconnected: its last messages leave no gap."""
         self._wake = trio.Event()
         self._passed: dict[PeerId, dict[bytes, _PassedQuestion]] = {}
-        """The questions that this hub passes on to each author."""
+        """The questions for each author: this node's own, and those that it passes on as a hub."""
         self._answering: set[PeerId] = set()
-        """The hubs whose batch this author is counting."""
+        """The members whose batch this author is counting."""
         self._counts: Counter[str] = Counter()
         self._has_hub = False
         pubsub.local.on_heard = self._heard
@@ -100,9 +100,13 @@ class MissedMessages:
                 self._wake = trio.Event()
                 await self._wake.wait()
             async with trio.open_nursery() as nursery:
-                for source in list(self._doubtful)[:_ROUND_AUTHORS]:
+                for source in self._next_round():
                     nursery.start_soon(self._compare, *source, self._doubtful.pop(source))
-            await trio.sleep(0 if len(self._doubtful) > _ROUND_AUTHORS else _PAUSE_S)
+            await trio.sleep(0 if len(self._doubtful) > len(self._next_round()) else _PAUSE_S)
+
+    def _next_round(self) -> list[_Source]:
+        authors = set(islice(dict.fromkeys(author for _, author in self._doubtful), _ROUND_AUTHORS))
+        return [source for source in self._doubtful if source[1] in authors][:_BATCH_MAX]
 
     async def drain(self) -> None:
         """Do nothing."""
@@ -204,11 +208,11 @@ class MissedMessages:
 
     async def _ask_once(self, peer: PeerId, question: bytes) -> tuple[int, int]:
         if self._pubsub.is_neighbour(peer):
-            answer = await self._messaging.request(peer, PUBLISHED_NAME, question, timeout_s=self._timeout_s)
+            answer = await self._ask_in_turn(peer, question, _BATCH_WAIT_S + self._timeout_s)
         else:
             answer = await self._ask_hubs(question, {"author": peer})
         if answer == _BUSY:
-            raise RateLimitedError("the hub has too many questions for this author")
+            raise RateLimitedError("too many questions wait for this author")
         count, last = _PAIR.unpack(answer)
         return count, last
 
@@ -232,27 +236,35 @@ class MissedMessages:
         rights = self._membership.rights
         if rights.denial(rights.own, RightKind.SUBSCRIBE, name):  # the author would refuse the whole batch
             return b""
+        return await self._ask_in_turn(author, request.body, _BATCH_WAIT_S)
+
+    async def _ask_in_turn(self, author: PeerId, question: bytes, wait_s: float) -> bytes:
         if author not in self._passed:
             self._nursery.start_soon(self._ask_in_batches, author)
         waiting = self._passed.setdefault(author, {})
-        passed = waiting.setdefault(request.body, _PassedQuestion())
+        passed = waiting.setdefault(question, _PassedQuestion())
         try:
-            with trio.move_on_after(_BATCH_WAIT_S):
+            with trio.move_on_after(wait_s):
                 await passed.done.wait()
         finally:
-            if waiting.get(request.body) is passed:
-                waiting.pop(request.body).done.set()
+            if waiting.get(question) is passed:
+                waiting.pop(question).done.set()
         return passed.answer
 
     async def _ask_in_batches(self, author: PeerId) -> None:
-        """Pass on all that wait in one request: after a command to each device, a whole fleet asks at once."""
+        """Ask all that wait in one request: a subscriber doubts all its topics at once, and so does a whole fleet."""
+        size = _BATCH_MAX
         while waiting := self._passed[author]:
-            questions = list(islice(waiting, _BATCH_MAX))
-            for question, answer in zip(questions, await self._ask_author(author, questions), strict=False):
+            questions = list(islice(waiting, size))
+            answers = await self._ask_author(author, questions)
+            # Up to release 0.11 only a hub's batch is answered. And one denied topic fails a whole batch.
+            if not answers and not self._pubsub.hubs.is_hub:
+                size = 1
+            for question, answer in zip(questions, answers, strict=False):
                 if passed := waiting.pop(question, None):
                     passed.answer = answer
                     passed.done.set()
-            await trio.sleep(_BATCH_INTERVAL_S)
+            await trio.sleep(_BATCH_INTERVAL_S if size > 1 else 1 / _ANSWERS_PER_S)
         del self._passed[author]
 
     async def _ask_author(self, author: PeerId, questions: list[bytes]) -> list[bytes]:
@@ -265,7 +277,9 @@ class MissedMessages:
             )
         except RateLimitedError:
             return []
-        except Dep2pError:
+        except Dep2pError as error:
+            if is_batch and isinstance(error, HandlerError) and not self._pubsub.hubs.is_hub:
+                return []
             return [b""] * len(questions)
         return [answers[at : at + _PAIR.size] for at in range(0, len(answers), _PAIR.size)[: len(questions)]]
 
@@ -273,13 +287,18 @@ class MissedMessages:
         peer = request.peer
         if "batch" not in request.headers:
             return await self._count(peer, request.body)
-        # Each count scans the log, so only hubs may ask for many, and for one batch at a time.
-        if peer in self._answering or peer not in self._pubsub.hubs.connected():
+        if peer in self._answering:
             return b""
         self._answering.add(peer)
         try:
             questions = LengthPrefixedDecoder(_BATCH_BYTES_MAX).feed(request.body[:_BATCH_BYTES_MAX])[:_BATCH_MAX]
-            return b"".join([await self._count(peer, question) for question in questions])
+            checked, log = [self._checked(peer, question) for question in questions], self._pubsub.published
+            counts = log.count_first(checked)
+            # Only a hub gets all answers whatever they cost.
+            while len(counts) < len(checked) and peer in self._pubsub.hubs.connected():
+                await trio.lowlevel.checkpoint()
+                counts += log.count_first(checked[len(counts) :])
+            return b"".join(_PAIR.pack(count, log.last) for count in counts)
         finally:
             self._answering.remove(peer)
 

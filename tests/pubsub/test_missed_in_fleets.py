@@ -40,10 +40,10 @@ async def test_each_leaf_asks_once_and_gets_its_own_count(autojump_clock, monkey
     assert await command_all(monkeypatch) == (list(range(12)), 12)
 
 
-async def test_only_a_hub_gets_answers_to_a_batch(autojump_clock):
+async def test_only_a_hub_gets_all_answers_to_a_costly_batch(autojump_clock):
     async with open_fleet(1) as fleet:
-        leaf, body = fleet.leaves[0], 600 * encode_length_prefixed(struct.pack(">QQ", 0, 1) + b"t")
-        for asker, author, answers in ((leaf, fleet.hub_of(leaf), 0), (fleet.hub_of(leaf), leaf, 512)):
+        leaf, body = fleet.leaves[0], 600 * encode_length_prefixed(struct.pack(">QQ", 0, 1) + b"t.*")
+        for asker, author, answers in ((leaf, fleet.hub_of(leaf), 32), (fleet.hub_of(leaf), leaf, 512)):
             answer = await asker.messaging().request(author.peer_id, PUBLISHED_NAME, body, headers={"batch": True})
             assert len(answer) == 16 * answers
 
