@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, cast, runtime_checkable
 
 from opentelemetry import trace
 from opentelemetry.context import Context
-from opentelemetry.trace import Span, SpanKind, TracerProvider
+from opentelemetry.trace import Span, SpanKind, StatusCode, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from dep2p._version import __version__
@@ -144,13 +144,24 @@ class MessageSpans:
 
     def process(self, destination: str, message: TracedMessage) -> AbstractContextManager[Span]:
         """Return a consumer span, below that of the sender, for a block that handles ``message``."""
-        return self._span(
-            f"process {destination}", SpanKind.CONSUMER, _messaging("process", destination), _context_of(message)
-        )
+        return self._processing(destination, message)
+
+    @contextmanager
+    def _processing(self, destination: str, message: TracedMessage) -> Generator[Span, None, None]:
+        attributes = _messaging("process", destination)
+        with self._span(f"process {destination}", SpanKind.CONSUMER, attributes, _context_in(message.headers)) as span:
+            try:
+                yield span
+            except Exception:
+                raise
+            except BaseException:  # a cancellation, which OpenTelemetry does not mark
+                _mark_if_timed_out(span, message, is_cancelled=True)
+                raise
+            _mark_if_timed_out(span, message, is_cancelled=False)  # a blocking handler cannot be cancelled
 
     def _serving(self, request: TracedRequest) -> AbstractContextManager[Span]:
         attributes = {**_rpc(request.name), "dep2p.peer": request.peer}
-        return self._span(request.name, SpanKind.SERVER, attributes, _context_of(request))
+        return self._span(request.name, SpanKind.SERVER, attributes, _context_in(request.headers))
 
     def _hook(self, call: HandlerCall) -> AbstractContextManager[Span]:
         if call.kind in ("request", "stream"):
@@ -165,7 +176,9 @@ class MessageSpans:
             if isinstance(item, TracedMessage):
                 name = _destination_of(item)
                 attributes = _messaging("receive", name)
-                self._tracer.start_span(f"receive {name}", _context_of(item), SpanKind.CONSUMER, attributes).end()
+                self._tracer.start_span(
+                    f"receive {name}", _context_in(item.headers), SpanKind.CONSUMER, attributes
+                ).end()
             return item
 
         return traced
@@ -191,6 +204,23 @@ class MessageSpans:
                 raise
 
 
+def _mark_if_timed_out(span: Span, message: TracedMessage, *, is_cancelled: bool) -> None:
+    # Reading `expired` of a handler's message has the job delivered again, and a span must change nothing.
+    has_timed_out = getattr(message, "_has_timed_out", None)
+    if has_timed_out is None:
+        has_timed_out = is_cancelled and getattr(message, "expired", False)
+    if has_timed_out:
+        span.set_attribute("error.type", "timeout")
+        span.set_status(StatusCode.ERROR, "the job's time was over")
+
+
+def _is_forwarded(headers: Mapping[str, object]) -> bool:
+    """Whether headers name an earlier span of the current trace, as those of the message being handled do."""
+    named = trace.get_current_span(_context_in(headers)).get_span_context()
+    current = trace.get_current_span().get_span_context()
+    return current.is_valid and named.trace_id == current.trace_id and named.span_id != current.span_id
+
+
 def _sending(span: Callable[[str], AbstractContextManager[dict[str, str]]], send: _AsyncCall) -> _AsyncCall:
     names = list(inspect.signature(send).parameters)[1:]
 
@@ -199,8 +229,8 @@ def _sending(span: Callable[[str], AbstractContextManager[dict[str, str]]], send
         sender: object, *arguments: object, headers: Mapping[str, object] | None = None, **options: object
     ) -> object:
         call = partial(send, sender, *arguments, **options)
-        if headers and "traceparent" in headers:  # the program has made the span, or the method that calls this one
-            return await call(headers=headers)
+        if headers and "traceparent" in headers and not _is_forwarded(headers):
+            return await call(headers=headers)  # the program has made the span, or the method that calls this one
         given = dict(zip(names, arguments, strict=False), **options)
         # A message of the public network has no place for headers; a topic of it has no realm.
         is_public = options.get("public") or getattr(sender, "realm_id", "") is None
@@ -229,9 +259,9 @@ def _messaging(operation: str, destination: str) -> dict[str, str]:
     }
 
 
-def _context_of(message: TracedMessage) -> Context:
+def _context_in(headers: Mapping[str, object]) -> Context:
     """Return the sender's context; an empty one when the headers have none that is valid."""
-    values = {name: message.headers.get(name) for name in _W3C.fields}
+    values = {name: headers.get(name) for name in _W3C.fields}
     return _W3C.extract(
         {name: value for name, value in values.items() if isinstance(value, str) and len(value) <= _HEADER_CHARS_MAX}
     )

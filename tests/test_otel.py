@@ -4,7 +4,8 @@ import asyncio
 import re
 import runpy
 import tempfile
-from contextlib import closing
+import time
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -19,7 +20,7 @@ from opentelemetry.trace import NoOpTracerProvider
 from dep2p import Node, Realm, Request, sync
 from dep2p.client import Client
 from dep2p.otel import MessageSpans
-from dep2p.testing import open_nodes
+from dep2p.testing import MemoryNetwork, open_nodes
 from dep2p.types import PeerId
 from tests.daemon.processes import DaemonProcess
 
@@ -164,3 +165,76 @@ def test_a_tracer_or_an_instance_is_refused_with_the_remedy(tmp_path):
         MessageSpans(NoOpTracerProvider().get_tracer("app"))
     with pytest.raises(TypeError, match="give the class"), MessageSpans().instrument(sync.Client(data_dir=tmp_path)):
         pass
+
+
+@asynccontextmanager
+async def instrumented(kind):
+    exporter = exported(provider := TracerProvider())
+    with MessageSpans(provider).instrument(kind):
+        if kind is Node:
+            async with open_nodes(1) as (node,):
+                yield node, exporter
+        else:
+            host = MemoryNetwork().host()
+            async with Client.embedded(Realm.generate("shop"), host=host, identity=host.identity) as client:
+                yield client, exporter
+
+
+def errors_of_jobs(exporter):
+    spans = [each for each in exporter.get_finished_spans() if each.name == "process jobs"]
+    assert all(each.status.is_ok != ("error.type" in each.attributes) for each in spans)
+    return [each.attributes.get("error.type") for each in spans]
+
+
+@pytest.mark.parametrize("kind", [Node, Client])
+@pytest.mark.parametrize(("limit_s", "error"), [(10, "timeout"), (25, "timeout"), (900, None)])
+async def test_a_job_that_times_out_is_an_error_and_one_that_a_stop_cancels_is_none(
+    autojump_clock, kind, limit_s, error
+):
+    async def hang(_job):
+        await trio.sleep_forever()
+
+    async with instrumented(kind) as (app, exporter):
+        jobs = await app.queues.create("jobs", {"msg_timeout_s": 10, "msg_timeout_max_s": limit_s, "max_attempts": 1})
+        await jobs.publish(b"go")
+        async with jobs.consumer("workers", hang):
+            await trio.sleep(40)
+    assert errors_of_jobs(exporter) == [error]
+
+
+@pytest.mark.real
+def test_a_blocking_job_that_outlasts_its_time_is_an_error():
+    def overrun(job):
+        while not job.expired:
+            time.sleep(0.05)
+        time.sleep(1)  # it may have been warned early
+
+    exporter, host = exported(provider := TracerProvider()), MemoryNetwork().host()
+    with (
+        MessageSpans(provider).instrument(Client),
+        sync.Client.embedded(Realm.generate("shop"), host=host, identity=host.identity) as client,
+    ):
+        jobs = client.queues.create("jobs", {"msg_timeout_s": 1, "msg_timeout_max_s": 1})
+        jobs.publish(b"go")
+        with jobs.consumer("workers", overrun):
+            while not errors_of_jobs(exporter):
+                time.sleep(0.05)
+    assert errors_of_jobs(exporter)[0] == "timeout"
+
+
+@pytest.mark.parametrize("kind", [Node, Client])
+async def test_a_handler_that_forwards_its_headers_gets_its_outgoing_span(autojump_clock, kind):
+    async with instrumented(kind) as (app, exporter):
+
+        @app.on_request("front", group="all")
+        async def front(request: Request) -> bytes:
+            return await app.request_any("back", b"", headers=request.headers)
+
+        @app.on_request("back", group="all")
+        async def back(request: Request) -> bytes:
+            return str(request.headers["tenant"]).encode()
+
+        assert await app.request_any("front", b"", headers={"tenant": "a"}) == b"a"
+    spans = exporter.get_finished_spans()
+    assert [each.name for each in spans] == ["back", "back", "front", "front"]
+    assert all(below.parent.span_id == above.context.span_id for below, above in pairwise(spans))
