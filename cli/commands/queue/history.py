@@ -68,6 +68,8 @@ def deletion_question(history: QueueHistory) -> str:
     """Ask whether to delete a queue, and say what would be lost."""
     info = history.info
     question = f"delete {info.name} with {_stored(info)} and {info.dead:,} dead letters?"
+    if info.away:
+        question += f" These counts leave out the unreachable partitions {_listed([*map(str, info.away)])}."
     if names := [each.name for each in history.durables] + [each.name for each in info.readers]:
         question += f" Its named readers lose what they have not read here: {_listed(sorted(set(names)))}."
     if info.copies:
