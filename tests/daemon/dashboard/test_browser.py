@@ -20,7 +20,7 @@ from playwright.sync_api import Browser, Error, Locator, Page, expect
 from bench.dashboard.browser import CHROMIUM, chromium
 from bench.harness.servers import free_port
 from bench.messaging.daemon import directory_in
-from dep2p import Realm
+from dep2p import Realm, sync
 from tests.daemon.dashboard.scene import MARKUP, WAIT_S, Scene, live_scene, until
 from tests.daemon.dashboard.views import screens_of_top, show
 from tests.daemon.mqtt.world import connect_packet, packet, string
@@ -44,6 +44,7 @@ PAGES = {
     "queues": "1,284",
     "queue?realm=&name=thumbnails": "99th percentile",
     "queue?name=sales&realm=team": "audit",
+    "channel?realm=&name=mail&channel=workers": "has no consumer",
     "dead-letters": "mail",
     "letters?realm=&name=mail&channel=workers": MARKUP,
     "services": "greet",
@@ -203,6 +204,51 @@ def test_top_shows_the_same_realm(scene: Scene, browser: Browser) -> None:
         for table, screen in screens.items():
             page.set_content(screen)
             page.locator("svg").screenshot(path=PICTURES / f"top-{table}.png", timeout=WAIT_S * 1000)
+
+
+def test_a_double_click_acts_once(scene: Scene, page: Page) -> None:
+    def click_again(button: Locator) -> None:
+        button.dispatch_event("click", {"detail": 2})
+
+    with sync.Client.open(scene.ann.socket) as client:
+        client.queues.create("pay")
+        client.queues.create_channel("pay", "bank")
+        posts: list[str] = []
+        page.on("request", lambda sent: posts.append(sent.url) if sent.method == "POST" else None)
+        show(page, "queue?realm=&name=pay", "Options and access")
+        click(page, "Pause bank")
+        click_again(page.get_by_role("button", name="Resume bank"))
+        page.get_by_role("link", name="Put").click()
+        form = submit(page, "Put into a queue", data="refund")
+        expect(form).to_contain_text("Stored as")
+        click_again(form.get_by_role("button"))
+        show(page, "queue?realm=&name=pay", "Options and access")
+        assert len(posts) == 2
+        client.queues.delete("pay")
+
+
+def test_the_pages_of_a_distributed_queue_are_live_and_count_its_shards(scene: Scene, page: Page) -> None:
+    with sync.Client.open(scene.ann.socket) as ann, sync.Client.open(scene.daemons["bob"].socket) as bob:
+        show(page, "queues", "thumbnails")
+        bob.queues.of("team").create("later")
+        expect(page.get_by_role("table", name="Queues on other members")).to_contain_text("later")
+        bob.queues.of("team").delete("later")
+        queues = ann.queues.of("team")
+        queues.create("spread", {"partitions": 2}, nodes=[scene.ids["ann"], scene.ids["bob"]])
+        queues.create_channel("spread", "billing")
+        queues.publish_many("spread", [b"job"] * 40)
+        show(page, "queues", "see its shards")
+        show(page, "queue?realm=team&name=spread", "sums over 2 shards")
+        page.screenshot(path=PICTURES / "queue-distributed.png")
+        page.get_by_role("link", name="billing").click()
+        expect(page.locator(".page")).to_contain_text("has no consumer")
+        with bob.queues.at(scene.ids["ann"]).consume("spread", "billing"):
+            expect(page.get_by_role("table", name="Consumers")).to_contain_text("bob")
+            expect(page.get_by_role("table", name="Channel")).to_contain_text("active")
+            page.screenshot(path=PICTURES / "channel-consumers.png")
+            click(page, "Empty billing")
+            expect(page.locator("dialog")).to_contain_text("currently 40 messages")
+        queues.delete("spread")
 
 
 def test_a_link_works_once_and_a_logout_ends_the_login(scene: Scene, page: Page) -> None:

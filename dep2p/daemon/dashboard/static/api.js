@@ -4,6 +4,7 @@ import { queryText } from "./route.js";
 
 const RETRY_MS = 1500;
 const SILENCE_MS = 15000;
+const SELDOM_S = 10;
 
 /** { key, read_only }, or null. */
 export const login = stored("login", null);
@@ -105,13 +106,22 @@ export function useFeed({ target, query, name, on = true }, onEvent) {
   return problem;
 }
 
+/** An input of `useAnswer` for a call that is too costly to repeat with each view. */
+export const seldom = (time_s) => Math.floor(time_s / SELDOM_S);
+
 /** { data, problem } of a call that only reads; made again when an input changes, and after each action. */
 export function useAnswer(ask, inputs) {
   const [answer, setAnswer] = useState({});
   const newest = useRef(0);
+  const shown = useRef(0);
   useEffect(() => {
     const number = ++newest.current;
-    const take = (found) => number === newest.current && setAnswer(found);
+    // Taking only the newest call's answer would freeze a page whose calls are slower than its refresh.
+    const take = (found) => {
+      if (number < shown.current) return;
+      shown.current = number;
+      setAnswer(found);
+    };
     Promise.resolve()
       .then(ask)
       .then(

@@ -3,6 +3,7 @@
 import { Outcome, outcome, question } from "./actions.js";
 import { call, login, mayAct, revision, useFeed } from "./api.js";
 import { age, count, inUtc, plain, shortPeer, time } from "./format.js";
+import { channel } from "./pages/channel.js";
 import { deadLetters, letters } from "./pages/dead-letters.js";
 import * as lists from "./pages/lists.js";
 import { liveTopics } from "./pages/live-topics.js";
@@ -40,6 +41,7 @@ const PAGES = new Map(
     "live-topics": liveTopics,
     queues,
     queue,
+    channel,
     "dead-letters": deadLetters,
     letters,
     send,
@@ -72,6 +74,17 @@ addEventListener("keydown", (event) => {
   event.preventDefault();
   filter.select();
 });
+
+// The second click of a double click would repeat an action, undo it, or meet the button of the next row.
+addEventListener(
+  "click",
+  (event) => {
+    if (event.detail < 2 || !event.target.closest("button:not(.repeats)")) return;
+    event.preventDefault();
+    event.stopPropagation();
+  },
+  { capture: true },
+);
 
 function Menu({ current, view }) {
   const [open, setOpen] = useState(false);

@@ -8,7 +8,10 @@ const TONES = new Map(
       ...["up", "direct", "active", "attached", "connected", "mesh", "ok", "public", "live", "open", "arrived"],
       ...["capturing", "up to date"],
     ],
-    warn: ["relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn", "draining", "stopping"],
+    warn: [
+      ...["relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn", "draining", "stopping"],
+      "stalled",
+    ],
     bad: ["down", "failed", "expired", "error", "critical", "fail", "none", "offline", "removed", "missed messages"],
   }).flatMap(([tone, words]) => words.map((word) => [word, tone])),
 );

@@ -39,7 +39,7 @@ function Heading({ column, sort }) {
   const order = sort === field ? "ascending" : sort === `-${field}` ? "descending" : null;
   const next = (order ? order === "ascending" : kind in NUMBERS) ? `-${field}` : field;
   return html`<th scope="col" class=${classOf(column)} aria-sort=${order}>
-    <button onClick=${() => setParams({ sort: next, offset: null })}>${title}</button>
+    <button class="repeats" onClick=${() => setParams({ sort: next, offset: null })}>${title}</button>
   </th>`;
 }
 
@@ -108,8 +108,10 @@ export function LiveTable({ table, label, tools, empty, without = [], ...rest })
           >${`${format.count(offset + 1)}–${format.count(offset + rows.length)} of ${format.count(matching)}`}${age_s > STALE_S && `, read ${format.age(age_s)} ago`}</span
         >
         <div class="buttons">
-          <button disabled=${!offset} onClick=${() => turn(-PAGE_ROWS)}>Previous</button>
-          <button disabled=${offset + rows.length >= matching} onClick=${() => turn(PAGE_ROWS)}>Next</button>
+          <button class="repeats" disabled=${!offset} onClick=${() => turn(-PAGE_ROWS)}>Previous</button>
+          <button class="repeats" disabled=${offset + rows.length >= matching} onClick=${() => turn(PAGE_ROWS)}>
+            Next
+          </button>
         </div>
       </div>`
     }

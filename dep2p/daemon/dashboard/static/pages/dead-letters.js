@@ -1,12 +1,12 @@
 // The channels that have dead letters, and the dead letters of one.
 import { Action } from "../actions.js";
-import { call, mayAct, path, post, useAnswer } from "../api.js";
+import { call, mayAct, path, post, seldom, useAnswer } from "../api.js";
 import { count, counted, plain } from "../format.js";
 import { Card, Empty, Failure, Payload } from "../parts.js";
 import { html, useState } from "../preact.js";
 import { href, setParams } from "../route.js";
 import { column, LiveTable, Table } from "../table.js";
-import { deadLink, place, realmCell } from "./queues.js";
+import { deadLink, place, realmCell, useQueue, withShards } from "./queues.js";
 
 const channelCells = {
   queue: ({ realm, queue, name }) =>
@@ -24,7 +24,7 @@ export const deadLetters = {
       table=${view.table}
       cells=${channelCells}
       without=${["in_flight", "deferred", "out_per_s"]}
-      empty="No channel has dead letters."
+      empty="No channel has dead letters on this node."
     />`,
 };
 
@@ -37,11 +37,12 @@ const COLUMNS = [
 ];
 
 function Letters({ view, params: { name, channel, realm = "", after } }) {
-  const total = view.table.rows.find((row) => row.name === channel)?.dead ?? 0;
+  const { data: info } = useQueue(name, realm, view.time_s);
+  const total = withShards(view.table, info).rows.find((row) => row.name === channel)?.dead ?? 0;
   const target = () => path`v1/queues/${name}/channels/${channel}/dead-letters`;
   const { data, problem } = useAnswer(
     () => call("GET", target(), { query: { ...place(realm), after, count: 50 } }),
-    [after, total],
+    [after, total, seldom(view.time_s)],
   );
   const [marked, setMarked] = useState([]);
   const rows = data?.dead_letters ?? [];
@@ -59,7 +60,7 @@ function Letters({ view, params: { name, channel, realm = "", after } }) {
   // The buttons say what they act on: the marked ones by their ids, else all of the channel.
   const [which, chosen] = ids.length
     ? [`${count(ids.length)} selected`, { ids }]
-    : [`all ${count(total)}`, { all: true }];
+    : [total && !info?.away?.length ? `all ${count(total)}` : "all", { all: true }];
   const act = (verb, done) => async () =>
     `${done} ${counted((await post(`${target()}/${verb}`, chosen, place(realm))).messages, "dead letter")}.`;
   const tools =

@@ -1,6 +1,6 @@
 // Peers, and the check of the network.
 import { Action } from "../actions.js";
-import { call, mayAct, path, post, useAnswer } from "../api.js";
+import { call, mayAct, path, post, seldom, useAnswer } from "../api.js";
 import { ms, number, peerLabel, plain, time, UNKNOWN } from "../format.js";
 import { Card, Empty, Facts, Failure, Findings, Peer, State } from "../parts.js";
 import { html, shared } from "../preact.js";
@@ -95,7 +95,7 @@ function Reach({ listen, network, names }) {
 function Netcheck({ view }) {
   const names = new Map(view.table.rows.map((row) => [row.peer, row.peer_name]));
   const named = (row) => ({ ...row, peer_name: names.get(row.peer), relay_name: names.get(row.relay) });
-  const { data, problem } = useAnswer(() => call("GET", "v1/status"), []);
+  const { data, problem } = useAnswer(() => call("GET", "v1/status"), [seldom(view.time_s)]);
   const report = lastCheck.use();
   async function check() {
     lastCheck.set({ ...(await post("v1/netcheck")), time_s: Date.now() / 1000 });

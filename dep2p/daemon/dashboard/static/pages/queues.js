@@ -1,6 +1,6 @@
 // Queues, and one queue with its channels.
 import { Action } from "../actions.js";
-import { call, mayAct, path, post, useAnswer } from "../api.js";
+import { call, mayAct, path, post, seldom, useAnswer } from "../api.js";
 import { count, counted, plain } from "../format.js";
 import { Card, Facts, Failure, Payload } from "../parts.js";
 import { Plot } from "../plot.js";
@@ -36,12 +36,15 @@ const ELSEWHERE = [
 ];
 
 /** The queues that other members of this node's realms host. */
-function Elsewhere({ realms }) {
+function Elsewhere({ realms, time_s }) {
   const ofRealm = async (realm) =>
     (await call("GET", "v1/queue-hosts", { query: { realm } })).queues
       .filter((each) => !each.is_here)
       .map(({ name, host, is_up }) => ({ name, realm, peer: host, state: is_up ? "up" : "down" }));
-  const { data } = useAnswer(async () => (await Promise.all(realms.map(ofRealm))).flat(), [realms.join()]);
+  const { data } = useAnswer(
+    async () => (await Promise.all(realms.map(ofRealm))).flat(),
+    [realms.join(), seldom(time_s)],
+  );
   if (!data?.length) return null;
   return html`<${Card} title="Queues on other members">
     <${Table} label="Queues on other members" columns=${ELSEWHERE} rows=${data} />
@@ -67,23 +70,24 @@ function Queues({ view }) {
     cells=${cells}
     tools=${html`<${Action} label="Create" tone="primary" ask=${ask} run=${create} />`}
     empty="This node hosts no queue. \`dep2p queue create jobs\` creates one."
-  /><${Elsewhere} realms=${view.realms} />`;
+  /><${Elsewhere} realms=${view.realms} time_s=${view.time_s} />`;
 }
 
 export const queues = { title: "Queues", query: () => ({ table: "queues" }), Page: Queues };
 
-function channelActions({ queue, name: channel, realm, state, waiting, deferred }, isQueuePaused) {
+export function channelActions({ queue, name: channel, realm, state, waiting, in_flight, deferred }, info) {
   const act = (verb) => post(path`v1/queues/${queue}/${verb}`, { channel }, place(realm));
   const [label, verb] = state === "paused" ? ["Resume", "resume"] : ["Pause", "pause"];
+  const amount = info && !info.away?.length ? `, currently ${counted(waiting + in_flight + deferred, "message")}` : "";
   const ask = {
     title: `Empty ${queue} / ${channel}?`,
-    text: `The channel loses all that is waiting, currently ${counted(waiting + deferred, "message")}. This cannot be undone.`,
+    text: `The channel loses all that is waiting, deferred or in flight${amount}. This cannot be undone.`,
     typed: channel,
   };
   return html`<${Action}
       label=${label}
       about=${channel}
-      disabled=${isQueuePaused}
+      disabled=${info?.is_paused}
       run=${() => act(verb).then(() => `${label}d ${channel}.`)}
     />
     <${Action}
@@ -128,13 +132,12 @@ const DELAYS = [
   column("p99_ms", "99th percentile", "ms"),
   column("redelivered", "Redelivered", "count"),
 ];
-const DELAYS_EVERY_S = 10;
 
 /** The broker reads its store for these, and for a distributed queue asks other nodes: so they come less often. */
 function Delays({ name, realm, time_s }) {
   const { data, problem } = useAnswer(
     () => call("GET", path`v1/queues/${name}/stats`, { query: place(realm) }),
-    [Math.floor(time_s / DELAYS_EVERY_S)],
+    [seldom(time_s)],
   );
   const rows = (data?.channels ?? []).map(({ latency, ...row }) => ({
     ...row,
@@ -145,11 +148,43 @@ function Delays({ name, realm, time_s }) {
     />${rows.length > 0 && html`<${Card} title="From publish to finish, in the last ten minutes"><${Table} label="Delays" columns=${DELAYS} rows=${rows} /><//>`}`;
 }
 
+/** A controller holds no messages, so its rows get the sums over the shards that answer. */
+export function withShards(table, info) {
+  if (!info?.shards?.length) return table;
+  const rows = table.rows.map((row) => {
+    const { ready, in_flight, deferred, dead, consumers } = info.channels.find(({ name }) => name === row.name) ?? {};
+    const state = row.state === "paused" ? row.state : consumers ? "active" : ready ? "no consumer" : "idle";
+    const sums = { waiting: ready, in_flight, deferred, dead, consumers };
+    return { ...row, ...sums, state, state_label: "", waiting_is_partial: info.away?.length > 0, out_per_s: null };
+  });
+  return { ...table, rows };
+}
+
+export const useQueue = (name, realm, time_s) =>
+  useAnswer(() => call("GET", path`v1/queues/${name}`, { query: place(realm) }), [time_s]);
+
+export function Unreachable({ info }) {
+  const problem = info?.away?.length > 0 && {
+    message: `The numbers leave out ${counted(info.away.length, "unreachable partition")}`,
+    todo: "`dep2p queue route` names the node of each partition.",
+  };
+  return html`<${Failure} problem=${problem} />`;
+}
+
+const channelLink = ({ realm, queue, name }) =>
+  html`<a href=${href("channel", { realm, name: queue, channel: name })}>${plain(name)}</a>`;
+
+const Plots = ({ history }) =>
+  html`<div class="columns">
+    <${Plot} title="Depth" history=${history} series=${{ waiting: "waiting", in_flight: "in flight", dead: "dead" }} />
+    <${Plot} title="Messages a second" history=${history} series=${{ in_per_s: "in", out_per_s: "done" }} />
+  </div>`;
+
+const InsteadOfPlots = ({ shards }) =>
+  html`<p>The numbers are sums over ${counted(shards.length, "shard")}. Each shard has its plots on its own node.</p>`;
+
 function Queue({ view, params: { name, realm = "" } }) {
-  const { data: info, problem } = useAnswer(
-    () => call("GET", path`v1/queues/${name}`, { query: place(realm) }),
-    [view.time_s],
-  );
+  const { data: info, problem } = useQueue(name, realm, view.time_s);
   const readers = useReaders(name, realm, view.time_s);
   const isCapture = Boolean(info?.options.capture);
   const [label, verb] = info?.is_paused ? ["Resume", "resume"] : ["Pause", "pause"];
@@ -170,20 +205,14 @@ function Queue({ view, params: { name, realm = "" } }) {
   ]);
   return html`<${Failure} problem=${problem} />
     ${isCapture && html`<${Capture} info=${info} readers=${readers} />`}
-    <div class="columns">
-      <${Plot}
-        title="Depth"
-        history=${view.history}
-        series=${{ waiting: "waiting", in_flight: "in flight", dead: "dead" }}
-      />
-      <${Plot} title="Messages a second" history=${view.history} series=${{ in_per_s: "in", out_per_s: "done" }} />
-    </div>
+    <${Unreachable} info=${info} />
+    <${info?.shards?.length ? InsteadOfPlots : Plots} history=${view.history} shards=${info?.shards} />
     <${LiveTable}
       label="Channels"
-      table=${view.table}
+      table=${withShards(view.table, info)}
       without=${["queue", "realm"]}
-      cells=${{ dead: deadLink }}
-      actions=${(row) => channelActions(row, info?.is_paused)}
+      cells=${{ name: channelLink, dead: deadLink }}
+      actions=${(row) => channelActions(row, info)}
       tools=${html`<${Action} label="${label} the queue" run=${toggle} />`}
       empty=${isCapture ? "A capture needs no channel." : "No channel yet: the first consumer creates one."}
     />

@@ -1,0 +1,64 @@
+// One channel of a queue, with its consumers.
+import { call, path, useAnswer } from "../api.js";
+import { plain, shortPeer } from "../format.js";
+import { Card, Failure } from "../parts.js";
+import { html } from "../preact.js";
+import { column, Table } from "../table.js";
+import { channelActions, deadLink, place, Unreachable, useQueue, withShards } from "./queues.js";
+
+const CONSUMERS = [
+  column("consumer", "Consumer"),
+  column("state", "State", "state"),
+  column("partitions", "Partitions"),
+  column("in_flight", "In flight", "count"),
+];
+const OF_FIFO = [column("since_s", "Since", "time"), column("lease_left_s", "Lease left", "age")];
+
+/** A consumer's id begins with the peer id of its member. */
+const withNames = (text, members) =>
+  members.reduce((named, { peer, peer_name }) => named.replace(peer, () => `${peer_name} ${shortPeer(peer)}`), text);
+
+function Channel({ view, params: { name, channel, realm = "" } }) {
+  const { data: info } = useQueue(name, realm, view.time_s);
+  const { data, problem } = useAnswer(
+    () => call("GET", path`v1/queues/${name}/channels/${channel}/consumers`, { query: place(realm) }),
+    [view.time_s],
+  );
+  const { data: members } = useAnswer(
+    () => call("GET", "v1/monitor", { query: { table: "members", realm, limit: 200 } }),
+    [view.figures.members_known],
+  );
+  const consumers = (data?.consumers ?? []).map((each) => ({
+    ...each,
+    consumer: withNames(each.consumer, members?.table.rows ?? []),
+    state: each.is_stalled ? "stalled" : each.in_flight ? "active" : "idle",
+    partitions: each.partitions.join(", "),
+  }));
+  const { columns, rows } = withShards(view.table, info);
+  return html`<${Failure} problem=${problem} />
+    <${Unreachable} info=${info} />
+    <${Card} title="Channel ${plain(channel)}">
+      <${Table}
+        label="Channel"
+        columns=${columns.filter(({ field }) => !["queue", "name", "realm"].includes(field))}
+        rows=${rows.filter((row) => row.name === channel)}
+        cells=${{ dead: deadLink }}
+        actions=${(row) => channelActions(row, info)}
+        empty="The queue has no such channel."
+      />
+    <//>
+    <${Card} title="Consumers">
+      <${Table}
+        label="Consumers"
+        columns=${data?.exclusive ? [...CONSUMERS, ...OF_FIFO] : CONSUMERS}
+        rows=${consumers}
+        empty=${data ? "The channel has no consumer." : "Reading…"}
+      />
+    <//>`;
+}
+
+export const channel = {
+  parent: "queues",
+  query: ({ name, channel, realm = "" }) => ({ table: "channels", subject: name, realm, filter: channel, limit: 200 }),
+  Page: Channel,
+};
