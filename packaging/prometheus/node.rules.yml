@@ -108,17 +108,19 @@ groups:
   - name: dep2p-findings
     rules:
       - alert: Dep2pFinding
-        expr: dep2p_findings > 0
+        # Dep2pMemberFinding names each member that is down.
+        expr: dep2p_findings{kind!="members_down"} > 0
         for: 45s
         annotations:
           summary: The node needs attention ({{ $labels.kind }} {{ $labels.cause }})
           description: "`dep2p check` there has the details and the remedy."
       - alert: Dep2pMemberFinding
         # Every scraped member has the same reports, and one alert is enough. To a hub that has just started, all
-        # members are down.
+        # members are down. A member that is scraped itself has Dep2pFinding, but cannot know that it seems down.
         expr: >-
           max by (realm, member, peer, kind, cause, severity)
-          (dep2p_member_findings unless on (instance) dep2p_uptime_seconds < 90)
+          ((dep2p_member_findings{kind="down"} or (dep2p_member_findings unless on (peer) dep2p_node_info))
+          unless on (instance) dep2p_uptime_seconds < 90)
         for: 45s
         annotations:
           summary: The member {{ $labels.member }} needs attention ({{ $labels.kind }} {{ $labels.cause }})

@@ -36,7 +36,10 @@ groups:
           summary: "The queue {{ $labels.queue }} is nearly full."
           description: "Publishers wait when it is full. `dep2p queue stats {{ $labels.queue }}` shows the channel that lags."
       - alert: Dep2pChannelWithoutConsumer
-        expr: dep2p_channel_oldest_seconds > 0 and dep2p_channel_consumers == 0 and dep2p_channel_paused == 0
+        # A worker that cron starts may come and go between two scrapes.
+        expr: >-
+          dep2p_channel_oldest_seconds > 0 and dep2p_channel_consumers == 0 and dep2p_channel_paused == 0
+          unless increase(dep2p_channel_finished_total[10m]) > 0
         for: 10m
         labels:
           severity: warning

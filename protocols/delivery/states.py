@@ -63,3 +63,7 @@ def raise_unless_acknowledged(state: DeliveryState, peer: str, reason: str, *, m
         raise DeliveryFailedError(
             f"{peer} did not {'acknowledge' if may_have_been_taken else 'take'} the message: {reason or state}{but}"
         )
+
+
+STATE_LABELS: Final[dict[str, str]] = {DeliveryState.DELIVERED.value: "awaits program"}
+"""What people read in place of a state: they would take "delivered" for the end, although it can still expire."""

@@ -73,6 +73,22 @@ tests:
           - { labels: '{alertname="Dep2pFinding",kind="disk",severity="warning"}', value: 1 }
           - { labels: '{alertname="Dep2pMemberFinding",member="north",kind="store",severity="critical"}', value: 1 }
       - { expr: ALERTS, eval_time: 8m, exp_samples: [] }
+  - name: a finding of a scraped member alerts once
+    interval: 1m
+    input_series:
+      - { series: 'dep2p_node_info{instance="north",peer="N"}', values: '1x5' }
+      - { series: 'dep2p_findings{instance="north",kind="disk"}', values: '1x5' }
+      - { series: 'dep2p_findings{instance="hub",kind="members_down"}', values: '1x5' }
+      - { series: 'dep2p_member_findings{instance="hub",peer="N",kind="disk"}', values: '1x5' }
+      - { series: 'dep2p_member_findings{instance="hub",peer="N",kind="down"}', values: '1x5' }
+      - { series: 'dep2p_member_findings{instance="hub",peer="S",kind="disk"}', values: '1x5' }
+    promql_expr_test:
+      - expr: count by (alertname, peer, kind) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="Dep2pFinding",kind="disk"}', value: 1 }
+          - { labels: '{alertname="Dep2pMemberFinding",peer="N",kind="down"}', value: 1 }
+          - { labels: '{alertname="Dep2pMemberFinding",peer="S",kind="disk"}', value: 1 }
   - interval: 1m
     input_series:
       - { series: 'dep2p_durable_oldest_seconds{reader="bad"}', values: '0+60x70' }

@@ -205,7 +205,8 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     """Finished messages that are still stored, such as the history of a capture."""
     kept_bytes: Annotated[int | None, _column("Kept size", "bytes")] = None
     state_label: str = ""
-    """The word to show in place of ``state``, if any: "capturing" for a capture whose channels are idle."""
+    """The word to show in place of ``state``, if any: "capturing" for a capture whose channels are idle, and
+    "see its shards" for a distributed queue, whose messages are counted in the rows of its shards."""
 
 
 class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
@@ -254,6 +255,8 @@ class ChannelBacklogRow(MonitorRow, frozen=True, kw_only=True, tag="channel"):
     dead: Annotated[int, _column("Dead", "count")]
     out_per_s: Annotated[float | None, _column("Done/s", "number")]
     consumers: Annotated[int, _column("Consumers", "count")]
+    state_label: str = ""
+    """The words to show in place of ``state``, if any: "see its shards" for a distributed queue."""
 
 
 class SessionRow(PeerBoundRow, frozen=True, kw_only=True, tag="session"):
@@ -281,6 +284,8 @@ class ReliableMessageRow(PeerBoundRow, frozen=True, kw_only=True, tag="reliable"
     error: Annotated[str, _column("Last error")]
     message_id: str
     may_have_been_taken: bool
+    state_label: str = ""
+    """The words to show in place of ``state``, if any: "awaits program" for ``delivered``."""
 
 
 class StreamRow(PeerBoundRow, frozen=True, kw_only=True, tag="stream"):
@@ -411,7 +416,7 @@ class MonitorTable(Reply, frozen=True, kw_only=True):
 
 
 class NodeFigures(Reply, frozen=True, kw_only=True):
-    """The node in numbers. Messages are those of topics, requests, notifies and reliable delivery."""
+    """The node in numbers. Messages are the publishes, requests, notifies and sends of programs, each counted once."""
 
     peers: int = 0
     relayed: int = 0

@@ -30,6 +30,7 @@ from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory
 from dep2p.daemon.api.monitor.service import HISTORY_S, NodeMonitor
 from dep2p.delivery.types import AWAITS_SUCCESSOR, AWAITS_WORKER, OutboxItem
 from dep2p.protocols.delivery.states import DeliveryState
+from dep2p.protocols.queues.attendance import DEPLOY_S, PAUSE_MAX_S
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.operations.offsets import FindOffsets
 from dep2p.testing import open_nodes
@@ -294,3 +295,94 @@ def test_an_observer_sees_neither_log_nor_settings_nor_payloads_and_makes_no_log
     for path in ("?table=log", "/events?table=settings", "/topics/chat/samples"):
         assert served.http.get(f"/v1/monitor{path}").status_code == 403
     assert served.http.post("/v1/dashboard/logins", json={"read_only": True}).status_code == 403
+
+
+async def ignore(_message):
+    await trio.lowlevel.checkpoint()
+
+
+@pytest.mark.parametrize("kind", ["plain", "retained", "reliable", "sent"])
+async def test_three_messages_a_second_show_as_three(autojump_clock, kind):
+    async def send(author, reader):
+        if kind == "sent":
+            await author.send(reader.peer_id, "news", b"x", reliable=True)
+        elif kind == "reliable":
+            await author.publish_reliably(f"to.{reader.peer_id}", b"x")
+        else:
+            await author.publish(f"to.{reader.peer_id}", b"x", retain=kind == "retained")
+
+    async with watched() as (ann, bob, control):
+        for node in (ann, bob):
+            node.on_message(f"to.{node.peer_id}")(ignore)
+            node.on_notify("news")(ignore)
+        monitor = NodeMonitor(control)
+        await monitor.view(MonitorQuery())
+        await trio.sleep(4)  # its last reading
+        for _ in range(60):
+            await send(ann, bob)
+            await send(bob, ann)
+            await trio.sleep(1 / 3)
+        figures = (await monitor.view(MonitorQuery())).figures
+        assert (figures.in_per_s, figures.out_per_s) == pytest.approx((3, 3), abs=0.3)
+
+
+async def test_the_retries_of_waiting_publishes_are_not_shown_as_refused_messages(autojump_clock):
+    async with watched() as (ann, _, control), trio.open_nursery() as nursery:
+        await ann.queues.create("jobs", {"items_max": 1})
+        for _ in range(27):
+            nursery.start_soon(ann.queues.publish, "jobs", b"x")
+        await trio.sleep(2)
+        texts = {each.cause: each.text for each in await NodeMonitor(control).findings()}
+        assert texts["queue_refused_full"].endswith("queue_refused_full in jobs)")
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_message_that_waits_for_its_program_says_so(autojump_clock):
+    async def slow(_message):
+        await trio.sleep(20)
+
+    async with watched() as (ann, bob, control):
+        bob.on_notify("bill")(slow)
+        await ann.send(bob.peer_id, "bill", b"9", reliable=True)
+        await trio.sleep(10)
+        (row,) = (await NodeMonitor(control).view(MonitorQuery(table="outbox"))).table.rows
+        assert (row.state, row.state_label) == ("delivered", "awaits program")
+
+
+@pytest.mark.parametrize("loss", ["missed_at_restart", "expired_in_seat", "dropped_program_gone"])
+async def test_a_late_programs_loss_is_one_warning(autojump_clock, loss):
+    async with watched() as (ann, _, control):
+        ann.delivery().context.drops.lose(f"messages_{loss}", 3)
+        await trio.sleep(5)
+        texts = [each.text for each in await NodeMonitor(control).findings()]
+        assert texts == [each.text for each in ann.losses.unacknowledged] != []
+
+
+async def test_pollers_count_as_consumers_until_they_stay_away(autojump_clock):
+    async def states():
+        table = (await NodeMonitor(control).view(MonitorQuery(table="channels"))).table
+        return [(row.state, row.consumers) for row in table.rows]
+
+    async with watched() as (ann, _, control):
+        for name in ("mail", "bills"):
+            jobs = await ann.queues.create(name)
+            await jobs.publish_many([b"x"] * 2)
+            poller = jobs.simple_consumer("workers")
+            await poller.ack((await poller.receive(1))[0])
+        assert [len(each.channel("workers").consumers) for each in ann.queue_store.engine.registry.queues.values()] == [
+            1,
+            1,
+        ]
+        await trio.sleep(PAUSE_MAX_S + 60)
+        assert await states() == [("no consumer", 0)] * 2
+
+
+async def test_a_deploy_is_no_warning_and_a_worker_that_stays_away_is_one(autojump_clock):
+    async with watched() as (ann, _, control):
+        jobs = await ann.queues.create("jobs")
+        async with jobs.consumer("workers", ignore):
+            await trio.sleep(5)
+        await jobs.publish(b"x")
+        assert await NodeMonitor(control).findings() == ()
+        await trio.sleep(DEPLOY_S + 1)
+        assert [each.kind for each in await NodeMonitor(control).findings()] == ["no_consumer"]

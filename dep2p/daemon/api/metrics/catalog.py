@@ -21,6 +21,7 @@ _MEMBER: Final = ("realm", "member", "peer")
 _FINDING: Final = ("kind", "cause", "severity")
 CATALOG: Final = {
     "dep2p_build_info": MetricInfo("Always 1; the label has the version.", ("version",)),
+    "dep2p_node_info": MetricInfo("Always 1; the label has this node's peer id.", ("peer",)),
     "dep2p_uptime_seconds": MetricInfo("Time since the node started."),
     "dep2p_ready": MetricInfo("1 while the daemon accepts work, 0 while it drains."),
     "dep2p_connections": MetricInfo("Open connections to peers.", ("direction",)),
@@ -69,7 +70,7 @@ CATALOG: Final = {
     "dep2p_queue_bytes": MetricInfo("Bytes of the bodies of stored messages.", _QUEUE),
     "dep2p_queue_in_flight": MetricInfo("Messages that consumers hold.", _QUEUE),
     "dep2p_queue_deferred": MetricInfo("Messages that are not due yet.", _QUEUE),
-    "dep2p_queue_consumers": MetricInfo("Connected consumers.", _QUEUE),
+    "dep2p_queue_consumers": MetricInfo("Connected consumers, and those that have polled within 20 minutes.", _QUEUE),
     "dep2p_queue_published_total": MetricInfo("Messages stored.", _QUEUE),
     "dep2p_queue_delivered_total": MetricInfo("Deliveries on all channels.", _QUEUE),
     "dep2p_queue_finished_total": MetricInfo("Messages finished.", _QUEUE),

@@ -90,6 +90,9 @@ class _NodeCollector(Collector):
         info = gauge("dep2p_build_info")
         info.add_metric([dep2p.__version__], 1)
         yield info
+        identity = gauge("dep2p_node_info")
+        identity.add_metric([self._control.node.peer_id], 1)
+        yield identity
         uptime = self._control.node.stats().get("uptime_s", 0.0)
         yield gauge("dep2p_uptime_seconds", float(str(uptime)))
         running = self._control.lifecycle.state == "running"

@@ -55,7 +55,7 @@ def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
         if all(rise.quiet_s >= entry.ends_after_s for _, rise in found):
             continue
         named = [
-            f"{key.name} +{rise.amount:,}" + (f" in {key.queue}" if key.queue else "")
+            key.name + ("" if entry.counts_tries else f" +{rise.amount:,}") + (f" in {key.queue}" if key.queue else "")
             for key, rise in found[:_COUNTERS_NAMED]
         ]
         more = f" and {len(found) - len(named):,} more" if len(found) > len(named) else ""
