@@ -27,6 +27,7 @@ READ_ONLY_ROUTES: Final = (
     "GET /v1/monitor/events",
     f"GET {_QUEUE}",
     f"GET {_QUEUE}/stats",
+    f"GET {_CHANNEL}/consumers",
 )
 """The calls of any login: they change nothing, and carry neither payloads nor secrets."""
 OPERATOR_ROUTES: Final = (

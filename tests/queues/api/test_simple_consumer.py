@@ -433,8 +433,11 @@ async def test_a_message_of_the_largest_size_can_be_received(autojump_clock: Clo
         assert len((await requester.at(broker).peek("jobs"))[0].body) == 1_048_576
 
 
-async def test_requesters_that_hold_nothing_are_forgotten(autojump_clock: Clock) -> None:
+async def test_requesters_that_hold_nothing_are_forgotten_when_room_is_needed(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: Clock
+) -> None:
     async with running_engine() as engine:
+        monkeypatch.setattr(type(engine), "consumers_max", 7)
         await engine.create_queue("", "jobs")
         for number in range(50):
             receiver = await engine.simple.receiver("", "jobs", "work", f"peer {number}", from_start=False)

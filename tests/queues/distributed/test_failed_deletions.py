@@ -49,9 +49,10 @@ async def test_nothing_is_deleted_while_a_node_is_down(autojump_clock, what):
 async def test_the_error_says_what_is_gone_if_a_node_fails_in_between(autojump_clock, monkeypatch, what):
     reach = ShardClient.reach
 
-    async def reach_and_kill(*arguments):
-        await reach(*arguments)
-        await nodes.kill(1)
+    async def reach_and_kill(client, shards_by_node):
+        await reach(client, shards_by_node)
+        if nodes.sides[1].peer in shards_by_node:
+            await nodes.kill(1)
 
     async with cluster(2) as nodes:
         queues = await fill(nodes)
