@@ -88,6 +88,7 @@ def _take(messages: tuple[LedgerMessage, ...]) -> None:
         effects = core.opened(link, peer.peer_id, _TIME)
         for message in messages:
             effects += core.received(link, message, _LATER)
+            core.check_invariants()
             assert peer is B or not core.admits(link)
         for reply in (each.message for each in effects if isinstance(each, SendLedger) and each.link == link):
             encode_ledger(reply)

@@ -20,6 +20,7 @@ from dep2p.protocols.realm.ledger.messages import (
     LedgerNeed,
 )
 from dep2p.protocols.realm.ledger.state import RECENT_EPOCHS, RealmLedger
+from dep2p.protocols.realm.ledger.verdicts import ADMITTED
 from dep2p.types import PeerId
 
 SUBJECTS_MAX: Final = 256
@@ -91,7 +92,7 @@ class LeafLedger:
 
     def deadlines(self, now: float) -> list[float]:
         """Return the times at which a verdict stops waiting."""
-        waiting = [each.opened_at for each in self._peers.values() if each.link.verdict != ""]
+        waiting = [each.opened_at for each in self._peers.values() if each.link.verdict != ADMITTED]
         return [at + wait_s for at in waiting for wait_s in (HUB_WAIT_S, ANSWER_WAIT_S) if now < at + wait_s]
 
     def _sources(self) -> list[_Source]:

@@ -6,6 +6,7 @@ from dep2p.protocols.realm.ledger.entries import LedgerEntry
 from dep2p.protocols.realm.ledger.epoch_keys import EpochKey
 from dep2p.protocols.realm.ledger.excerpt import LeafWatch
 from dep2p.protocols.realm.ledger.state import RealmLedger
+from dep2p.protocols.realm.ledger.verdicts import UNDECIDED, LinkVerdict
 from dep2p.types import PeerId
 
 
@@ -57,5 +58,7 @@ class LinkState:
     peer_nonce: bytes = b""
     asked_vouchers: tuple[int, ...] = ()
     """The links whose voucher for ``peer_nonce`` may still come."""
-    verdict: str | None = None
-    peer_verdict: str | None = None
+    verdict: LinkVerdict = UNDECIDED
+    """This node's verdict on the peer."""
+    peer_verdict: LinkVerdict = UNDECIDED
+    """The peer's verdict on this node."""

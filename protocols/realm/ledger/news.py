@@ -20,6 +20,7 @@ from dep2p.protocols.realm.ledger.messages import (
     in_messages,
 )
 from dep2p.protocols.realm.ledger.state import RealmLedger
+from dep2p.protocols.realm.ledger.verdicts import ADMITTED
 
 PUSHED_BYTES_MAX: Final = 65_536
 """New entries beyond this size wait until a neighbour asks: most neighbours get them from another one."""
@@ -94,7 +95,7 @@ class LedgerNews:
         unknown = [each for each in news if each.id not in link.has_entries]
         for each in news:
             link.has_entries.pop(each.id, None)
-        if is_following and link.verdict == link.peer_verdict == "":
+        if is_following and link.verdict == link.peer_verdict == ADMITTED:
             large = tuple(each.id for each in unknown if _is_announced(each))[-ANNOUNCED_MAX:]
             pushed = _pushed(each for each in unknown if each.id not in large)
             out += in_messages(pushed)

@@ -80,7 +80,7 @@ def test_an_admin_with_a_wrong_clock_still_removes_and_replaces_the_key(skew_ms)
 
 
 def test_a_slow_admin_that_no_peer_can_correct_takes_no_validity_away(monkeypatch):
-    monkeypatch.setattr("dep2p.protocols.realm.ledger.admission.RealmAdmission.clock_doubt", lambda *_: "")
+    monkeypatch.setattr("dep2p.protocols.realm.ledger.clock_watch.doubt", lambda *_: "")
     world, _ = realm(2)
     world.act(0, lambda signer: signer.admit(peer(9), MemberTerms()))
     before = [end_ms(world, 1), end_ms(world, 9)]

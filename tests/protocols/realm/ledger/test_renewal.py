@@ -1,10 +1,10 @@
 """Admins replace an epoch that does not serve every member."""
 
 from dep2p.identity import peer_id_from_public_key
-from dep2p.protocols.realm.ledger.admission import KEYLESS_S
 from dep2p.protocols.realm.ledger.effects import LedgerChanged
 from dep2p.protocols.realm.ledger.entries import RealmEpoch
 from dep2p.protocols.realm.ledger.messages import LedgerEntries
+from dep2p.protocols.realm.ledger.rotation import KEYLESS_S
 from dep2p.protocols.realm.ledger.state import ENVELOPES_MAX
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.rights.roles import Role

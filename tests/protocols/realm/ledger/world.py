@@ -72,6 +72,7 @@ class World:
         return sign_entry(content, WALL_MS, self.keys.realm_id, signers)
 
     def perform(self, node: int, effects: Sequence[AdmissionEffect]) -> None:
+        self.nodes[node].check_invariants()
         for effect in effects:
             assert not isinstance(effect, LinkBroken), effect
             if isinstance(effect, SendLedger):
