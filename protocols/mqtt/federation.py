@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -27,6 +27,8 @@ from dep2p.protocols.timing.steady_clock import EARLIEST_S
 from dep2p.types import PeerId, Rng
 
 _ID_BYTES: Final = 7
+_TURN_S: Final = 5.0
+"""The time that each site has to publish a lost one's retained will, before the next one does."""
 LANE_KEY: Final = "lane:"
 
 
@@ -38,6 +40,14 @@ def random_id(rng: Rng) -> int:
 def counted_from(stamp_s: float | None, now: float) -> float:
     """Return the time from which an absence counts. Setting a clock for the first time must not end every session."""
     return now if stamp_s is None or stamp_s < EARLIEST_S <= now else min(stamp_s, now)
+
+
+class _SpareWill(NamedTuple):
+    """A lost site's retained will, which another site should have published by the time of this one's turn."""
+
+    site: MqttSite
+    will: Will
+    turn_at_s: float
 
 
 class Federation:
@@ -53,6 +63,7 @@ class Federation:
         self._number = 0
         self._hub_lacks_interest = False
         self._wills: dict[int, Will] = {}
+        self._spare_wills: list[_SpareWill] = []
         self.sites: dict[PeerId, MqttSite] = {}
         self.directory: SiteDirectory = SiteDirectory(self._realm, self.sites)
         self.election: JobElection = JobElection(dispatch)
@@ -208,9 +219,11 @@ class Federation:
         return all(self._realm.allows(peer, kind, name) for kind in (RightKind.SUBSCRIBE, RightKind.PUBLISH))
 
     def _rank(self, peer: PeerId) -> tuple[bool, PeerId]:
-        """Order the sites for publishing a lost one's wills."""
-        is_leaf = self.sites[peer].is_leaf if peer in self.sites else self._realm.is_leaf(peer)
-        return is_leaf, peer
+        """Order the sites for publishing a lost one's wills. Leaves come last, since they may not hold them."""
+        # After a restart, a site's flag may be unset, or date from before the realm knew that member's kind.
+        site = self.sites.get(peer)
+        was_leaf = site is not None and (site.is_leaf or bool(site.record.interest.hub))
+        return was_leaf or self._realm.is_leaf(peer), peer
 
     def start_over(self, site: MqttSite) -> None:
         """Send a site everything that it keeps in memory, since it may have missed some."""
@@ -422,9 +435,26 @@ class Federation:
             holders = self.holders_of(message)
             self.election.to_own_groups(route, message, b"%d" % message.will_id, now, False, holders.__contains__)
             able = (peer for peer in peers if self._may_publish_will(peer, route.name))
-            if next(able, None) != self._realm.own:
+            if next(able, None) == self._realm.own:
+                self._publish_in_realm(message)
+            elif message.retain and self._may_publish_will(self._realm.own, route.name):
+                self._spare_wills.append(_SpareWill(site, will, now + _TURN_S * peers.index(self._realm.own)))
+
+    def publish_spare_wills(self, is_needed: Callable[[PeerId, Will], bool], now: float) -> None:
+        """Stand in for the sites that come first. They may have failed too, or have restarted without the wills."""
+        waiting, self._spare_wills = self._spare_wills, []
+        for spare in waiting:
+            site, will = spare.site, spare.will
+            if site.is_up and site.peer in self.sites:  # it is back, and speaks for its clients again
                 continue
-            if self._dispatch.may_pass_on(route, message):
-                self._realm.publish_soon(route.name, message, None)
-            else:
-                self._space.counts["messages_dropped_denied"] += 1
+            if now < spare.turn_at_s:
+                self._spare_wills.append(spare)
+            elif is_needed(site.peer, will):
+                self._publish_in_realm(will_message(will, now))
+
+    def _publish_in_realm(self, will: MqttMessage) -> None:
+        route = self._table.route(will.topic)
+        if self._dispatch.may_pass_on(route, will):
+            self._realm.publish_soon(route.name, will, None)
+        else:
+            self._space.counts["messages_dropped_denied"] += 1

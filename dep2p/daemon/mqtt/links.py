@@ -197,6 +197,7 @@ class SiteLinks:
                 self._withdrawn_at_s.pop(site, None)
                 self._federation.forget(site, now)
             self._directory.review(site.peer)
+        self._federation.publish_spare_wills(self._would_change_status, now)
 
     def _would_change_status(self, site: PeerId, will: Will) -> bool:
         """Whether a will's topic has another value of its site. The client may have moved, or be reported already."""
