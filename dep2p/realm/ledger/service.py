@@ -37,7 +37,7 @@ from dep2p.protocols.realm.ledger.effects import (
     SendLedger,
 )
 from dep2p.protocols.realm.ledger.entries import LedgerEntry
-from dep2p.protocols.realm.ledger.messages import LedgerClock, LedgerMessage, ledger_protocol
+from dep2p.protocols.realm.ledger.messages import LedgerMessage, ledger_protocol
 from dep2p.protocols.realm.ledger.signer import EnvelopesDraft, InviteTicket, LedgerSigner
 from dep2p.realm.credentials import Realm
 from dep2p.realm.ledger.file import StoredLedger, append_joins, delete_ledger, load_ledger, outdated_mark, save_ledger
@@ -297,6 +297,13 @@ class AdmissionService:
         """Whether new epochs have stopped. A leaf then tries another hub: its own may be hiding its removal."""
         return self.core.is_stale(self.time())
 
+    async def wait_for_news(self, is_needed: Callable[[], bool]) -> None:
+        """While ``is_needed``, wait until this node has all keys that its neighbours have sent. It has no timeout."""
+        if self._nursery is not None:
+            self._perform(self.core.ask_for_news(self.time()))
+        while self._nursery is not None and self.core.awaits_news and is_needed():
+            await self._answered.wait()
+
     async def _check_clock(self) -> None:
         self._perform(self.core.check_clock(self.time()))
         with trio.move_on_after(_CLOCK_TIMEOUT_S):
@@ -437,6 +444,7 @@ class AdmissionService:
                 self.core.closed(link)
                 self._links.end(link)
             proved.wake()
+            self._wake_waiters()
 
     def is_open(self, connection: Connection) -> bool:
         """For the host: whether the ledger's protocol shows on the connection."""
@@ -528,12 +536,12 @@ class AdmissionService:
     def link_message(self, link: int, message: LedgerMessage) -> None:
         """Act on a message."""
         self._perform(self.core.received(link, message, self.time()))
-        if isinstance(message, LedgerClock) or self.core.leaf is not None:
-            self._wake_waiters()
+        self._wake_waiters()
 
     def link_closed(self, link: int, connection: Connection) -> None:
         """End the admission with its last link: the peer would hear of no removal."""
         self.core.closed(link)
+        self._wake_waiters()
         self._strangers.pop(link, None)
         self._timer.deadline = min(self._timer.deadline, self.core.next_deadline(self.time()))
         proved = self._proved.get(connection.id)
@@ -564,6 +572,8 @@ class AdmissionService:
         self._timer.deadline = min(self._timer.deadline, self.core.next_deadline(self.time()))
         self._log_hold()
         self._remove_mark()
+        if any(isinstance(each, LinkJudged) for each in effects):  # also by a deadline, without a message
+            self._wake_waiters()
 
     def _log_hold(self) -> None:
         """Say once for each return why a connected member is not heard yet."""

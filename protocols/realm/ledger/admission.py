@@ -474,6 +474,14 @@ class RealmAdmission:
         """Whether a member has not yet answered the question for its time."""
         return any(not each.has_told_clock for each in self._listed_links())
 
+    @property
+    def awaits_news(self) -> bool:
+        """Whether keys may be on their way: a full member has yet to answer `ask_for_news`, or none is connected."""
+        members = [each for each in self._full_links.values() if self._is_listed(each.peer)]
+        sources = [each for each in members if self.refusal(each.number) is None]
+        answers = (self.is_admitted(each.number) and each.has_told_clock and not each.awaits_keys for each in sources)
+        return self.has_ledger and not (sources and all(answers))
+
     def _listed_links(self) -> list[LinkState]:
         """Return the links to listed full members, and to a few leaves."""
         listed = (each for each in self._links.values() if self._is_listed(each.peer))
@@ -578,6 +586,12 @@ class RealmAdmission:
         if self.clock_doubt(time):
             for state in self._links.values():
                 clock_watch.ask_again(state)
+        return self.settle(time)
+
+    def ask_for_news(self, time: RealmTime) -> list[AdmissionEffect]:
+        """Ask the full members for their time. A link is ordered, so each answer follows the keys sent before it."""
+        for state in self._full_links.values():
+            clock_watch.ask_again(state)
         return self.settle(time)
 
     def signed(self, time: RealmTime) -> list[AdmissionEffect]:
