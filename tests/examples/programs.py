@@ -10,13 +10,14 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import combinations
+from itertools import combinations, filterfalse
 from pathlib import Path
 from typing import NamedTuple
 
 from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId
 from tests.daemon.processes import DaemonProcess
+from tests.examples.starvation import Starvation
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 SIGNALS = (signal.SIGKILL, signal.SIGTERM)
@@ -129,9 +130,10 @@ class Program:
             text=True,
         )
         assert self.process.stdout is not None and self.process.stderr is not None
+        errors = filterfalse(Starvation(self.process.pid).explains, self.process.stderr)
         self._readers = [
             threading.Thread(target=lines.extend, args=(pipe,), daemon=True)
-            for lines, pipe in ((self.lines, self.process.stdout), (self.errors, self.process.stderr))
+            for lines, pipe in ((self.lines, self.process.stdout), (self.errors, errors))
         ]
         for reader in self._readers:
             reader.start()
@@ -260,10 +262,7 @@ class Typist:
 def unexpected(errors: list[str]) -> list[str]:
     """The lines of standard error that docs/howto/restarts.md does not announce: it does so for a daemon that is away,
     for an answer or a confirmation that has gone with it, and for an answer whose caller has gone.
-
-    The warning about an overloaded machine says nothing about the program, so it is left out too.
     """
     known = ("waiting for the daemon at ", "the daemon at ", "the daemon refused an answer or a result: no request ")
     inside = (" has resumed", " waits: ", " was not answered: ", " was handled but not confirmed, ")
-    inside += ("the event loop was blocked for ",)
     return [line for line in errors if not line.startswith(known) and not any(part in line for part in inside)]

@@ -64,6 +64,28 @@ async def test_a_file_that_changed_its_size_leaves_no_part_behind(opened, autoju
         world.assert_arrived_once(path)
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize(
+    ("more_bytes", "later_s"), [(0, 10), (0, -10), (1, 0)], ids=["same size", "same size and older", "same time"]
+)
+async def test_a_file_that_is_rewritten_while_it_is_sent_does_not_arrive(
+    opened, autojump_clock, more_bytes, later_s, is_interrupted
+):
+    async with opened() as world:
+        path = world.file(12 * MIB)
+        os.utime(path, (1_000, 1_000))
+
+        async def rewrite():
+            path.write_bytes(bytes(12 * MIB + more_bytes))
+            os.utime(path, (1_000, 1_000 + later_s))
+            if is_interrupted:
+                await world.cut()
+
+        (error,) = await world.send_during(rewrite, path)
+        assert isinstance(error, FileTransferError) and error.reason == "changed"
+        assert not world.arrived and not (world.inbox / path.name).exists()
+
+
 @pytest.mark.parametrize("overwrite", [False, True])
 async def test_two_files_of_one_name_at_once_do_not_mix(opened, autojump_clock, overwrite):
     async with opened(overwrite=overwrite) as world:

@@ -1,5 +1,6 @@
 """The pytest plugin, in the test run of an application."""
 
+import os
 import re
 import subprocess
 import sys
@@ -89,6 +90,15 @@ def test_the_page_tests_unchanged_applications_that_may_leave_work_unfinished(tm
     (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
     (tmp_path / "test_app.py").write_text(example + UNFINISHED)
     check_passes(tmp_path, 3)
+
+
+def test_the_pages_tests_in_virtual_time_and_with_a_daemon_pass_in_its_asyncio_mode(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    sections = HOW_TO.read_text().partition("\n## Faults and virtual time")[2]
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["dep2p.testing.fixtures"]')
+    (tmp_path / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
+    (tmp_path / "test_app.py").write_text("".join(re.findall(r"```python\n(.*?)```", sections, re.DOTALL)))
+    check_passes(tmp_path, 2)
 
 
 def check_passes(tmp_path, count):

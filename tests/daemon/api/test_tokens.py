@@ -16,7 +16,7 @@ from dep2p.daemon.api.route_rights import owner_only
 from dep2p.daemon.problems import Problem
 from dep2p.daemon.tokens import TokenTable
 from dep2p.identity import Identity
-from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind
+from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind, RightSet
 from dep2p.testing import open_nodes
 from tests.daemon.api.harness import Served
 
@@ -125,6 +125,28 @@ async def test_tokens_outlive_a_restart_and_the_file_has_no_secret(tmp_path: Pat
     path.write_text("[{")
     with pytest.raises(Problem, match="cannot read the tokens"):
         TokenTable(path)
+
+
+@pytest.mark.parametrize("end", ["expiry", "removal of its member"])
+async def test_a_token_keeps_all_its_terms_through_restarts_and_reloads(tmp_path: Path, end: str) -> None:
+    now_s, members = 1_000.0, [Identity.generate().peer_id]
+
+    def start() -> TokenTable:
+        return TokenTable(tmp_path / "tokens.json", lambda: now_s, is_member=members.__contains__)
+
+    first = start()
+    token, secret = await first.create("app", RightSet.parse("publish:news"), 60, members[0])
+    terms = first.summary(token)
+    now_s += 59
+    await start().create("other", ALL_RIGHTS)  # writes again what it has read
+    await first.reload()
+    tables = [first, start()]
+    assert all(each.summaries()[0] == terms and each.find(secret.encode()) for each in tables)
+    if end == "expiry":
+        now_s += 2
+    else:
+        members.clear()
+    assert not any(each.find(secret.encode()) or each.named("app") for each in [*tables, start()])
 
 
 async def test_a_token_is_dead_although_the_disk_fails_and_the_owner_can_try_again(tmp_path: Path) -> None:
