@@ -28,6 +28,9 @@ SECRET_PREFIX: Final = "dep2p.t1."
 TOKENS_MAX: Final = 16_384
 
 _logger = logging.getLogger("dep2p.daemon.control")
+_NOTICE_MAX_S: Final = 14 * 86_400.0
+_NOTICE_SHARE: Final = 0.25
+"""The last part of a token's lifetime in which `check` warns."""
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,63}")
 
 
@@ -162,6 +165,17 @@ class TokenTable:
     def summaries(self) -> list[TokenSummary]:
         """Describe the tokens, the oldest first."""
         return [self.summary(token) for token in self._by_hash.values()]
+
+    def expiring(self) -> list[TokenSummary]:
+        """Describe the tokens that expire soon although a program still uses them."""
+        return [self.summary(token) for token in self._by_hash.values() if self._needs_rotation(token)]
+
+    def _needs_rotation(self, token: IssuedToken) -> bool:
+        if token.expires_at_s is None or token.used_at_s is None:
+            return False
+        notice_s = min(_NOTICE_MAX_S, (token.expires_at_s - token.created_at_s) * _NOTICE_SHARE)
+        is_in_use = bool(token.scopes) or self._clock() - token.used_at_s <= notice_s
+        return is_in_use and 0 < self._left_s(token) <= notice_s
 
     def summary(self, token: IssuedToken) -> TokenSummary:
         """Describe one token."""

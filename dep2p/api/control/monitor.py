@@ -23,7 +23,7 @@ TableName = Literal[
 AttentionKind = Literal[
     "draining", "store", "cut_off", "disk", "problem", "loop_blocked", "members_down", "limited_relay", "dead_letters",
     "no_consumer", "paused", "failed", "drops", "store_setup", "store_unchecked", "data_loss", "delays", "refusals",
-    "queue_twins", "certificate", "relay_full", "stalled_jobs",
+    "queue_twins", "certificate", "relay_full", "stalled_jobs", "token",
 ]  # fmt: skip
 ColumnKind = Literal["text", "code", "peer", "state", "count", "number", "bytes", "byte_rate", "ms", "age", "time"]
 

@@ -26,7 +26,8 @@ RIGHTS_ROWS: Final = (
         "D4042",
         "the name of the token is taken",
         "Each token of a daemon needs a unique name, and keeps it even after it has expired.",
-        "Choose another name, or revoke the old token with `dep2p token revoke NAME`.",
+        "To replace the token, run `dep2p token revoke NAME`, and create it again with the same name, which keeps the "
+        "positions of its durable subscriptions. A different program needs a different name.",
         409,
         EXIT_REFUSED,
     ),

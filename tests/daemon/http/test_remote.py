@@ -26,6 +26,7 @@ from dep2p.client.tls import TlsTrust
 from dep2p.client.transport import Transport
 from dep2p.config.contexts import certificate_fingerprint
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
+from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.certificate import ListenerCertificate, make_certificate
@@ -234,6 +235,7 @@ async def test_a_replaced_connection_is_counted_and_logged(tmp_path: Path, caplo
         assert await read_all(idle) == b""
         assert here.counts["tls_connection_replaced"] == 1
     assert "too many had not sent a token" in caplog.text
+    assert shown_as("control_tls_connection_replaced") is not None
 
 
 async def test_wrong_tokens_are_one_line_of_the_log_a_minute(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
