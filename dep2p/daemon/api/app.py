@@ -5,12 +5,16 @@ import logging
 from functools import cache
 from typing import Final
 
+import trio
+
+from dep2p.api.control.encoding import LineFormat
 from dep2p.api.control.link import QueuePublishOp
 from dep2p.base.concurrency.imports import import_in_thread
 from dep2p.daemon.api.caller_names import program_of, subscriber_of
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.link.operation import operations_of
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
+from dep2p.daemon.api.resources.subscriptions import FEED_FORM
 from dep2p.daemon.api.route_rights import ROUTE_KEY, TOKEN_KEY, owner_only
 from dep2p.daemon.api.route_types import RouteTypes
 from dep2p.daemon.api.routes import delivery as routes_delivery
@@ -31,9 +35,10 @@ from dep2p.daemon.api.routes import topics as routes_topics
 from dep2p.daemon.api.routes import trace as routes_trace
 from dep2p.daemon.api.routing import ApiRoute, find_route
 from dep2p.daemon.asgi import ASGIApp, ClientDisconnect, HttpRequest, HttpResponse, Message, Receive, Scope, Send
+from dep2p.daemon.http.bearer import bearer_token
 from dep2p.daemon.http.connection import UPGRADE
 from dep2p.daemon.http.host_header import is_loopback_host
-from dep2p.daemon.problems import Problem, problem_response
+from dep2p.daemon.problems import Problem, problem_of, problem_response
 from dep2p.daemon.tokens import SECRET_PREFIX, IssuedToken
 from dep2p.errors import AccessDeniedError
 from dep2p.node.queue_store import load_queue_modules
@@ -109,11 +114,14 @@ class ControlApp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         status = 0
+        open_feed: LineFormat | None = None
 
         async def counted_send(message: Message) -> None:
-            nonlocal status
+            nonlocal status, open_feed
             if message["type"] == "http.response.start":
-                status = message["status"]
+                status, open_feed = message["status"], message.get(FEED_FORM)
+            elif not message.get("more_body"):
+                open_feed = None
             await send(message)
 
         # Routes match the raw path: in a decoded one, a %2F in a realm's name would look like a slash.
@@ -140,8 +148,11 @@ class ControlApp:
                 scope[TOKEN_KEY] = issued
                 with self._control.tokens.in_use(issued) as use:
                     await self._answer(scope, receive, counted_send)
-                if use.cancelled_caught and not status:
-                    raise Problem("D1008", f"the token {issued.name!r} was revoked or expired during the call")
+                if use.cancelled_caught:
+                    ended = Problem("D1008", f"the token {issued.name!r} was revoked or expired during the call")
+                    if not status:
+                        raise ended
+                    await self._end_feed(send, open_feed, ended)
         except ClientDisconnect:
             return  # the client is gone, so nothing can be answered
         except Exception as error:
@@ -156,6 +167,12 @@ class ControlApp:
                 method = scope["method"] if scope["method"] in _METHODS else "other"
                 self._control.requests[(method, route, status)] += 1
                 _logger.debug("answered", extra={"method": method, "path": scope["path"][:200], "status": status})
+
+    async def _end_feed(self, send: Send, form: LineFormat | None, problem: Problem) -> None:
+        """Send the last line, if the answer is a feed. A reader that takes nothing cannot keep its connection."""
+        if form is not None:
+            with trio.move_on_after(self._control.bounds.linger_timeout_s):
+                await send({"type": "http.response.body", "body": form.encode({"error": problem_of(problem)})})
 
     def link_for(self, token: bytes) -> ControlLink:
         """Return a link for a caller that brings its token without HTTP. Raises :class:`Problem` D1008."""
@@ -178,14 +195,13 @@ class ControlApp:
         if self.token is not None and not all(map(is_loopback_host, hosts)):
             raise Problem("D1010", "the Host of the request does not name this machine")
         given: list[bytes] = [value for name, value in scope["headers"] if name == b"authorization"]
+        secret = bearer_token(scope)
         if any(SECRET_PREFIX.encode() in each for each in given):
-            issued = self._control.tokens.find(given[0].removeprefix(b"Bearer ")) if len(given) == 1 else None
+            issued = self._control.tokens.find(secret) if secret else None
             if issued is None:
                 raise Problem("D1008", "the bearer token is unknown, revoked or expired")
             return issued
-        if self.token is not None and (
-            len(given) != 1 or not hmac.compare_digest(given[0], f"Bearer {self.token}".encode())
-        ):
+        if self.token is not None and not (secret and hmac.compare_digest(secret, self.token.encode())):
             raise Problem("D1008", "the bearer token is missing or wrong")
         return None
 

@@ -1,5 +1,6 @@
 """Issued tokens: the routes that each right opens, revocation, expiry and the file."""
 
+import json
 import re
 import stat
 from collections.abc import Generator
@@ -97,8 +98,7 @@ def test_revoking_ends_an_open_subscription_and_refuses_the_next_call_on_any_lis
         bearer = {"authorization": http.headers["authorization"]}
         assert served.http.get("/v1/config", headers=bearer).status_code == 403
         assert served.http.delete("/v1/tokens/app").json()["open_calls"] == 1
-        with pytest.raises((httpx.RemoteProtocolError, httpx.ReadError)):
-            feed.read()
+        assert json.loads(feed.read())["error"]["code"] == "D1008"
         assert http.get("/healthz").status_code == served.http.get("/healthz", headers=bearer).status_code == 401
     assert served.do(served.control.subscriptions.by_kind) == {}
     assert served.http.delete("/v1/tokens/app").json()["code"] == "D4041"

@@ -13,6 +13,8 @@ from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import PIECES_WRITTEN
 from dep2p.daemon.problems import Problem, problem_of
 
+FEED_FORM = "dep2p.feed_form"
+"""The key of the `LineFormat` in the message that starts a feed."""
 _BATCH_BYTES = 262_144
 _MEMORY_CHECK_S = 1.0
 
@@ -308,7 +310,7 @@ def feed_head(form: LineFormat = NDJSON) -> Message:
     """Return the beginning of an answer of lines."""
     headers = [(b"content-type", form.content_type.encode()), (b"cache-control", b"no-store")]
     headers.append((b"x-accel-buffering", b"no"))  # nginx would hold the lines back
-    return {"type": "http.response.start", "status": 200, "headers": headers}
+    return {"type": "http.response.start", "status": 200, "headers": headers, FEED_FORM: form}
 
 
 async def cancel_on_disconnect(receive: Receive, scope: trio.CancelScope) -> None:
