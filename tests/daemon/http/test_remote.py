@@ -168,10 +168,12 @@ async def test_plain_http_and_garbage_end_at_the_handshake(tmp_path: Path) -> No
 
 
 async def test_a_handshake_and_a_head_that_come_byte_by_byte_are_cut_off(tmp_path: Path) -> None:
-    bounds = replace(BOUNDS, tls_handshake_timeout_s=0.2, head_timeout_s=0.2)
-    async with world(tmp_path, bounds) as here:
+    """Only the timeout under test is short, so that the other neither hides it nor fails on a busy machine."""
+    patient = replace(BOUNDS, tls_handshake_timeout_s=600, head_timeout_s=600, token_timeout_s=600)
+    async with world(tmp_path, replace(patient, tls_handshake_timeout_s=0.2)) as here:
         silent = await here.tcp()
         assert await read_all(silent) == b""
+    async with world(tmp_path, replace(patient, head_timeout_s=0.2), made=False) as here:
         slow = await here.tls()
         with contextlib.suppress(trio.BrokenResourceError):
             while True:
