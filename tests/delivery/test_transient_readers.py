@@ -165,6 +165,21 @@ def test_a_longer_absence_becomes_an_exact_gap(play):
     play(story)
 
 
+@pytest.mark.parametrize(("hours", "items"), [(23, [Lagged(5)]), (72, [])])
+def test_a_gap_is_kept_for_a_day(play, hours, items):
+    async def story(shop):
+        async with shop.serving(), shop.subscribed() as (node, orders):
+            await shop.cut(node)
+            await shop.publish(ttl_s=7 * DAY_S)
+            await shop.pass_time(hours * 3_600)
+            shop.network.heal()
+            assert await read(orders, 200) == items
+            await shop.server.publish_reliably("orders.new", b"next")
+            assert await read(orders, 10) == [b"next"]
+
+    play(story)
+
+
 def test_what_has_expired_or_found_no_room_becomes_a_gap(play):
     async def story(shop):
         async with shop.serving(delivery_queue_bytes_max=8_000_000), shop.subscribed() as (node, orders):

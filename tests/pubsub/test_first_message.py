@@ -230,3 +230,18 @@ async def test_a_busy_topic_ends_the_wait_before_the_buffer_overflows(autojump_c
             nursery.start_soon(flood)
             async with subscriber.subscribe("busy", buffer_items=20) as messages:
                 assert not isinstance(await anext(messages), Lagged)
+
+
+async def test_a_publisher_without_a_direct_connection_is_not_awaited_and_learns_a_moment_later(autojump_clock):
+    async with LooseMembers() as members:
+        publisher, subscriber = await members.pair(leaf="subscriber")
+        hub = await members.open()
+        members.network.partition(publisher.peer_id, subscriber.peer_id)
+        for each in (publisher, subscriber):
+            await members.connect(each, hub)
+        await trio.sleep(20)
+        messages, took_s = await subscribe_in_a_row(members, subscriber, 1)
+        assert took_s < 2 * ROUND_TRIP_S
+        await trio.sleep(5)
+        await publisher.publish("t0", b"later")
+        assert await bodies_of(messages) == [b"later"]

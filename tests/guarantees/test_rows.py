@@ -1,0 +1,62 @@
+"""Each row of the tables of losses in docs/reference/guarantees.md names a test in virtual time."""
+
+import re
+from pathlib import Path
+
+TESTS = Path(__file__).parents[1]
+PAGE = TESTS.parent / "docs/reference/guarantees.md"
+# By file: words from the first cell of a row, and how the name of its test begins.
+ROWS = {
+    "guarantees/test_losses.py": {
+        "[Tell whoever listens now]": "a_plain_publish_misses_a_stopped_program",
+        "[Never lose it]": "a_message_waits_for_an_absent_capture",
+        "the subscriber's program is stopped": "a_plain_publish_misses_a_stopped_program",
+        "the subscriber runs, but": "a_plain_publish_during_an_outage",
+        "the message is [too large]": "a_plain_publish_that_is_too_large",
+        "the capture is unreachable": "a_message_waits_for_an_absent_capture",
+        "the reader stays away": "a_durable_name_gets_all",
+        "the reader's handler raises": "a_durable_handler_that_raises",
+        "a disk or a buffer reaches": "a_full_history_drops",
+        "it is [too large]": "a_message_that_is_too_large_for_the_capture",
+        "it runs out of retries": "a_silent_capture_uses_up_the_retries",
+        "its sender or reader loses": "a_lost_right_fails",
+        "Its node is cut off": "a_subscriber_that_was_cut_off",
+        "offline for over an hour": "an_offline_subscriber_is_a_reader",
+        "Its program is stopped": "a_reliable_publish_misses_a_stopped_program",
+        "Its program restarts": "a_program_gets_its_backlog",
+        "Its handler raises": "a_handler_that_raises_fails_the_receipt",
+    },
+    "messaging/test_request_limits.py": {"[Ask]": "an_idempotent_request_is_tried_again_and_another_is_not"},
+    "pubsub/test_subscriptions.py": {"reads too slowly": "a_full_buffer_drops_the_oldest"},
+    "delivery/test_transient_readers.py": {
+        "for up to five minutes": "a_reader_that_is_back_within_five_minutes",
+        "for up to a day": "a_longer_absence_becomes_an_exact_gap",
+        "| for longer": "a_gap_is_kept_for_a_day",
+    },
+    "pubsub/test_first_message.py": {
+        "is further away": "a_publisher_without_a_direct_connection",
+        "over 32 neighbours": "a_node_with_many_neighbours",
+        "a release before": "an_older_member_is_not_asked",
+        "does not answer": "a_frozen_member_delays_one_subscription",
+        "in a long burst": "a_long_burst_stops_waiting",
+        "fill half": "a_busy_topic_ends_the_wait",
+    },
+}
+
+
+def first_cells():
+    """The tables that begin with a sender say when a message is confirmed, and list no losses."""
+    tables = [each.splitlines() for each in re.findall(r"(?:^\|.*\n)+", PAGE.read_text("utf-8"), re.MULTILINE)]
+    return [row.partition(" | ")[0] for head, _, *rows in tables if not head.startswith("| Sender") for row in rows]
+
+
+def test_each_row_is_listed_once():
+    cells, listed = first_cells(), [words for rows in ROWS.values() for words in rows]
+    assert [cell for cell in cells if sum(words in cell for words in listed) != 1] == []
+    assert len(cells) == len(listed)
+
+
+def test_each_listed_test_exists():
+    for file, rows in ROWS.items():
+        source = (TESTS / file).read_text("utf-8")
+        assert [name for name in rows.values() if f"def test_{name}" not in source] == []
