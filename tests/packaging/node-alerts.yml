@@ -73,6 +73,18 @@ tests:
           - { labels: '{alertname="Dep2pFinding",kind="disk",severity="warning"}', value: 1 }
           - { labels: '{alertname="Dep2pMemberFinding",member="north",kind="store",severity="critical"}', value: 1 }
       - { expr: ALERTS, eval_time: 8m, exp_samples: [] }
+  - name: a cron worker that no scrape meets is no missing consumer
+    interval: 1m
+    input_series:
+      - { series: 'dep2p_channel_oldest_seconds{queue="cron"}', values: '30x25' }
+      - { series: 'dep2p_channel_consumers{queue="cron"}', values: '0x25' }
+      - { series: 'dep2p_channel_paused{queue="cron"}', values: '0x25' }
+      - { series: 'dep2p_channel_finished_total{queue="cron"}', values: '0+5x4 20x20' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 15m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{ labels: '{alertname="Dep2pChannelWithoutConsumer"}', value: 1 }]
   - name: a finding of a scraped member alerts once
     interval: 1m
     input_series:

@@ -195,10 +195,11 @@ def consumers(
 ) -> None:
     """List the consumers of a channel and the partitions assigned to them."""
 
-    async def body(client: "Client") -> "ChannelConsumers":
-        return await (await at.queues(client)).consumers(queue, channel)
+    async def body(client: "Client") -> "tuple[ChannelConsumers, bool]":
+        queues = await at.queues(client)
+        return await queues.consumers(queue, channel), not run.json and bool((await queues.info(queue)).shards)
 
-    found = run.with_calls(body)
+    found, is_distributed = run.with_calls(body)
     if run.json:
         run.emit(reply_fields(found))
     elif not found.consumers:
@@ -208,7 +209,7 @@ def consumers(
             [
                 printable(with_names(each.consumer)) + (" (stalled)" if each.is_stalled else ""),
                 ",".join(map(str, each.partitions)) or "-",
-                str(each.in_flight),
+                "-" if is_distributed else str(each.in_flight),  # only the shards know it
                 "-" if each.lease_left_s is None else f"{duration(each.lease_left_s)} left",
             ]
             for each in found.consumers

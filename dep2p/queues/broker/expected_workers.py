@@ -34,7 +34,7 @@ class ExpectedWorkers:
         self._subscribed[channel] -= 1
         if not self._subscribed[channel]:
             del self._subscribed[channel]
-            has_backlog = channel.queue.has_channel(channel) and channel.depth > channel.deferred
+            has_backlog = channel.depth > channel.deferred
             channel.attendance.leave(self._now_s, channel.counts["finished"], has_backlog=has_backlog)
 
     def store(self) -> None:

@@ -14,7 +14,7 @@ const CONSUMERS = [
 ];
 const OF_FIFO = [column("since_s", "Since", "time"), column("lease_left_s", "Lease left", "age")];
 
-/** A consumer's id begins with the peer id of its member. */
+/** A consumer's id contains the peer id of its member. */
 const withNames = (text, members) =>
   members.reduce((named, { peer, peer_name }) => named.replace(peer, () => `${peer_name} ${shortPeer(peer)}`), text);
 
@@ -31,7 +31,8 @@ function Channel({ view, params: { name, channel, realm = "" } }) {
   const consumers = (data?.consumers ?? []).map((each) => ({
     ...each,
     consumer: withNames(each.consumer, members?.table.rows ?? []),
-    state: each.is_stalled ? "stalled" : each.in_flight ? "active" : "idle",
+    state: each.is_stalled ? "stalled" : "active",
+    in_flight: info && !info.shards?.length ? each.in_flight : null, // a controller does not know it
     partitions: each.partitions.join(", "),
   }));
   const { columns, rows } = withShards(view.table, info);
