@@ -18,7 +18,7 @@ from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.findings.why import MessageStory, published_ids, story_of
 from dep2p.spark_analytics.follow import FollowOptions, follow, stored_silver
-from dep2p.spark_analytics.job import ReportOptions, check_places, report_of
+from dep2p.spark_analytics.job import ReportOptions, check_places, check_urls, report_of
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, analyse
 from dep2p.spark_analytics.metrics.selection import SelectionError, TraceSelection
 from dep2p.spark_analytics.output import TraceReport, claimed
@@ -63,6 +63,7 @@ def analyze(
     with contextlib.ExitStack() as stack:
         silver = silver or stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-traces-")) + "/silver"
         engine.compact(given, silver)
+        file_errors += check_urls(engine, given)
         return report_of(engine, silver, ReportOptions(options, f"Traces in {', '.join(given)}"), file_errors)
 
 

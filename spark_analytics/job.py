@@ -15,7 +15,7 @@ from dep2p.spark_analytics.findings.attacks import suspects
 from dep2p.spark_analytics.findings.findings import findings
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.findings.why import steps_of
-from dep2p.spark_analytics.ingest.check import FileError, listing_errors, unfinished_files
+from dep2p.spark_analytics.ingest.check import FileError, listing_errors, repacked_errors, unfinished_files
 from dep2p.spark_analytics.ingest.silver import is_local
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, analyse
 from dep2p.spark_analytics.metrics.figures import Figures
@@ -23,7 +23,7 @@ from dep2p.spark_analytics.metrics.summary import summary
 from dep2p.spark_analytics.output import REPORT, TraceReport, claimed, write_out
 from dep2p.spark_analytics.queries import NamedQuery
 from dep2p.spark_analytics.request import InputError
-from dep2p.traces.files import files_below, parse_file_name, trace_files
+from dep2p.traces.files import files_below, is_repacked, parse_file_name, trace_files
 
 COMPACTED: Final = "compacted"
 """Silver of one report, while it is made. Not that of `dep2p.spark_analytics.follow`, which may share the directory."""
@@ -98,14 +98,26 @@ def check_places(places: Sequence[str]) -> list[FileError]:
         files = trace_files(local)
     except FileNotFoundError as error:
         raise InputError(str(error)) from None
-    growing = unfinished_files(local)
+    skipped = unfinished_files(local)
+    skipped += repacked_errors(path for place in local for path in files_below(place, is_repacked))
     if not files and len(local) == len(places):
         names = ", ".join(map(str, local)) or "no directory"
-        raise InputError(f"no trace files (*.ndjson.zst) in {names}" + "".join(f"; {one.text}" for one in growing[:1]))
+        raise InputError(f"no trace files (*.ndjson.zst) in {names}" + "".join(f"; {one.text}" for one in skipped[:1]))
     found = listing_errors(files)
     if files and len(local) == len(places) and len([item for item in found if item.kind == "empty-file"]) == len(files):
         raise InputError(f"all {len(files)} trace files are empty, the first is {files[0]}")
-    return found + growing
+    return found + skipped
+
+
+def check_urls(engine: AnalysisEngine, places: Sequence[str]) -> list[FileError]:
+    """Name the files that are left out of the places which only Spark can list."""
+    urls = [place for place in places if not is_local(place)]
+    if not urls or engine.name != "spark":
+        return []
+    from dep2p.spark_analytics.engines.spark_input import TraceSource  # loads PySpark
+    from dep2p.spark_analytics.table.sql import session_of
+
+    return repacked_errors(TraceSource(session_of(engine)).repacked(urls))
 
 
 def run(
@@ -137,7 +149,7 @@ def make_report(
     try:
         engine.compact(places, place)
         compacted = time.perf_counter() - started
-        result = report(engine, place, out, options, faults)
+        result = report(engine, place, out, options, [*faults, *check_urls(engine, places)])
     finally:
         if silver is None and not foreign_in(place):
             shutil.rmtree(place, ignore_errors=True)

@@ -18,10 +18,10 @@ from typing import Final
 
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.pieces import FilePiece
-from dep2p.spark_analytics.ingest.check import FileError, listing_errors, unfinished_among
+from dep2p.spark_analytics.ingest.check import FileError, listing_errors, repacked_errors, unfinished_among
 from dep2p.spark_analytics.ingest.silver import is_local
 from dep2p.spark_analytics.ledger import OffsetLedger
-from dep2p.traces.files import SUFFIX, parse_file_name, partition_of
+from dep2p.traces.files import SUFFIX, is_repacked, parse_file_name, partition_of
 from dep2p.traces.hours import acknowledge, read_hours, readers_mark
 from dep2p.traces.places import DirectoryPlace, Place, S3Place
 
@@ -57,6 +57,7 @@ class TraceListing:
         self._trees: dict[str, _Tree] = {}
         self._warm: dict[str, int] = {}
         self._odd: dict[str, list[Path]] = {}
+        self._repacked: dict[str, list[str]] = {}
         self._refused: set[str] = set()
         self._waiting: dict[str, str] = {}
         self._listed: dict[str, _Entries] = {}
@@ -102,12 +103,13 @@ class TraceListing:
                 self._tell(tree, tree.mark)
 
     def faults(self) -> list[FileError]:
-        """Name the unfinished, empty and oddly named files of the local folders that have been listed."""
+        """Name the unfinished, empty and oddly named files of the listed local folders, and all repacked ones."""
         paths = sorted(filter(os.path.lexists, itertools.chain.from_iterable(self._odd.values())))
         waiting = sorted(self._waiting.items())
         return [
             *listing_errors(path for path in paths if path.name[0] != "." and path.exists()),
             *unfinished_among(paths),
+            *repacked_errors(itertools.chain.from_iterable(self._repacked.values())),
             *(FileError(path, "unreadable", f"{path} {words}", is_lost=True) for path, words in waiting),
         ]
 
@@ -205,7 +207,10 @@ class TraceListing:
         """List a folder, once a round, and return its visible folders."""
         if folder not in self._listed:
             store, below = self._store_of(folder)
-            entries = store.entries(below) if store else self._local_entries(folder)
+            entries = list(store.entries(below) if store else self._local_entries(folder))
+            self._repacked.pop(folder, None)
+            if repacked := [f"{folder}/{name}" for name, size in entries if size is not None and is_repacked(name)]:
+                self._repacked[folder] = repacked
             self._listed[folder] = {name: size for name, size in entries if size is None or _is_trace(name)}
             if not store:
                 files = ((name, size) for name, size in self._listed[folder].items() if size is not None)

@@ -404,7 +404,7 @@ def _text(report: "Report") -> str:
             f"p90 {latency.p90:.0f}  p99 {latency.p99:.0f}  max {latency.max:.0f} ms",
         ),
         ("hops", f"mean {hops.mean:.2f}", f"p50 {hops.p50:.0f}  p99 {hops.p99:.0f}  max {hops.max:.0f}"),
-        ("copies per delivery", f"{report.copies_per_delivery:.2f}", f"{report.copies:,} copies"),
+        ("copies per node", f"{report.copies_per_delivery:.2f}", f"{report.copies:,} copies; the publisher counts too"),
         ("mesh degree", f"mean {degree.mean:.2f}", f"min {report.mesh_degree_min}  max {degree.max:.0f}"),
     ]
     if report.scenario.attack is not None:
@@ -453,7 +453,7 @@ def register(app: typer.Typer) -> None:
             ("dep2p simulate --nodes 1000 --publishers 10 --messages 60 --loss 0.01 --seed 7", "a lossy network"),
             ("dep2p simulate --profile go --nodes 1000 --json", "with go-libp2p's mesh, for comparison"),
             ("dep2p simulate --nodes 200 --attack cold-boot-eclipse --require 0.99", "four sybils per node"),
-            ("dep2p simulate --nodes 100 --partition 2:8 --crashes 1 --settle 15 --trace out", "faults, and a trace"),
+            ("dep2p simulate --nodes 100 --partition 2:8 --crashes 1 --settle 15 --trace split", "faults, and a trace"),
             ("dep2p simulate --nodes 200 --sweep d=6,8,10 --sweep seed=1..10 --out sweep", "30 runs, one report"),
         ],
         notes="""

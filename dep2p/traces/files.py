@@ -12,7 +12,7 @@ import io
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -35,6 +35,7 @@ ZSTD_LEVEL: Final = 3
 _NAME: Final = re.compile(
     r"(?P<node>.+)-(?P<start>\d{1,20})-(?P<number>\d{1,10})(?:\.(?P<offset>\d{1,20}))?\.ndjson\.zst"
 )
+_REPACKED_NAME: Final = re.compile(r"(?![._]).+(\.ndjson|-\d+-\d{6}(\.\d+)?\.jsonl?)(\.\w+)*")
 _MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _SKIPPABLE: Final = b"\x2a\x4d\x18"
 _FRAME_BYTES_MAX: Final = 256 << 20
@@ -68,6 +69,16 @@ def parse_file_name(name: str) -> FileName | None:
         return None
     offset = int(found["offset"]) if found["offset"] else None
     return FileName(found["node"], int(found["start"]), int(found["number"]), offset)
+
+
+def is_packed(name: str) -> bool:
+    """Whether a name has the suffix of a trace file."""
+    return name.endswith(SUFFIX)
+
+
+def is_repacked(name: str) -> bool:
+    """Whether a name is that of a trace file which was unpacked, or packed in another way."""
+    return not is_packed(name) and _REPACKED_NAME.fullmatch(name) is not None
 
 
 def partition_of(t_us: int) -> str:
@@ -236,8 +247,8 @@ def _blocks(file: BinaryIO, problems: ReadProblems) -> Iterator[bytes]:
             problems.bad_frames += 1
 
 
-def files_below(directory: Path) -> Iterator[Path]:
-    """Yield the paths with a trace file's suffix, hidden files and broken links included, but no hidden directories.
+def files_below(directory: Path, is_wanted: Callable[[str], bool] = is_packed) -> Iterator[Path]:
+    """Yield the paths with a wanted name, hidden files and broken links included, but no hidden directories.
 
     Links to directories are followed, and each directory is listed once.
     """
@@ -247,7 +258,7 @@ def files_below(directory: Path) -> Iterator[Path]:
         directories[:] = [] if real in seen else sorted(name for name in directories if name[0] not in "._")
         if real not in seen:
             seen.add(real)
-            paths = (Path(parent, name) for name in names if name.endswith(SUFFIX))
+            paths = (Path(parent, name) for name in names if is_wanted(name))
             yield from (path for path in paths if path.is_file() or not path.exists())
 
 

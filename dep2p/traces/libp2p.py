@@ -10,6 +10,7 @@ import gzip
 import json
 import re
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -58,6 +59,8 @@ class ImportReport:
     cut: list[str] = field(default_factory=list[str])
     paths: list[Path] = field(default_factory=list[Path])
     nodes: int = 0
+    repeated: Counter[str] = field(default_factory=Counter[str])
+    """For each file that is a copy of an earlier one, the number of its events that were left out."""
 
 
 def import_files(files: list[Path], out: Path) -> ImportReport:
@@ -66,23 +69,27 @@ def import_files(files: list[Path], out: Path) -> ImportReport:
     A file that ends within an event is taken up to there and named in ``cut``. Raises ``OSError``, and
     `TraceFormatError` for a file without any event; then nothing is written.
     """
-    report, memory = ImportReport(), _MessageMemory()
+    report, memory, copies = ImportReport(), _MessageMemory(), _Copies()
     writers: dict[str, _NodeWriter] = {}
     try:
         for path in dict.fromkeys(files):
             events, skipped = report.events, report.skipped
+            copies.begin_file()
             for item in _items(path, report):
                 node, stamp = _peer(item.get("peerID")), _stamp_ns(item.get("timestamp"))
                 event = None if node is None or stamp is None else _event(item, node, 0, stamp // 1000)
                 if event is None:
                     report.skipped += 1
                     continue
+                if copies.is_repeat(event):
+                    report.repeated[str(path)] += 1
+                    continue
                 memory.complete(event)
                 if event.node not in writers:
                     writers[event.node] = _NodeWriter(event.node, out)
                 writers[event.node].put(event)
                 report.events += 1
-            if report.events == events:
+            if report.events == events and str(path) not in report.repeated:
                 raise TraceFormatError(
                     f"{path} has no complete libp2p trace event ({report.skipped - skipped:,} skipped)"
                 )
@@ -95,6 +102,33 @@ def import_files(files: list[Path], out: Path) -> ImportReport:
                 file.abandon()
     report.nodes = len(writers)
     return report
+
+
+class _Copies:
+    """Finds the events that an earlier file had. A node's events in two files are copies if they begin with the same.
+
+    A digest of each file would miss a copy that is cut, or that was made while its original still grew.
+    """
+
+    def __init__(self) -> None:
+        self._taken: Counter[str] = Counter()
+        """The number of imported events, by the first of them."""
+        self._first_in_file: dict[str, str] = {}
+        self._seen_in_file: Counter[str] = Counter()
+
+    def begin_file(self) -> None:
+        self._first_in_file.clear()
+        self._seen_in_file.clear()
+
+    def is_repeat(self, event: schema.TraceEvent) -> bool:
+        if event.node not in self._first_in_file:
+            self._first_in_file[event.node] = repr(event)
+        first = self._first_in_file[event.node]
+        self._seen_in_file[first] += 1
+        if self._seen_in_file[first] <= self._taken[first]:
+            return True
+        self._taken[first] += 1
+        return False
 
 
 class _NodeWriter:

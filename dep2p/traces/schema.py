@@ -16,6 +16,8 @@ PUBLIC_REALM: Final = "public"
 """The ``realm`` of events of the public pub/sub network."""
 FORWARDED_BY: Final = "forwarded by "
 """With the id of a hub, the reason of a ``received`` message that this hub has kept for a leaf."""
+SIMULATION_ENDED: Final = "end of the simulation"
+"""The reason of the last ``node_stop`` events of a simulation, which all have the same time and count."""
 TRACE_STOPPED: Final = "stopped by "
 """The start of the reason of a ``node_stop`` after which the node runs on without a trace."""
 NOT_ACCEPTED: Final = "not accepted"
@@ -457,10 +459,13 @@ class NodeStartEvent(TraceEvent, tag="node_start"):
 
 
 class NodeStopEvent(TraceEvent, tag="node_stop"):
-    """A run ends in order; always its last event. A run without it was killed."""
+    """A run ends in order; always its last event. A run without it was killed. ``count``: at the end of a simulation,
+    the events of all its nodes, which tells it from another that ends at the same time.
+    """
 
     reason: str | None = None
     attrs: dict[str, str] | None = None
+    count: int | None = None
 
 
 class RealmEvent(NetworkEvent, tag="realm"):

@@ -15,7 +15,7 @@ from pyspark.sql import DataFrame, SparkSession
 from dep2p.spark_analytics.engines.fetch import fetcher
 from dep2p.spark_analytics.engines.pieces import FilePiece, local_sizes, tasks_of, whole_files
 from dep2p.spark_analytics.ingest.silver import GLOB, is_local
-from dep2p.traces.files import SUFFIX
+from dep2p.traces.files import SUFFIX, is_repacked
 from dep2p.traces.merged import read_piece, without_merged
 from dep2p.traces.places import S3Place, is_store_url, open_place
 
@@ -52,9 +52,19 @@ class TraceSource:
                 sizes.update(self._binary_files([url]).select("path", "length").collect())
                 continue
             for name, size in open_place(url).sizes().items():
-                if name.endswith(SUFFIX) and not any(word.startswith((".", "_")) for word in name.split("/")):
+                if name.endswith(SUFFIX) and not _is_hidden(name):
                     sizes[f"{url.rstrip('/')}/{name}"] = size
         return without_merged(sizes)
+
+    def repacked(self, urls: Sequence[str]) -> list[str]:
+        """List the trace files at these URLs that were unpacked, or packed in another way."""
+        paths: list[str] = []
+        for url in urls:
+            if self._is_read_by_spark(url):
+                paths += self._binary_files([url], "*json*").inputFiles()
+            else:
+                paths += [f"{url.rstrip('/')}/{name}" for name in open_place(url).sizes() if not _is_hidden(name)]
+        return [path for path in paths if is_repacked(path.rpartition("/")[2])]
 
     def store_of(self, place: str) -> S3Place | None:
         """Return the store at a URL, unless Spark reads it."""
@@ -87,9 +97,9 @@ class TraceSource:
             f"{url.rstrip('/')}/": partial(read_piece, open_place(url)) for url, by in self._by_spark.items() if not by
         }
 
-    def _binary_files(self, urls: Sequence[str]) -> DataFrame:
+    def _binary_files(self, urls: Sequence[str], glob: str = GLOB) -> DataFrame:
         # A node removes its oldest files at any time, also after Spark has listed them.
-        options = {"pathGlobFilter": GLOB, "recursiveFileLookup": "true", "ignoreMissingFiles": "true"}
+        options = {"pathGlobFilter": glob, "recursiveFileLookup": "true", "ignoreMissingFiles": "true"}
         return self._session.read.format("binaryFile").options(**options).load([*urls])
 
     def _is_read_by_spark(self, url: str) -> bool:
@@ -107,6 +117,10 @@ class TraceSource:
         except Exception as error:  # its class depends on the version of Spark, and on Spark Connect
             return not any(text in str(error) for text in ("No FileSystem for scheme", "S3AFileSystem not found"))
         return True
+
+
+def _is_hidden(name: str) -> bool:
+    return any(word.startswith((".", "_")) for word in name.split("/"))
 
 
 def _escaped(url: str) -> str:

@@ -10,7 +10,7 @@ from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.findings.outages import with_outages
 from dep2p.spark_analytics.findings.pubsub import of_pubsub
 from dep2p.spark_analytics.findings.row_bound import of_row_bound
-from dep2p.spark_analytics.findings.trace import of_trace
+from dep2p.spark_analytics.findings.trace import of_several_runs, of_trace
 from dep2p.spark_analytics.findings.unacknowledged import of_unacknowledged
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
@@ -33,8 +33,8 @@ def findings(found: Analysis, figures: Figures) -> list[Finding]:
         *of_trace(found, figures),
     ]
     others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, count_lost_publishes(found))
-    # Cut tables come first, since they put all other findings in doubt.
-    listed = [*of_row_bound(found), *of_attacks(found), *with_dropped_events(found, others)]
+    # Mixed runs and cut tables come first, since they put all other findings in doubt.
+    listed = [*of_several_runs(found), *of_row_bound(found), *of_attacks(found), *with_dropped_events(found, others)]
     return sorted(listed, key=lambda item: _ORDER[item.level])
 
 

@@ -30,6 +30,17 @@ def of_trace(found: Analysis, figures: Figures) -> list[Finding]:
     ]
 
 
+def of_several_runs(found: Analysis) -> list[Finding]:
+    """All simulations have the same nodes and begin at the same time, so their events cannot be told apart."""
+    if found.simulations < 2:
+        return []
+    text = (
+        f"the folder holds several runs: the files of {found.simulations} simulations are mixed, so the figures and "
+        "other findings of this report are wrong. Give each run of `dep2p simulate --trace` an empty folder"
+    )
+    return [Finding("bad", "several-runs", text, evidence={"simulations": found.simulations})]
+
+
 def _clocks(found: Analysis) -> list[Finding]:
     result: list[Finding] = []
     small = 0

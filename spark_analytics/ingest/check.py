@@ -10,8 +10,8 @@ from dep2p.traces.files import files_below, parse_file_name
 
 @dataclass(frozen=True, slots=True)
 class FileError:
-    """``kind``: ``cut``, ``damaged``, ``foreign-name``, ``foreign-columns``, ``empty-file``, ``unreadable`` or
-    ``unfinished``. ``is_lost``: no event of the file counts."""
+    """``kind``: ``cut``, ``damaged``, ``foreign-name``, ``foreign-columns``, ``empty-file``, ``unreadable``,
+    ``repacked`` or ``unfinished``. ``is_lost``: no event of the file counts."""
 
     path: str
     kind: str
@@ -37,6 +37,12 @@ def unfinished_among(paths: Iterable[Path]) -> list[FileError]:
         elif path.is_symlink() and not path.exists():
             found.append(FileError(str(path), "unreadable", f"{path} is a broken symbolic link", is_lost=True))
     return found
+
+
+def repacked_errors(paths: Iterable[Path | str]) -> list[FileError]:
+    """Name files that are left out because they were unpacked, or packed in another way."""
+    advice = "was left out, since only *.ndjson.zst is read: use the original, or pack its plain lines with `zstd`"
+    return [FileError(path, "repacked", f"{path} {advice}", is_lost=True) for path in sorted({*map(str, paths)})]
 
 
 def listing_errors(paths: Iterable[Path]) -> list[FileError]:

@@ -24,7 +24,7 @@ from dep2p.spark_analytics.kernels.partials import (
 from dep2p.spark_analytics.kernels.restated import is_restated, survey_restated
 from dep2p.spark_analytics.kernels.scope import of_kinds
 from dep2p.spark_analytics.kernels.stages import KEPT, SilverSplit
-from dep2p.traces.schema import TRACE_STOPPED
+from dep2p.traces.schema import SIMULATION_ENDED, TRACE_STOPPED
 
 COPIES_MAX = 100_000
 """Events of messages from which clocks are fitted: all events of the messages with the lowest keys."""
@@ -78,7 +78,7 @@ def _survey(split: SilverSplit) -> Tables:
     more = {
         "messages": "msg_id peer_id topic_id realm_id",
         "mesh": "peer_id topic_id realm_id reason",
-        "node": "peer_id topic_id realm_id reason offset_us error_us duration_us member version",
+        "node": "peer_id topic_id realm_id reason offset_us error_us duration_us member version count",
         "rpcs": "iwant idontwant",
     }
     parts = {part: split.read(part, f"{_EVENT} {more.get(part, '')}") for part in PARTS}
@@ -93,11 +93,13 @@ def _survey(split: SilverSplit) -> Tables:
     seen = grouped(messages, "topic_id realm_id node_id k")
     stretches = _stretches(pa.concat_tables(rows.select(_EVENT.split()) for rows in parts.values()))
     stops = of_kinds(parts["node"], "node_stop")
+    ends = stops.filter(pc.starts_with(stops["reason"], SIMULATION_ENDED))
     return {
         **survey_restated(split, parts["node"], parts["mesh"], parts["app"], stretches),
         "stretches": stretches,
         "releases": grouped(of_kinds(parts["node"], "node_start"), "node_id run version"),
         "stopped_traces": grouped(stops.filter(pc.starts_with(stops["reason"], TRACE_STOPPED)), "node_id run"),
+        "simulation_ends": grouped(pa.table({"t": ends["t"], "events": ends["count"].fill_null(0)}), "t events"),
         "copies": lowest(messages.select("msg_id node_id t run seq k peer_id".split()), COPIES_MAX),
         "readings": lowest(readings.drop_null(), READINGS_MAX, per="node_id"),
         "changes": changes.select("t node_id run source_id seq k peer_id topic_id realm_id".split()),

@@ -151,6 +151,8 @@ class Analysis:
     answers: Sequence[QueryAnswer] = ()
     """The results of the user's queries."""
     outage_spans: OutageSpans = NO_OUTAGES
+    simulations: int = 0
+    """The number of simulations whose end is in the trace."""
 
     def label(self, node: object) -> str:
         """Return a node's member name, or else its id, shortened."""
@@ -226,6 +228,7 @@ def surveyed(
     if not len(first["stretches"]):
         raise NothingToAnalyse(found.file_errors)
     names = _unique_names(first["names"], found)
+    found.simulations = len(first.get("simulation_ends", ()))  # a stored survey may lack the table
     found.realms = realm_labels(first["realms"])
     found.names = _member_names(first["realms"], first["peer_names"], names)
     topics = catalogue(

@@ -1,5 +1,6 @@
 """Damaged, doubled, foreign and strange input: a finding that names it, and the rest is analysed."""
 
+import gzip
 import json
 import shutil
 from collections.abc import Callable
@@ -11,7 +12,8 @@ import zstandard
 
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.findings.model import Finding
-from dep2p.spark_analytics.job import COMPACTED, JobResult, ReportOptions, check_places, run
+from dep2p.spark_analytics.follow import FollowOptions, follow
+from dep2p.spark_analytics.job import COMPACTED, JobResult, ReportOptions, check_places, check_urls, run
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
 from dep2p.spark_analytics.report.page import listed
 from dep2p.spark_analytics.request import InputError
@@ -38,6 +40,37 @@ def test_only_foreign_lines_are_an_error_that_names_a_file(tmp_path: Path) -> No
     _pack(tmp_path / "in/a-1-0.ndjson.zst", ['{"hello": 1}', "no json at all"])
     with pytest.raises(InputError, match=r"no event that can be read.*a-1-0"):
         run(LocalEngine(), [str(tmp_path / "in")], tmp_path / "out")
+
+
+@pytest.mark.parametrize(("nodes", "seed", "is_mixed"), [(12, 1, True), (13, 2, True), (13, 1, False)])
+def test_a_report_says_first_that_simulations_are_mixed(tmp_path: Path, nodes: int, seed: int, is_mixed: bool) -> None:
+    """With one seed, 12 and 13 nodes end in the same microsecond."""
+    simulate(Scenario(nodes=13, publishers=2, messages=1, seed=1), trace_dir=tmp_path / "in")
+    simulate(Scenario(nodes=nodes, publishers=2, messages=1, seed=seed), trace_dir=tmp_path / "in")
+    found = run(LocalEngine(), [str(tmp_path / "in")], tmp_path / "out").findings
+    assert ([each.kind for each in found[:1]] == ["several-runs"]) == is_mixed
+
+
+def test_unpacked_and_gzipped_files_count_as_left_out(tmp_path: Path) -> None:
+    simulate(Scenario(nodes=3, publishers=1, messages=2, degree=2), trace_dir=tmp_path / "in")
+    kept, *others = trace_files([tmp_path / "in"])
+    for path, suffix, pack in zip(others, ("", ".gz"), (bytes, gzip.compress), strict=True):
+        path.with_suffix(suffix).write_bytes(pack("\n".join(map(json.dumps, read_events(path))).encode()))
+        path.unlink()
+    places = [str(tmp_path / "in")]
+    followed = follow(LocalEngine(), places, tmp_path / "followed", ReportOptions(), FollowOptions(once=True))
+    for result in (run(LocalEngine(), places, tmp_path / "out"), followed):
+        assert result is not None and result.figures["input"]["files_left_out"] == 2
+        assert [each.kind for each in result.findings].count("repacked") == 2
+    kept.unlink()
+    with pytest.raises(InputError, match="pack its plain lines"):
+        check_places(places)
+
+
+def test_a_gzipped_file_behind_a_url_is_named(tmp_path: Path, spark_engine: Any) -> None:
+    for name in ("a-1-0.ndjson.gz", "b-1-0.ndjson.zst", "summary.json"):
+        (tmp_path / name).write_text("{}")
+    assert [Path(each.path).name for each in check_urls(spark_engine, [tmp_path.as_uri()])] == ["a-1-0.ndjson.gz"]
 
 
 def _pack(path: Path, lines: list[str]) -> None:

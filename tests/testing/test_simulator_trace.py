@@ -109,3 +109,12 @@ def test_sybils_that_play_a_part_write_no_trace(tmp_path: Path) -> None:
         simulation = Simulation(scenario, trace)
         simulation.run()
     assert {event["node"] for event in events_of(tmp_path)} == {*simulation.world.peers[:10]}
+
+
+def test_an_earlier_trace_is_named_and_stays(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    simulate(Scenario(nodes=3, publishers=1, messages=1, degree=2, seed=1), trace_dir=tmp_path)
+    earlier = trace_files([tmp_path])
+    assert not caplog.text
+    simulate(Scenario(nodes=3, publishers=1, messages=1, degree=2, seed=2), trace_dir=tmp_path)
+    assert "already has 3 files of an earlier trace" in caplog.text
+    assert set(earlier) < set(trace_files([tmp_path]))

@@ -342,3 +342,15 @@ def test_a_node_that_joins_again_has_crashed_and_started_anew(tmp_path: Path) ->
     assert [[event["kind"] for event in read_events(path)] for path in paths] == [
         ["node_start", "add_peer", "join", "publish"]
     ] * 2
+
+
+@pytest.mark.parametrize("copied", [5, len(TRACES)])
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_file_and_its_whole_or_earlier_copy_count_once(tmp_path: Path, copied: int, step: int) -> None:
+    original, copy = tmp_path / "trace.json", tmp_path / "trace.json.gz"
+    original.write_text("\n".join(json_lines()))
+    copy.write_bytes(gzip.compress("\n".join(json_lines()[:copied]).encode()))
+    files = [original, copy][::step]
+    report = import_files(files, tmp_path / "both")
+    assert [event for path in report.paths for event in read_events(path)] == imported(original, tmp_path / "one")[0]
+    assert report.repeated == {str(files[1]): copied}

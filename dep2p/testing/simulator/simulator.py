@@ -458,7 +458,8 @@ def simulate(
 ) -> Report:
     """Run a scenario to its end.
 
-    - ``trace_dir``: where the trace is written, see :class:`~dep2p.testing.simulator.trace.TraceDir`.
+    - ``trace_dir``: where the trace is written, see :class:`~dep2p.testing.simulator.trace.TraceDir`. Give each run
+      its own: a warning is logged if it has an earlier trace.
     - ``on_progress``: called with the virtual time in seconds, very often.
 
     Raises ``OSError`` when the trace cannot be written.

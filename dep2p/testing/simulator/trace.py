@@ -1,5 +1,6 @@
 """The trace of a simulation: the files that live nodes would have written, one or more for each node and run."""
 
+import logging
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
@@ -8,13 +9,14 @@ import zstandard
 
 from dep2p.gossipsub.tracing.libp2p_events import DropRpc, RecvRpc, SendRpc, Trace
 from dep2p.gossipsub.tracing.schema_events import trace_events
-from dep2p.traces.files import FRAME_EVENTS, ZSTD_LEVEL, FileName, GrowingFile
-from dep2p.traces.schema import SCHEMA_VERSION, NodeStartEvent, NodeStopEvent, TraceEvent
+from dep2p.traces.files import FRAME_EVENTS, ZSTD_LEVEL, FileName, GrowingFile, trace_files
+from dep2p.traces.schema import SCHEMA_VERSION, SIMULATION_ENDED, NodeStartEvent, NodeStopEvent, TraceEvent
 from dep2p.types import PeerId
 
 TRACE_EPOCH_NS: Final = 1_577_836_800 * 1_000_000_000
 """Virtual time 0 in traces: 2020-01-01T00:00:00Z, the same for all runs."""
 
+_logger = logging.getLogger("dep2p.testing")
 _HOUR_US: Final = 3_600_000_000
 
 
@@ -27,6 +29,13 @@ class TraceDir:
 
     def __init__(self, directory: Path, *, rpcs: bool = True) -> None:
         directory.mkdir(parents=True, exist_ok=True)
+        if earlier := trace_files([directory]):
+            _logger.warning(
+                "%s already has %d files of an earlier trace. This run replaces those of the same name, and a report "
+                "would mix it with the others: give each run an empty folder",
+                directory,
+                len(earlier),
+            )
         self.directory = directory
         self.rpcs = rpcs
         self.events: int = 0
@@ -43,8 +52,12 @@ class TraceDir:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if kind is None:
-            for node in list(self._runs):
-                self.stopped(node, self._last_us / 1e6 - TRACE_EPOCH_NS / 1e9, "end of the simulation")
+            count = self.events
+            for node, run in list(self._runs.items()):
+                self._put(
+                    run, NodeStopEvent(SCHEMA_VERSION, node, run.seq, self._last_us, SIMULATION_ENDED, count=count)
+                )
+                self._flush(self._runs.pop(node))
             self.paths += [file.finish(sync=False) for file in self._files]
             return
         for file in self._files:
