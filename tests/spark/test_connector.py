@@ -799,6 +799,16 @@ def test_the_example_of_the_howto_survives_a_wrong_clock_and_logs_late_readings(
         time.sleep(0.05)
 
 
+def test_the_howto_reads_a_devices_time_or_leaves_it_to_the_site(spark):
+    page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()
+    (device_time,) = re.findall(r'DEVICE_TIME = """(.*?)"""', page, re.DOTALL)
+    known = ["1767225600", "1767225600000", "1.7672256E9", "2026-01-01T00:00:00Z", "2025-12-31T19:00:00-05:00"]
+    unknown = ["2026-01-01T09:00:00", "2026-01-01", "12:00Z", "86400", "soon"]
+    values = ", ".join(f"(named_struct('at', '{each}'))" for each in known + unknown)
+    rows = spark.sql(f"SELECT unix_seconds({device_time}) FROM VALUES {values} AS readings(reading)").collect()
+    assert [row[0] for row in rows] == [1767225600] * len(known) + [None] * len(unknown)
+
+
 @pytest.mark.long
 def test_the_howto_counts_the_backlog_of_an_offline_site(hub, registered, tmp_path):
     page = (Path(__file__).parents[2] / "docs/howto/spark.md").read_text()

@@ -19,7 +19,7 @@ from deltalake import DeltaTable, Schema
 from dep2p.errors import ConfigError, QueueMessageNotFoundError
 from dep2p.protocols.queues.job_positions import decode_jobs
 from dep2p.spark.landing import table as table_module
-from dep2p.spark.landing.files import WrittenFile, write_files
+from dep2p.spark.landing.files import WrittenFile, null_readings, write_files
 from dep2p.spark.landing.rows import table_rows
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import INITIAL_OFFSET
@@ -312,6 +312,15 @@ def test_a_table_gains_fields_and_its_files_still_merge(tmp_path):
     assert (readings(), len(DeltaTable(tmp_path).file_uris())) == (wanted, 1)
 
 
+def test_a_field_is_named_if_it_is_null_in_all_files(tmp_path):
+    point = pa.struct({"x": pa.int8(), "y": pa.int8()})
+    kind = pa.struct({"a": pa.int8(), "b": pa.int8(), "all": pa.list_(point), "by": pa.map_(pa.string(), point)})
+    readings = [{"a": 1}, None, {"all": [{"x": 1}], "by": {"k": {"y": 1}}}]
+    rows = [batch_of(0, day=day).append_column("reading", pa.array([each], kind)) for day, each in enumerate(readings)]
+    files = [WrittenFile(**each.to_pylist()[0]) for each in write_files(opened(tmp_path).place, rows)]
+    assert null_readings(files) == ["reading.b", "reading.all[].y", "reading.by[].x"]
+
+
 def test_the_jobs_that_release_0_5_has_stored_are_read():
     note = struct.pack(">65pQ", b"lake", 7) + struct.pack(">65pQ", b"x" * 64, 9)
     assert {name: job.offset for name, job in decode_jobs(note).items()} == {"lake": 7, "x" * 64: 9}
@@ -361,7 +370,7 @@ def test_the_command_resumes_from_its_table_and_keeps_malformed_rows(hub, spark,
 
 @needs_limits
 @pytest.mark.long
-def test_a_job_that_ends_before_its_next_trigger_is_not_behind(hub, spark, cli, tmp_path, monkeypatch):
+def test_a_job_that_ends_before_its_next_trigger_is_not_behind(hub, spark, cli, tmp_path, monkeypatch, caplog):
     def end_the_job(table, dates):
         raise OSError("ended after the commit")
 
@@ -369,7 +378,10 @@ def test_a_job_that_ends_before_its_next_trigger_is_not_behind(hub, spark, cli, 
     monkeypatch.setattr(ReadingsTable, "tidy", end_the_job)
     hub.queues.create("hourly", {"capture": "hourly"})
     hub.put("hourly", [1, 2])
-    done = cli("queue", "land", "hourly", str(tmp_path / "lake"), "--realm", "team", "--every", "1h")
+    done = cli(
+        "queue", "land", "hourly", str(tmp_path / "lake"), "--realm", "team", "--every", "1h", "--schema", "c int"
+    )
+    assert "null in all rows of the first batch: reading.c." in caplog.text
     assert "2 rows" in done.out and "ended after the commit" in done.err
     assert [each.lag for each in hub.queues.info("hourly").readers] == [0]
 

@@ -5,7 +5,7 @@ Each attempt of a task has new names, and a file counts only once a commit names
 
 import json
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
@@ -15,7 +15,9 @@ import pyarrow.parquet as pq
 
 from dep2p.traces.places import Place
 
-WRITTEN_SCHEMA: Final = "name string, date string, size_bytes long, rows long, malformed long, statistics string"
+WRITTEN_SCHEMA: Final = (
+    "name string, date string, size_bytes long, rows long, malformed long, statistics string, null_columns string"
+)
 _BUFFER_BYTES: Final = 64 << 20
 _BOUND_CHARS: Final = 256
 _ALMOST_A_MILLISECOND: Final = timedelta(microseconds=999)
@@ -32,6 +34,8 @@ class WrittenFile(NamedTuple):
     rows: int
     malformed: int
     statistics: str
+    null_columns: str
+    """A JSON list of the columns and fields that have no value in the file, such as ``reading.gps.x``."""
 
 
 def write_files(place: Place, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -60,7 +64,29 @@ def _write(place: Place, date: str, rows: pa.Table) -> WrittenFile:
     pq.write_table(rows, buffer, compression="zstd", store_schema=False)
     data = buffer.getvalue().to_pybytes()
     place.write(name, data)
-    return WrittenFile(name, date, len(data), len(rows), len(rows) - rows["error"].null_count, _statistics(rows))
+    malformed = len(rows) - rows["error"].null_count
+    null_columns = [path for column in rows.column_names for path in _null_paths(rows[column], column)]
+    return WrittenFile(name, date, len(data), len(rows), malformed, _statistics(rows), json.dumps(null_columns))
+
+
+def _null_paths(values: pa.ChunkedArray, path: str) -> Iterator[str]:
+    kind = values.type
+    if pa.types.is_struct(kind):
+        for field, inner in zip(kind, values.flatten(), strict=True):
+            yield from _null_paths(inner, f"{path}.{field.name}")
+    elif pa.types.is_map(kind):
+        entries = values.cast(pa.list_(pa.struct([kind.key_field, kind.item_field])))
+        yield from _null_paths(pc.list_flatten(entries).flatten()[1], f"{path}[]")
+    elif pa.types.is_list(kind):
+        yield from _null_paths(pc.list_flatten(values), f"{path}[]")
+    elif values.null_count == len(values):
+        yield path
+
+
+def null_readings(files: Sequence[WrittenFile]) -> list[str]:
+    """Return the parts of ``reading`` that have no value in any of these files, of which there is at least one."""
+    first, *others = (json.loads(each.null_columns) for each in files)
+    return [path for path in first if path.startswith("reading") and all(path in each for each in others)]
 
 
 def _statistics(rows: pa.Table) -> str:

@@ -20,7 +20,7 @@ from pyspark.sql import DataFrame, SparkSession
 from dep2p.base.files.bounded_files import read_text
 from dep2p.errors import ConfigError, Dep2pError
 from dep2p.spark import register
-from dep2p.spark.landing.files import WRITTEN_SCHEMA, WrittenFile, write_files
+from dep2p.spark.landing.files import WRITTEN_SCHEMA, WrittenFile, null_readings, write_files
 from dep2p.spark.landing.rows import table_rows
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.options import StreamReadOptions, parse_options
@@ -56,6 +56,8 @@ def land(
     if tuple(map(int, spark.version.split(".")[:2])) < (4, 2):
         raise ConfigError(f"this job needs Spark 4.2, and this is Spark {spark.version}: upgrade it")
     register(spark)
+    # Spark would put the checks of all fields into one method, which is too large for the JVM to compile.
+    spark.conf.set("spark.sql.codegen.wholeStage", "false")
     while True:
         rows = table_rows(_messages(spark, source, table.position), schema, is_lenient=is_lenient)
         table.prepare(rows.schema.json(), may_add_fields=is_lenient)
@@ -87,8 +89,10 @@ def _run_query(
     on_batch: Callable[[LandedBatch], None],
 ) -> None:
     errors: list[Exception] = []
+    has_landed_rows = False
 
     def save(batch: DataFrame, batch_id: int) -> None:
+        nonlocal has_landed_rows
         started_s = time.monotonic()
         position = _end_of_batch(checkpoint, batch_id)
         marks = marks_in(position)
@@ -99,6 +103,9 @@ def _run_query(
                 count, malformed = sum(each.rows for each in files), sum(each.malformed for each in files)
                 behind = sum(mark.ahead for mark in marks)
                 on_batch(LandedBatch(version, count, malformed, behind, time.monotonic() - started_s))
+                if files and not has_landed_rows:
+                    has_landed_rows = True
+                    _warn_of_null_readings(files)
                 _report_position(source, position)
                 table.tidy({each.date for each in files})
         except Exception as error:
@@ -113,6 +120,16 @@ def _run_query(
         raise errors[0] if errors else error from None
     finally:
         query.stop()
+
+
+def _warn_of_null_readings(files: list[WrittenFile]) -> None:
+    """An absent field is no error, so nothing else would show a misspelt name."""
+    if names := null_readings(files):
+        _logger.warning(
+            "null in all rows of the first batch: %s. Compare --schema with the columns value and error; with "
+            "--lenient, it may gain fields",
+            ", ".join(names),
+        )
 
 
 def _end_of_batch(checkpoint: str, batch_id: int) -> str:

@@ -1,17 +1,29 @@
 """Turns messages into the rows of a table. Every message gives one row, whatever its body is."""
 
+import re
+from collections.abc import Iterator
 from typing import Final
 
 from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sql
-from pyspark.sql.types import ArrayType, BinaryType, DataType, MapType, StructType, TimestampType
+from pyspark.sql.types import ArrayType, BinaryType, DataType, MapType, StringType, StructType, TimestampType
 
 from dep2p.errors import ConfigError
-from dep2p.spark.landing.lenient import CORRUPT, with_lenient_readings
+from dep2p.spark.landing.json_texts import (
+    CORRUPT,
+    QUOTE,
+    field_texts,
+    first_value_as_array,
+    has_more_than_one_value,
+    may_have_other_case,
+    protect_numbers,
+)
+from dep2p.spark.landing.scalars import has_usual_year, safe_spelling
+from dep2p.spark.landing.values import error_of, error_of_object, value_of, value_of_object
 
-_YEAR_MAX: Final = 9_999
-"""Spark reads a number as Unix seconds, so milliseconds give a year that other engines cannot read."""
+_JSON_TYPES: Final = (StructType, ArrayType, MapType)
+_NOT_UTF8: Final = "the body is not UTF-8"
 
 
 def table_rows(messages: DataFrame, schema: str, *, is_lenient: bool = False) -> DataFrame:
@@ -24,8 +36,9 @@ def table_rows(messages: DataFrame, schema: str, *, is_lenient: bool = False) ->
     was_disabled, logger.disabled = logger.disabled, True
     try:
         rows = _with_readings(messages, kind)  # it decides the column's type, so that a table can change its way
-        if is_lenient and not isinstance(kind, BinaryType):
-            rows = with_lenient_readings(messages, rows.schema["reading"].dataType)
+        if not isinstance(kind, BinaryType | StringType):
+            kind = rows.schema["reading"].dataType
+            rows = _with_lenient_readings(messages, kind) if is_lenient else _with_confirmed_readings(rows, kind)
         return rows.withColumn("date", sql.to_date("publishedAt")).drop("timestampType")
     except AnalysisException as error:
         raise ConfigError(
@@ -37,13 +50,14 @@ def table_rows(messages: DataFrame, schema: str, *, is_lenient: bool = False) ->
 
 
 def _with_readings(messages: DataFrame, kind: DataType) -> DataFrame:
+    """Parse with Spark alone. A misfit that it notices makes the whole reading null."""
     text, parsed = sql.col("value").cast("string"), sql.col("parsed")
     if isinstance(kind, StructType):
         messages = messages.withColumn("parsed", sql.from_json(text, StructType([*kind]).add(CORRUPT, "string")))
         reading = parsed.dropFields(CORRUPT)
         misfit = sql.when(parsed.isNull() | parsed[CORRUPT].isNotNull(), _why_no_fit(text, parsed, kind))
         for name in (field.name for field in kind if isinstance(field.dataType, TimestampType)):
-            is_out_of_range = ~sql.year(parsed[name]).between(1, _YEAR_MAX)
+            is_out_of_range = ~has_usual_year(parsed[name])
             misfit = misfit.when(is_out_of_range, f"the field {name} is no time in ISO 8601 or Unix seconds")
     else:
         is_json = isinstance(kind, ArrayType | MapType)
@@ -51,12 +65,84 @@ def _with_readings(messages: DataFrame, kind: DataType) -> DataFrame:
         reading = parsed
         misfit = sql.when(parsed.isNull(), f"the body is not of the type {kind.simpleString()}")
     is_readable = sql.lit(True) if isinstance(kind, BinaryType) else sql.is_valid_utf8(text)
-    error = sql.when(is_readable, misfit).otherwise("the body is not UTF-8")
+    error = sql.when(is_readable, misfit).otherwise(_NOT_UTF8)
     return (
         messages.withColumn("error", error)
         .withColumn("reading", sql.when(sql.col("error").isNull(), reading))
         .drop("parsed")
     )
+
+
+def _with_confirmed_readings(rows: DataFrame, kind: DataType) -> DataFrame:
+    """Make null each value that Spark has misread or dropped without notice, and name it in ``error``."""
+    text, reading = sql.col("value").cast("string"), sql.col("reading")
+    body = _protected(text, kind)
+    is_in_doubt = reading.isNotNull()
+    if isinstance(kind, StructType):
+        is_in_doubt &= _may_be_misread(text, reading, kind)
+    elif isinstance(kind, ArrayType):  # Spark takes a single object as an array of one
+        body = sql.when(text.rlike(r"^\s*\{"), first_value_as_array(body)).otherwise(body)
+    rows = rows.withColumn("body", sql.when(is_in_doubt, body))
+    rows, value, error = _read_body(rows, reading, kind)
+    is_checked = sql.col("body").isNotNull()
+    error = sql.when(is_checked, error).otherwise(sql.col("error"))
+    reading = sql.when(is_checked, value.cast(kind)).otherwise(reading)
+    rows = rows.withColumns({"error": error, "reading": reading.cast(kind)})
+    return _with_rest_reported(rows, text, kind).drop("body", "texts")
+
+
+def _with_lenient_readings(messages: DataFrame, kind: DataType) -> DataFrame:
+    text = sql.col("value").cast("string")
+    rows, value, error = _read_body(messages.withColumn("body", _protected(text, kind)), None, kind)
+    is_readable = sql.is_valid_utf8(text)
+    error = sql.when(is_readable, error).otherwise(_NOT_UTF8)
+    rows = rows.withColumns({"error": error, "reading": sql.when(is_readable, value.cast(kind))})
+    return _with_rest_reported(rows, sql.col("body"), kind).drop("body", "texts")
+
+
+def _protected(text: Column, kind: DataType) -> Column:
+    return protect_numbers(text) if isinstance(kind, _JSON_TYPES) else text
+
+
+def _read_body(rows: DataFrame, parsed: Column | None, kind: DataType) -> tuple[DataFrame, Column, Column]:
+    """Return the value and the error of the column ``body``, after the rows on which they can be computed."""
+    body, texts = sql.col("body"), sql.col("texts")
+    if not isinstance(kind, StructType):
+        return rows, value_of(body, parsed, kind), error_of(body, parsed, kind)
+    rows = rows.withColumn("texts", field_texts(body, kind.names))  # as a column, it is parsed once for all fields
+    return rows, value_of_object(texts, parsed, kind), error_of_object(body, texts, parsed, kind)
+
+
+def _with_rest_reported(rows: DataFrame, body: Column, kind: DataType) -> DataFrame:
+    if not isinstance(kind, _JSON_TYPES):
+        return rows
+    has_rest = sql.col("reading").isNotNull() & has_more_than_one_value(body)
+    error = sql.concat_ws("; ", "error", sql.lit("the body has several values, and only the first is read"))
+    return rows.withColumn("error", sql.when(has_rest, error).otherwise(sql.col("error")))
+
+
+def _may_be_misread(text: Column, reading: Column, kind: StructType) -> Column:
+    """Search for unusual names and spellings, which spares most bodies a second parse."""
+    fields = list(_fields_within(kind))
+    unusual = "|".join(
+        rf"{re.escape(name)}{QUOTE}\s*+:\s*+(?!{safe}|null)" for name, each in fields if (safe := safe_spelling(each))
+    )
+    has_other_case = may_have_other_case(text, (name for name, _ in fields))
+    if len(fields) == len(kind):  # without inner objects, a missed name shows as a null
+        lacks_field = sql.array_contains(sql.array(*(reading[name].isNull() for name in kind.names)), True)
+        has_other_case = (lacks_field | text.contains("\\")) & has_other_case
+    return has_other_case | text.rlike(f"{QUOTE}(?:{unusual})") if unusual else has_other_case
+
+
+def _fields_within(kind: StructType) -> Iterator[tuple[str, DataType]]:
+    """Yield the name and type of the fields at any depth. An array or a map has the type of its items."""
+    for field in kind:
+        inner = field.dataType
+        while isinstance(inner, ArrayType | MapType):
+            inner = inner.elementType if isinstance(inner, ArrayType) else inner.valueType
+        yield field.name, inner
+        if isinstance(inner, StructType):
+            yield from _fields_within(inner)
 
 
 def _parsed_type(schema: str) -> DataType:
