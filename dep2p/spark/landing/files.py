@@ -35,7 +35,7 @@ class WrittenFile(NamedTuple):
     malformed: int
     statistics: str
     null_columns: str
-    """A JSON list of the columns and fields that have no value in the file, such as ``reading.gps.x``."""
+    """A line for each column or field that has no value in the file, such as ``reading.gps.x``."""
 
 
 def write_files(place: Place, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -66,7 +66,7 @@ def _write(place: Place, date: str, rows: pa.Table) -> WrittenFile:
     place.write(name, data)
     malformed = len(rows) - rows["error"].null_count
     null_columns = [path for column in rows.column_names for path in _null_paths(rows[column], column)]
-    return WrittenFile(name, date, len(data), len(rows), malformed, _statistics(rows), json.dumps(null_columns))
+    return WrittenFile(name, date, len(data), len(rows), malformed, _statistics(rows), "\n".join(null_columns))
 
 
 def _null_paths(values: pa.ChunkedArray, path: str) -> Iterator[str]:
@@ -85,7 +85,7 @@ def _null_paths(values: pa.ChunkedArray, path: str) -> Iterator[str]:
 
 def null_readings(files: Sequence[WrittenFile]) -> list[str]:
     """Return the parts of ``reading`` that have no value in any of these files, of which there is at least one."""
-    first, *others = (json.loads(each.null_columns) for each in files)
+    first, *others = (each.null_columns.split("\n") for each in files)
     return [path for path in first if path.startswith("reading") and all(path in each for each in others)]
 
 
