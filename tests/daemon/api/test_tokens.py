@@ -64,7 +64,11 @@ def test_an_observer_changes_nothing_and_reads_no_payload(served: Served) -> Non
 
 def test_rights_for_other_names_open_only_routes_that_need_a_secret_id(served: Served) -> None:
     opened = open_routes(served, *(f"{kind}:y" for kind in NAMED_KINDS))
-    assert {name for name in opened if "{id}" not in name and "{consumer}" not in name} == {*HEALTH, "POST /v1/answers"}
+    assert {name for name in opened if "{id}" not in name and "{consumer}" not in name} == {
+        *HEALTH,
+        "POST /v1/answers",
+        "POST /v1/subscriptions/flush",  # it only waits, as a subscription to any name does
+    }
 
 
 def test_a_token_from_before_the_right_to_trace_does_not_gain_it(served: Served) -> None:
