@@ -171,18 +171,19 @@ async def test_neighbours_of_an_author_forward_its_bursts_only_to_one_that_misse
         author, *readers = await realm_of(site, 9)
         got, numbers = await read_all(site, readers), iter(range(10_000))
 
-        async def bursts(*sizes):
+        async def bursts(*sizes, pause_s=0.4):
             for size in sizes:
                 for _ in range(size):
                     await author.publish("flow", b"%d" % next(numbers))
-                await trio.sleep(0.4)
+                await trio.sleep(pause_s)
 
         def duplicates():
             return sum(each.counters()["pubsub_router_duplicates"] for each in readers)
 
         await bursts(*[20] * 6)
         before = duplicates()
-        await bursts(70, 1, 20, 3)
+        await bursts(70, pause_s=0.01)  # a lone message is held only behind a batch, which a heartbeat would end
+        await bursts(1, 20, 3)
         assert duplicates() == before
         if fault != "none":
             site.network.partition(author.peer_id, readers[-1].peer_id)
