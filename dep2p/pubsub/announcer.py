@@ -1,6 +1,8 @@
 """The wait of one subscription, at its entry, until the neighbours know it."""
 
 from collections.abc import Mapping
+from itertools import islice
+from typing import Final
 
 import trio
 
@@ -9,6 +11,9 @@ from dep2p.pubsub.entry_waits import EntryWaits
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
 from dep2p.tracing.event_log import PROGRAM
+
+_COMPARED_MAX: Final = 64
+"""A topic may have thousands of subscriptions, and a new one must not scan them all."""
 
 
 class SubscriptionAnnouncer:
@@ -36,8 +41,9 @@ class SubscriptionAnnouncer:
 
     def _repeats_confirmed(self, subscription: Subscription) -> bool:
         """Whether the neighbours know an equal subscription of this node, so that this one tells them nothing."""
-        oldest = next(iter(self._joined[self._name].subscriptions))
-        return oldest.group == subscription.group and oldest.announcer is not None and oldest.announcer.is_confirmed
+        oldest = islice(self._joined[self._name].subscriptions, _COMPARED_MAX)
+        announcers = (each.announcer for each in oldest if each.group == subscription.group)
+        return any(each is not None and each.is_confirmed for each in announcers)
 
     def note_used(self) -> None:
         """Note that the subscription has ended after it got a message."""

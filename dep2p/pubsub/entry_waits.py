@@ -47,10 +47,14 @@ class EntryWaits:
         if allowance.tokens.wait_s(trio.current_time()):
             self._skip(program, allowance)
             return None
+        began_s = trio.current_time()
         try:
             took_s = await self._flushes.with_all()
-        except trio.Cancelled:
+        except BaseException:  # a cancellation, which comes in a group
             self._flushes.owe()
+            # A poller that gives up sooner than one slow member answers must get to read all the same.
+            if not allowance.tokens.wait_s(trio.current_time()):
+                allowance.tokens.spend(min(trio.current_time() - began_s, _BURST_S) / _TOKEN_S)
             raise
         if took_s is None:
             return 0.0

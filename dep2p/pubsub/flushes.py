@@ -128,15 +128,14 @@ class Flushes:
                 self._ask(peer, name)
             return
         timeout_s = self._uplink.timeout_s(_ANSWER_S, _ROUND_TRIPS, peer)
-        with trio.move_on_after(timeout_s) as waiting:
-            # The greeting follows a neighbour's subscriptions, which is all that an older release can show.
-            while self._is_read(neighbour) and not self._interest.has_greeted(peer):
-                await self._until_changed()
-            if answers:
-                async with trio.open_nursery() as nursery:
-                    if self.tables is not None:
-                        nursery.start_soon(self.tables.flush, peer)
-                    await self._until_answered(neighbour, name)
+        began_s = trio.current_time() - neighbour.awaited_s
+        with trio.move_on_at(began_s + timeout_s) as waiting:
+            try:
+                await self._round_trip(neighbour, name, answers=answers)
+            except BaseException:  # callers with a shorter timeout would otherwise never get past a frozen member
+                neighbour.awaited_s = trio.current_time() - began_s
+                raise
+        neighbour.awaited_s = 0.0
         if waiting.cancelled_caught and not neighbour.is_overdue:
             neighbour.is_overdue = True
             self._links.counters["flushes_unanswered"] += 1
@@ -146,6 +145,16 @@ class Flushes:
                 peer,
                 timeout_s,
             )
+
+    async def _round_trip(self, neighbour: Neighbour, name: str, *, answers: bool) -> None:
+        # The greeting follows a neighbour's subscriptions, which is all that an older release can show.
+        while self._is_read(neighbour) and not self._interest.has_greeted(neighbour.peer):
+            await self._until_changed()
+        if answers:
+            async with trio.open_nursery() as nursery:
+                if self.tables is not None:
+                    nursery.start_soon(self.tables.flush, neighbour.peer)
+                await self._until_answered(neighbour, name)
 
     async def _until_answered(self, neighbour: Neighbour, name: str) -> None:
         question = neighbour.peer, name
@@ -183,7 +192,7 @@ class Flushes:
         if rpc.watches:
             self._send(Send((peer,), Rpc(reports=(ReaderReport(name, ()),)), Lane.CONTROL))
         elif (neighbour := self._links.known.get(peer)) is not None:
-            neighbour.is_overdue = False
+            neighbour.is_overdue, neighbour.awaited_s = False, 0.0
             self._unanswered.discard((peer, name))
             self.changed()
         return True

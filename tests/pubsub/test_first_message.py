@@ -245,3 +245,87 @@ async def test_a_publisher_without_a_direct_connection_is_not_awaited_and_learns
         await trio.sleep(5)
         await publisher.publish("t0", b"later")
         assert await bodies_of(messages) == [b"later"]
+
+
+async def poll_beside_a_frozen_member(opening):
+    """Subscribe eight times, each with a short timeout, and return which of them got a healthy publisher's message."""
+    async with LooseMembers() as members:
+        publisher, subscriber = await members.pair(opening)
+        frozen = await members.open()
+        await members.connect(subscriber, publisher)
+        await members.connect(subscriber, frozen)
+        members.network.partition(frozen.peer_id, members.hosts[subscriber].peer_id)
+
+        async def publish():
+            while True:
+                await publisher.publish("chat", b"", on_no_peers="ok")
+                await trio.sleep(ROUND_TRIP_S)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(publish)
+            successes = []
+            for _ in range(8):
+                with trio.move_on_after(1) as poll:
+                    async with subscriber.subscribe("chat") as messages:
+                        await anext(messages)
+                successes.append(not poll.cancelled_caught)
+            nursery.cancel_scope.cancel()
+    return successes
+
+
+@each_opening
+async def test_cancelled_waits_count_towards_a_members_timeout(autojump_clock, opening, caplog):
+    assert all((await poll_beside_a_frozen_member(opening))[2:])
+    assert "has not confirmed" in caplog.text
+
+
+@each_opening
+async def test_a_member_with_a_long_timeout_does_not_starve_a_poller(autojump_clock, opening, monkeypatch, caplog):
+    monkeypatch.setattr("dep2p.pubsub.flushes._ANSWER_S", 60)
+    assert all((await poll_beside_a_frozen_member(opening))[4:])
+    assert "no longer wait" in caplog.text
+
+
+async def test_handlers_ready_waits_for_a_subscription_whose_full_buffer_ended_its_wait(autojump_clock):
+    async with LooseMembers() as members:
+        publisher, subscriber = await members.pair()
+        await members.connect(subscriber, publisher)
+        bodies = []
+
+        async def read(task_status):
+            async with subscriber.subscribe("chat", buffer_items=2) as messages:
+                task_status.started()
+                bodies.extend(await bodies_of(messages))
+
+        async def fill():
+            await trio.sleep(ROUND_TRIP_S / 10)
+            await subscriber.publish("chat", b"own")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fill)
+            await nursery.start(read)
+            await subscriber.handlers_ready()
+            await publisher.publish("chat", b"remote")
+        assert bodies == [b"own", b"remote"]
+
+
+@each_opening
+async def test_a_handler_that_is_replaced_beside_a_group_repeats_no_message(autojump_clock, opening):
+    got = []
+
+    async def handle(message):
+        got.append(int(message.body))
+
+    async with LooseMembers() as members:
+        publisher, subscriber = await members.pair(opening)
+        await members.connect(subscriber, publisher)
+        await members.enter_async_context(subscriber.subscribe("chat", group="workers"))
+        subscriber.on_message("chat")(handle)
+        await subscriber.handlers_ready()
+        for number in range(20):
+            if number == 10:
+                subscriber.on_message("chat", replace=True)(handle)
+            await publisher.publish("chat", b"%d" % number)
+            await trio.sleep(ROUND_TRIP_S / 7)
+        await trio.sleep(1)
+        assert got == list(range(20))
