@@ -1,6 +1,7 @@
 """Limits of own publishes: a rate, and a queue for those that no peer could get yet."""
 
 from collections import deque
+from collections.abc import Iterable, KeysView
 
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import NoPeersSubscribedError, RateLimitedError
@@ -42,11 +43,13 @@ class PublishRate:
 class PendingPublishes:
     """Publishes that wait for the first peer of their topic, bounded in items and bytes over all topics."""
 
-    __slots__ = ("_by_topic", "_bytes", "_count", "_ends", "_params")
+    __slots__ = ("_by_topic", "_bytes", "_count", "_ends", "_params", "names")
 
     def __init__(self, params: GossipParams) -> None:
         self._params = params
         self._by_topic: dict[str, deque[tuple[int, int, RpcMessage]]] = {}
+        self.names: KeysView[str] = self._by_topic.keys()
+        """A live view of `topics`. Each publish looks at it, which costs no call."""
         self._ends: deque[tuple[float, int, str]] = deque()
         self._count = 0
         self._bytes = 0
@@ -54,17 +57,19 @@ class PendingPublishes:
     def __len__(self) -> int:
         return sum(len(waiting) for waiting in self._by_topic.values())
 
-    def __contains__(self, topic: str) -> bool:
-        return topic in self._by_topic
-
     def topics(self) -> list[str]:
         """The topics of what waits."""
         return list(self._by_topic)
 
-    def has_room(self, size: int) -> bool:
-        """Whether a payload of this size fits."""
-        params = self._params
-        return len(self) < params.pending_publish_items_max and self._bytes + size <= params.pending_publish_bytes_max
+    def count(self, topic: str) -> int:
+        """How many publishes wait in a topic."""
+        return len(self._by_topic.get(topic, ()))
+
+    def has_room(self, size: int, *, without: Iterable[str] = ()) -> bool:
+        """Whether a payload of this size fits, if what waits in the topics of ``without`` is taken out."""
+        freed = [len(each.data) + each.headers.size_bytes for topic in without for _, _, each in self._by_topic[topic]]
+        items, total = len(self) - len(freed), self._bytes - sum(freed) + size
+        return items < self._params.pending_publish_items_max and total <= self._params.pending_publish_bytes_max
 
     def check(self, size: int) -> None:
         """Raises :class:`NoPeersSubscribedError` when there is no room for a payload of this size."""

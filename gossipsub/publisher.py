@@ -39,6 +39,7 @@ class Publisher:
         "_pending",
         "_rate",
         "is_unread",
+        "may_be_read",
         "seqnos",
     )
 
@@ -62,6 +63,8 @@ class Publisher:
         self._rate = rate
         self.is_unread: Callable[[str], bool] = lambda _topic: False
         """Whether a topic has subscribers, but nobody reads it there. Queued publishes then go on waiting."""
+        self.may_be_read: Callable[[str], bool] = lambda _topic: False
+        """Whether a subscriber has yet to say if it reads a topic. Nothing may then overtake queued publishes."""
         self._checked: set[str] = set()
         self._has_options = core.params.flood_publish or core.params.emit_self or core.params.idontwant_on_publish
 
@@ -100,6 +103,8 @@ class Publisher:
         queued = False
         if targets and event.if_no_peers == "queue":
             queued = self._waits_for_reader(event.topic, size, now)
+        elif targets and event.topic in self._pending.names and self.may_be_read(event.topic):
+            self._release(event.topic, now)
         elif not targets:
             if event.if_no_peers == "error":
                 raise NoPeersSubscribedError(
@@ -107,6 +112,7 @@ class Publisher:
                     'on_no_peers="queue" keeps the message for it'
                 )
             if event.if_no_peers == "queue":
+                self._make_room(size, now)
                 self._pending.check(size)
                 queued = True
         if event.headers is NO_HEADERS:
@@ -135,17 +141,36 @@ class Publisher:
 
     def holds(self, name: str) -> bool:
         """Whether a queued publish needs `publish`, because it must wait for a reader, or follow others that do."""
-        return name in self._pending or self.is_unread(name)
+        return name in self._pending.names or self.is_unread(name)
 
     def _waits_for_reader(self, name: str, size_bytes: int, now: float) -> bool:
         """Decide on a queued publish whose topic has subscribers. That never fails, even if none of them reads."""
         if not self.is_unread(name):
             self._release(name, now)
             return False
-        if not (has_room := self._pending.has_room(size_bytes)):
+        if self._pending.has_room(size_bytes):
+            return True
+        if self.may_be_read(name):
+            self._release(name, now)
+        else:
             self._core.count("drop: publish without peers")
             self._core.out.effects.append(PublishNotQueued(name))
-        return has_room
+        return False
+
+    def _make_room(self, size_bytes: int, now: float) -> None:
+        """Stop holding publishes for topics that have subscribers, rather than refuse one whose topic has none."""
+        core, pending = self._core, self._pending
+        if pending.has_room(size_bytes):
+            return
+        held = [name for name in pending.topics() if self.all_targets(core.routes(name), now)]
+        if not pending.has_room(size_bytes, without=held):  # a publish that raises must change nothing
+            return
+        while not pending.has_room(size_bytes):
+            name = held.pop()
+            if not self.may_be_read(name):
+                core.count("drop: publish without peers", pending.count(name))
+                core.out.effects.append(PublishNotQueued(name))
+            self._release(name, now)
 
     def _size_advice(self, size_bytes: int) -> str:
         if self._compose_with_headers is None:
@@ -285,7 +310,7 @@ class Publisher:
     ) -> dict[PeerId, PeerState] | None:
         """Return the receivers of publishes, or None if an option or a limit calls for `publish`."""
         core = self._core
-        if self._has_options or core.traces_implied or core.traces_rpcs or not routes:
+        if self._has_options or core.traces_implied or core.traces_rpcs or not routes or name in self._pending.names:
             return None
         if core.is_leaf and hubs_yet_to_answer(core, name):
             return None
@@ -383,7 +408,7 @@ class Publisher:
         """Send the publishes that wait for a first peer of the topic or pattern."""
         core = self._core
         for name in (topic.name,) if topic.pattern is None else self._pending.topics():
-            if topic in core.routes(name) and name in self._pending and not self.is_unread(name):
+            if topic in core.routes(name) and name in self._pending.names and not self.is_unread(name):
                 self._release(name, now)
 
     def _release(self, name: str, now: float) -> None:

@@ -507,6 +507,7 @@ class PubSub:
         """Keep queued publishes from subscribers that do not read. Call `release_queued` when the readers change."""
         self._declared = declared
         self._router.publisher.is_unread = declared.is_unread
+        self._router.publisher.may_be_read = declared.may_be_read
 
     def release_queued(self) -> None:
         """Send the queued publishes whose topics have a reader now."""

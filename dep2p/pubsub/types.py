@@ -51,6 +51,10 @@ class DeclaredReaders(Protocol):
         """Whether a topic has subscribers, and a message to them would reach no reader."""
         ...
 
+    def may_be_read(self, topic: str) -> bool:
+        """Whether a topic has a subscriber whose table of readers does not mention it yet."""
+        ...
+
 
 class DistantReaders(Protocol):
     """Knows the subscribers of a realm that are not neighbours now."""

@@ -61,3 +61,44 @@ async def test_a_full_queue_beside_a_viewer_counts_and_logs_its_drops_and_raises
         assert [each.queued for each in results] == [True, True, False, False, False]
         assert author.pubsub().counters()["router_drop_publish_without_peers"] == 3
         assert caplog.text.count("publishes to 'jobs' are dropped") == 1
+
+
+@pytest.mark.parametrize("leaf", [None, "publisher", "subscriber"])
+@pytest.mark.parametrize("on_no_peers", ["error", "queue"], ids=["plain", "at a full queue"])
+async def test_no_publish_overtakes_those_that_wait_for_a_new_readers_table(autojump_clock, leaf, on_no_peers, caplog):
+    async with LooseMembers() as members:
+        author, reader = await members.pair(leaf=leaf, pubsub_params=GossipParams(pending_publish_items_max=1))
+        topic = await members.enter_async_context(await author.join("jobs"))
+        await topic.publish(b"1", on_no_peers="queue")
+        async with reader.subscribe("jobs") as messages, trio.open_nursery() as nursery:
+            nursery.start_soon(members.connect, reader, author)
+            while not topic.peers():  # noqa: ASYNC110
+                await trio.sleep(0.01)
+            await topic.publish(b"2", on_no_peers=on_no_peers)
+            assert await bodies_of(messages) == [b"1", b"2"]
+        assert "are dropped" not in caplog.text
+
+
+async def test_a_plain_publish_to_a_viewer_leaves_the_queued_ones_waiting(autojump_clock):
+    async with LooseMembers() as members:
+        author, reader = await members.pair()
+        await members.enter_async_context(reader.pubsub().readers.viewing("jobs"))
+        await members.connect(author, reader)
+        await author.publish("jobs", b"queued", on_no_peers="queue")
+        await author.publish("jobs", b"plain")
+        await trio.sleep(10)
+        async with reader.subscribe("jobs") as messages:
+            assert await bodies_of(messages) == [b"queued"]
+
+
+async def test_publishes_that_wait_beside_a_viewer_make_room_for_another_topic(autojump_clock, caplog):
+    async with LooseMembers() as members:
+        author, reader = await members.pair(pubsub_params=GossipParams(pending_publish_items_max=2))
+        await members.enter_async_context(reader.pubsub().readers.viewing("viewed"))
+        await members.connect(author, reader)
+        for topic in ("viewed", "viewed", "jobs"):
+            assert (await author.publish(topic, b"1", on_no_peers="queue")).queued
+        assert author.pubsub().counters()["router_drop_publish_without_peers"] == 2
+        assert "publishes to 'viewed' are dropped" in caplog.text
+        async with reader.subscribe("jobs") as messages:
+            assert await bodies_of(messages) == [b"1"]

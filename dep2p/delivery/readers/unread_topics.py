@@ -44,6 +44,11 @@ class UnreadTopics:
                 return False
         return bool(subscribers) and all(map(self._will_declare, subscribers))
 
+    def may_be_read(self, topic: str) -> bool:
+        """Whether a topic has a subscriber whose table of readers does not mention it yet."""
+        declared = self._known.directory.of_topic(topic)
+        return any(each not in declared for each in self._hubs.subscribers(topic))
+
     def _is_behind(self, subscribers: list[PeerId], member: PeerId) -> bool:
         """Whether a message may reach a member through others, although pub/sub here does not list that member."""
         if member == self._known.own or not self._known.is_up(member):
