@@ -122,3 +122,16 @@ def test_two_files_of_one_name_get_a_warning(cli, offline):
     assert cli("stream", "send", ANN, "a/one.csv", "b/two.csv").err == ""
     done = cli("stream", "send", ANN, "a/run.csv", "b/run.csv")
     assert done.code == 0 and "a/run.csv and b/run.csv arrive under one name" in done.err
+
+
+@pytest.mark.parametrize("words", ["publish a", "queue put a", f"send {ANN} a", f"notify {ANN} a", f"request {ANN} a"])
+def test_a_body_that_names_a_file_as_curl_does_gets_a_warning(cli, offline, words):
+    for body, warnings in ((f"@{__file__}", 1), ("@-", 1), ("@ann", 0)):
+        done = cli(*words.split(), body)
+        assert (done.code, done.err.count("use --file")) == (0, warnings)
+
+
+@pytest.mark.parametrize(("topics", "warnings"), [("a,b", 1), ("a b", 0)])
+def test_topics_with_a_comma_between_them_get_a_warning(cli, offline, topics, warnings):
+    done = cli("subscribe", *topics.split())
+    assert (done.code, done.err.count("with spaces")) == (0, warnings)
