@@ -14,6 +14,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dep2p.base.slips import warn_once
 from dep2p.base.topic_patterns import matches
 from dep2p.daemon.mqtt.client_order import ClientOrder
 from dep2p.daemon.mqtt.headers import (
@@ -119,6 +120,7 @@ class RealmPublisher:
         self._order = ClientOrder(self._own, self._is_reachable, stored)
         self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._clock = clock
+        self._has_warned_of_slashes = False
         self._retaining: dict[str, MqttMessage] = {}
         """Retained messages that sessions have got, and that are not among the values yet."""
         self._writing: dict[str, trio.Event] = {}
@@ -177,6 +179,8 @@ class RealmPublisher:
 
     async def publish(self, batch: Publications, client: str) -> None:
         """Publish a client's messages in order, and note the failures in ``batch``."""
+        if batch.names and not self._has_warned_of_slashes:  # a sample, so that a large batch costs no more
+            self._warn_of_slashes(batch.names[0], batch.messages[0].topic.decode())
         retained = {name: each for name, each in zip(batch.names, batch.messages, strict=True) if each.retain}
         self._retaining |= retained
         written = trio.Event()
@@ -195,6 +199,17 @@ class RealmPublisher:
                     del self._writing[name]
                 if self._retaining.get(name) is message:
                     del self._retaining[name]
+
+    def _warn_of_slashes(self, name: str, topic: str) -> None:
+        """Warn if a program here or on a neighbour subscribes to a device's topic as the device spells it."""
+        pubsub = self._pubsub
+        if "/" in topic and (topic in pubsub.topics_by_name or pubsub.interest.subscribers_of(topic)):
+            self._has_warned_of_slashes = True
+            warn_once(
+                f"a subscription to {topic!r} misses what MQTT clients publish to that topic, because slashes and "
+                f"dots change places outside MQTT: subscribe to {name!r}",
+                "dep2p.daemon.mqtt",
+            )
 
     async def _publish_once(self, batch: Publications, client: str) -> None:
         # The client's previous connection may still be writing the messages that this one repeats.
