@@ -34,7 +34,7 @@ from dep2p.base.encoding.responses import (
 from dep2p.base.encoding.typed_handlers import AnsweringHandler, Handler, TakingHandler
 from dep2p.base.handler_path import HandlerKind, Opening, handler_path
 from dep2p.base.limits import HANDLER_CONCURRENCY, NOTIFY_CONCURRENCY
-from dep2p.base.slips import warn_of_text_flags
+from dep2p.base.slips import warn_of_assigned_callback, warn_of_text_flags, warn_once
 from dep2p.errors import Dep2pError, NoHandlerError, NotInRealmError
 from dep2p.gossipsub.topic_types import (
     BUFFER_BYTES,
@@ -110,6 +110,12 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     """A node as a program calls it: directly, or through the control API."""
 
     _opening: ClassVar[Opening] = "client"
+
+    if not TYPE_CHECKING:  # with it, type checkers would allow any attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            warn_of_assigned_callback(name)
+            super().__setattr__(name, value)
 
     # Messaging
 
@@ -486,6 +492,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         if type(wait) is not bool or type(public) is not bool:
             warn_of_text_flags("publish", wait=wait, public=public)
         if type(body) is not bytes:
+            if body is None and value.get("retain"):
+                warn_once('publish() retains None as the JSON value null: to remove a retained value, publish b""')
             body, headers = encode_message(body, headers, public=public)
         if value:
             check_options("publish", value, RetainOptions)
@@ -579,7 +587,12 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         if not public:
             warn_of_mqtt_filter(topic)
         reading = ReaderOptions(buffer_items, buffer_bytes, on_full, group, keep_seat)
-        return self._subscribe(TopicChoice(topic, realm, public), reading, catch_up)
+        return self._expect_entry(self._subscribe(TopicChoice(topic, realm, public), reading, catch_up), topic)
+
+    def _expect_entry(
+        self, subscription: AbstractAsyncContextManager[SubscriptionT], topic: str
+    ) -> AbstractAsyncContextManager[SubscriptionT]:
+        return MustBeEntered(subscription, f"subscribe({topic!r})", may_wait=True)
 
     def watch_topic_peers(
         self, topic: str, *, realm: RealmChoice = None, public: bool = False

@@ -1,11 +1,11 @@
-"""The warning for a block that would work by itself, such as a consumer, and that the program never enters."""
+"""The warning for a block, such as a consumer or a subscription, that the program never enters."""
 
 import logging
 import sys
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from types import TracebackType
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 from weakref import finalize
 
 from dep2p.base.callbacks import ignore
@@ -16,14 +16,26 @@ _logger = logging.getLogger("dep2p")
 _PATIENCE_S: Final = 10.0
 
 
-class MustBeEntered(Generic[T]):
-    """Warns once if the program drops the block without entering it, or keeps it for long and does not enter it."""
+def warn_when_dropped(block: object, what: str) -> "finalize[..., object]":
+    """Warn when the program drops the block or exits. Entering the block must detach the result."""
+    text = "%s is not running: enter it with `async with`, or `with` in a blocking client"
+    return finalize(block, _logger.warning, text, what)
 
-    def __init__(self, manager: AbstractAsyncContextManager[T], what: str) -> None:
+
+class MustBeEntered(Generic[T]):
+    """Warns once if the program drops the block without entering it, or keeps it for long and does not enter it.
+
+    ``may_wait``: keeping it is no mistake. A program may prepare a loop long before it reads it.
+    """
+
+    def __init__(self, manager: AbstractAsyncContextManager[T], what: str, *, may_wait: bool = False) -> None:
         self._manager = manager
-        text = "%s is not running: enter it with `async with`, or `with` in a blocking client"
-        self._warn = finalize(self, _logger.warning, text, what)
-        self._cancel_timer = _call_later(_PATIENCE_S, self._warn)
+        self._warn = warn_when_dropped(self, what)
+        self._cancel_timer = ignore if may_wait else _call_later(_PATIENCE_S, self._warn)
+
+    def __call__(self, function: object) -> object:
+        """Decorate a function, as every block of `contextlib` can. That makes no handler, so the warning stays."""
+        return cast(Any, self._manager)(function)
 
     async def __aenter__(self) -> T:
         self._warn.detach()

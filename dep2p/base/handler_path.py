@@ -24,6 +24,7 @@ from dep2p.base.encoding.typed_handlers import (
     argument_of,
     queue_argument_of,
     typed_handler,
+    warn_of_extra_parameters,
 )
 from dep2p.errors import HandlerError
 from dep2p.errors.outside_text import one_line
@@ -82,6 +83,7 @@ def handler_path(handler: Handler, kind: HandlerKind, name: str, opening: Openin
     prepare = _preparation(handler, kind)
     encode = answer_encoder_of(handler) if kind == "request" else None
     thread = getattr(handler, "in_thread", None)
+    warn_of_extra_parameters(vars(handler)["__wrapped__"] if isinstance(thread, InThread) else handler)
     opening = "blocking" if isinstance(thread, InThread) else opening
     hooks = [hook for hook, only in _hooks.values() if only in (None, opening)]
     if opening == "blocking":

@@ -8,6 +8,16 @@ from dep2p.errors.outside_text import one_line
 
 _UNIX_TIMES_S: Final = (1.5e9, 3e9)
 """The years 2017 to 2065. Programs write 1e9 or a hundred years when they mean "for ever"."""
+_CALLBACK_ADVICE: Final = {
+    "on_message": 'decorate the handler with @client.on_message("topic")',
+    "on_notify": 'decorate the handler with @client.on_notify("name")',
+    "on_request": 'decorate the handler with @client.on_request("name")',
+    "on_stream": 'decorate the handler with @client.on_stream("name")',
+    "on_connect": "add handlers right away, since they resume by themselves after a reconnection",
+    "on_disconnect": "a client's watch_feeds(callback) reports the loss of its daemon",
+    "on_subscribe": "handlers_ready() waits until the handlers are subscribed",
+    "on_publish": "publish() returns its result",
+}
 
 
 @lru_cache(maxsize=256)
@@ -32,6 +42,12 @@ def warn_of_unix_time(name: str, seconds: float | None) -> None:
             f"{name} looks like a Unix time, but is taken as a duration of several decades: pass the seconds between "
             "that time and now, as in abs(time.time() - moment)"
         )
+
+
+def warn_of_assigned_callback(attribute: str) -> None:
+    """Warn of an assignment such as ``client.on_message = handle``, which is how paho takes its callbacks."""
+    if advice := _CALLBACK_ADVICE.get(attribute):
+        warn_once(f"assigning to {attribute} registers no callback: {advice}")
 
 
 def listed(name: str, texts: Sequence[str]) -> tuple[str, ...]:

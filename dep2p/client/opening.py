@@ -2,6 +2,7 @@
 
 import os
 
+from dep2p.base.slips import warn_once
 from dep2p.client.reconnection.outages import ReconnectBounds
 from dep2p.client.transport import MakeLink, Transport, link_of_this_loop
 from dep2p.config.target import DaemonTarget, TargetArguments, find_daemon
@@ -14,6 +15,11 @@ def transport_to(given: TargetArguments, bounds: ReconnectBounds | None = None) 
 
 def target_of(given: TargetArguments) -> DaemonTarget:
     """Return the daemon that arguments, environment and contexts say. Raises ConfigError."""
+    if isinstance(given.socket, str) and "://" in given.socket:  # not shown, since a URL may hold a password
+        warn_once(
+            'the first argument of a client is the path of a socket, not a URL: omit it, or pass tcp="HOST:PORT"',
+            "dep2p.client",
+        )
     target = find_daemon(given, os.environ)
     for text in target.warnings:
         import logging  # commands start without it

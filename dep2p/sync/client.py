@@ -9,9 +9,10 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from dep2p.base.aliases.hooks import has_old_names
+from dep2p.base.slips import warn_of_assigned_callback
 from dep2p.base.system.signals import match_termination_handler, stop_signals
 from dep2p.client.background import DRAIN_TIMEOUT_S, Background
 from dep2p.client.client import Client as AsyncClient
@@ -116,6 +117,12 @@ class BlockingClient(Blocking):
         client._set_up(opener, None)
         client._is_embedded, client._shared = True, shared
         return client
+
+    if not TYPE_CHECKING:  # with it, type checkers would allow any attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            warn_of_assigned_callback(name)
+            super().__setattr__(name, value)
 
     def __repr__(self) -> str:
         return f"<blocking dep2p client{', closed' if self._is_closed else ''}>"

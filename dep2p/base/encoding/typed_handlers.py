@@ -139,6 +139,18 @@ def argument_of(handler: Callable[..., object]) -> Callable[[Any], object] | Non
     return decoder_of(hint).message
 
 
+def warn_of_extra_parameters(handler: Callable[..., object]) -> None:
+    """Warn of a handler that needs several arguments, like a task of Celery or a callback of paho."""
+    if not inspect.isfunction(handler) or hasattr(handler, "__wrapped__"):  # a decorator may supply the others
+        return
+    needed = handler.__code__.co_argcount - len(handler.__defaults__ or ())
+    if needed > 1:
+        warn_once(
+            f"the handler {handler.__name__}() needs {needed} arguments, but gets only one, the message or its body: "
+            "send several values in one dict or dataclass"
+        )
+
+
 def answer_encoder_of(handler: Callable[..., object]) -> Callable[[Any], bytes] | None:
     """Return the encoder that a handler's return annotation asks for; None when the value alone decides.
 

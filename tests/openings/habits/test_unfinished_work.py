@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import gc
 from contextlib import AsyncExitStack
 from datetime import timedelta
 
@@ -194,3 +195,26 @@ def test_a_closed_client_of_a_daemon_neither_hangs_nor_stays_silent(play, warned
 
     play(scenario)
     assert len(warned("the client is closed")) == 1
+
+
+LOOPS = {
+    "subscribe": lambda program: program.subscribe("jobs"),
+    "listen": lambda program: program.listen("jobs"),
+    "consume": lambda program: program.queues.consume("jobs", "workers"),
+}
+
+
+@pytest.mark.parametrize("call", LOOPS)
+@pytest.mark.parametrize("is_entered", [True, False])
+def test_a_loop_may_be_entered_late_and_warns_if_it_never_is(play, warned, call, is_entered):
+    async def scenario(world):
+        await world.program.queues.create("jobs")
+        block = await LOOPS[call](world.program)
+        await trio.sleep(15)
+        if is_entered:
+            async with block:
+                pass
+
+    play(scenario)
+    gc.collect()
+    assert len(warned(f"{call}('jobs') is not running")) == (0 if is_entered else 1)
