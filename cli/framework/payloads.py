@@ -58,10 +58,17 @@ def read_payload(data: str | None, file: Path | None) -> bytes:
         raise cannot_read(path or "standard input", error) from None
 
 
+def warn_of_file_reference(run: Invocation, data: str | None) -> None:
+    """Warn of a body that names an existing file as curl does. A text such as "@ann" is an ordinary message."""
+    if data is not None and data.startswith("@") and (data == "@-" or os.path.isfile(data[1:])):
+        run.advise(f"{data!r} is sent as that text: use --file to send a file, or - as BODY for standard input")
+
+
 def optional_payload(run: Invocation, data: str | None, file: Path | None) -> bytes:
     """Do `read_payload`, and warn of a pipe that is not read. Reading it would empty the input of a shell's loop."""
     if data is None and file is None and may_have_input():
         run.advise("the message is empty: give - as BODY to send standard input, or '' to send nothing")
+    warn_of_file_reference(run, data)
     return read_payload(data, file)
 
 

@@ -12,7 +12,7 @@ from dep2p.cli.commands.publish import fill, stdin_lines
 from dep2p.cli.commands.queue.options import PriorityOption, QueueArgument, QueueTarget, with_target
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
-from dep2p.cli.framework.payloads import HeaderOption, read_headers, read_payload
+from dep2p.cli.framework.payloads import HeaderOption, read_headers, read_payload, warn_of_file_reference
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.quantities import parse_seconds
 from dep2p.cli.framework.render import byte_count, duration
@@ -116,6 +116,8 @@ def put(
         "headers": read_headers(header),
         "timeout_s": None if timeout is None else parse_seconds(timeout, "--timeout"),
     }
+    for text in bodies or ():
+        warn_of_file_reference(run, text)
     source = _PutSource(
         bodies or (), files or (), stdin_lines(run) if lines else None, count, Progress("put", 0, shown=False)
     )
