@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from http.client import HTTPException, HTTPResponse
 from queue import SimpleQueue
-from typing import Any, Final, cast
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from msgspec import msgpack, to_builtins
@@ -190,7 +190,8 @@ class _Bridge:
                 reply = json.loads(answer.read())
             except RecursionError:
                 raise ValueError("the answer is nested too deeply") from None
-        if is_proxy_outage(answer.status, cast(_Fields, reply) if isinstance(reply, dict) else {}):
+        problem: _Fields = reply if _is_object(reply) else {}
+        if is_proxy_outage(answer.status, problem):
             raise ConnectionError("a proxy cannot reach the daemon")
         if answer.status >= 400:
             raise _RefusedError(reply)
@@ -206,6 +207,10 @@ class _Bridge:
                 except _RefusedError as refused:
                     problems.append(refused.problem)
         return BatchOutcome(len(problems), problems[0] if problems else None)
+
+
+def _is_object(parsed: object) -> bool:
+    return isinstance(parsed, dict)
 
 
 def _query(operation: str, fields: _Fields) -> str:

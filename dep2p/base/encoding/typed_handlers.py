@@ -51,7 +51,7 @@ def typed_handler(
 
     async def call(message: object) -> object:
         begun: Any = handler(message if prepare is None else prepare(message))
-        result = await (begun if type(begun) is CoroutineType else _result_of(handler, begun))
+        result: Any = await (begun if begun.__class__ is CoroutineType else _result_of(handler, begun))
         while result is not None and _is_unstarted(result):
             result = await result
         return result if encode is None else encode(result)
@@ -60,7 +60,7 @@ def typed_handler(
 
 
 def _is_unstarted(result: object) -> bool:
-    return type(result) is CoroutineType and inspect.getcoroutinestate(result) == inspect.CORO_CREATED
+    return inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED
 
 
 async def _result_of(handler: Handler, returned: object) -> Any:

@@ -357,12 +357,12 @@ class RealmAdmission:
         if wait.until is None:
             return False
         compared = [each.peer for each in self._listed_links() if self._has_heard(each)]
-        if wait.has_enough(self.ledger, compared):
-            wait.end()
-        elif time.now >= wait.until:
-            wait.end()
+        if not wait.has_enough(self.ledger, compared):
+            if time.now < wait.until:
+                return False
             self.counts["witnesses_too_few"] += 1
-        return wait.until is None
+        wait.end()
+        return True
 
     def _challenge_owed(self, state: LinkState, time: RealmTime) -> list[LedgerChallenge]:
         """While this node lacks witnesses, ask each full member that it has heard to bring vouchers of others."""
