@@ -80,7 +80,7 @@ class FileSalvage:
         self.lost_messages: int = 0
         self.lost_records: list[str] = []
         """What else the last copy may lack."""
-        self.failure: str = "its first page or its log cannot be read"
+        self.failure: str = "it is cut short, or its first page or its log cannot be read"
         """Why there is no copy."""
         self._has_unreadable = False
 
