@@ -184,6 +184,8 @@ class Flushes:
 
     def receive(self, peer: PeerId, rpc: Rpc) -> bool:
         """Take an RPC that the router has seen. Returns whether it was only a question or an answer."""
+        if rpc.role is not None and (greeter := self._links.known.get(peer)) is not None:
+            greeter.is_overdue = False  # it could not be asked before, so no answer would end that
         if len(rpc.watches) + len(rpc.reports) != 1 or rpc.role is not None or rpc.paused is not None:
             return False
         name = (rpc.watches or rpc.reports)[0].topic

@@ -329,3 +329,26 @@ async def test_a_handler_that_is_replaced_beside_a_group_repeats_no_message(auto
             await trio.sleep(ROUND_TRIP_S / 7)
         await trio.sleep(1)
         assert got == list(range(20))
+
+
+async def test_a_member_that_greets_late_is_awaited_by_the_next_subscription(autojump_clock, caplog):
+    async with LooseMembers() as members:
+        publisher, subscriber = await members.pair()
+        await subscriber.membership().connect(publisher.peer_id, publisher.listen_addrs())
+        members.network.partition(publisher.peer_id, subscriber.peer_id)
+        await subscribe_in_a_row(members, subscriber, 1)
+        assert "has not confirmed" in caplog.text
+        members.network.heal()
+        await trio.sleep(5)
+        async with subscriber.subscribe("chat.a") as messages:
+            await check_arrival(publisher, messages)
+
+
+async def test_the_timeout_of_connect_also_ends_its_wait_for_a_burst(autojump_clock):
+    async with LooseMembers() as members:
+        publisher, subscriber = await members.pair()
+        await members.connect(subscriber, publisher)
+        await subscribe_in_a_row(members, subscriber, 40)
+        members.network.partition(publisher.peer_id, subscriber.peer_id)
+        with trio.fail_after(0.5):
+            await subscriber.connect(publisher.peer_id, timeout_s=0.2)
