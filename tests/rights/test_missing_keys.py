@@ -58,10 +58,11 @@ async def leaf_that_misses_a_rotation(*, is_noticed):
 
 
 @pytest.mark.parametrize("is_noticed", [False, True], ids=["slow link", "no link"])
-async def test_a_reliable_message_waits_for_a_key_that_the_hub_has_yet_to_bring(autojump_clock, is_noticed):
+async def test_a_reliable_message_waits_for_a_key_that_the_hub_has_yet_to_bring(autojump_clock, is_noticed, caplog):
     async with leaf_that_misses_a_rotation(is_noticed=is_noticed) as (network, sender, receiver, got):
         receipts = [await sender.send(receiver.peer_id, "pay", each, reliable=True) for each in (b"1", b"2")]
         await trio.sleep(45)
+        assert "waits up to 120 s for its key" in caplog.text
         assert got == []
         network.heal()
         for each in receipts:
