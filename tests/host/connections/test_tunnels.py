@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from dep2p.errors import StreamClosedError
+from dep2p.errors import PeerNotFoundError, StreamClosedError
 from dep2p.host.addresses import parse_address
 from dep2p.host.interface import is_tunnelled
 from dep2p.identity import Identity
@@ -61,13 +61,18 @@ async def test_a_hub_is_dialed_again_when_its_tunnel_has_replaced_a_silent_conne
 
 
 @pytest.mark.parametrize("opener", ["hub", "member"])
-async def test_the_dials_go_on_beside_a_tunnel(open_host, eventually, opener):
+async def test_the_dials_go_on_beside_a_tunnel(open_host, eventually, monkeypatch, opener):
+    async def unreachable(_peer):
+        raise PeerNotFoundError("no route")
+
     async with open_host() as middle, open_host(listen=[]) as hidden, open_host() as hub:
         await (open_tunnel(middle, hidden, hub) if opener == "hub" else open_tunnel(middle, hub, hidden))
         await eventually(lambda: hidden.connections(hub.peer_id))
-        hidden.keep_connected(hub.peer_id, "hubs")
-        await eventually(lambda: hidden.counters().get("reconnect_attempts", 0) >= 2, 20.0)
-        assert all(map(is_tunnelled, hidden.connections(hub.peer_id)))
+        with monkeypatch.context() as outage:  # identify tells the hub's address through the tunnel
+            outage.setattr(hidden._dialer, "dial_beside", unreachable)
+            hidden.keep_connected(hub.peer_id, "hubs")
+            await eventually(lambda: hidden.counters().get("reconnect_attempts", 0) >= 2, 20.0)
+            assert all(map(is_tunnelled, hidden.connections(hub.peer_id)))
 
         hidden.add_addrs(hub.peer_id, hub.listen_addrs(), ttl_s=600)
         await eventually(lambda: is_direct(hidden, hub), 30.0)
