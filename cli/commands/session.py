@@ -18,7 +18,7 @@ from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.ids_in_text import with_names
 from dep2p.cli.framework.names import member_label
-from dep2p.cli.framework.payloads import RealmOption, check_name, may_have_input, show_payload
+from dep2p.cli.framework.payloads import RealmOption, check_name, may_have_input, show_payload, warn_of_file_reference
 from dep2p.cli.framework.render import payload, table
 from dep2p.cli.framework.resolve import resolve_peer
 from dep2p.errors.outside_text import printable
@@ -63,6 +63,8 @@ def open_(
     check_name(name)
     if (data == "-" or ask == "-" or (not data and ask is None)) and may_have_input():
         run.advise('this command does not read standard input: give "$(cat)" as BODY or to --ask')
+    for text in (data, ask):
+        warn_of_file_reference(run, text, 'give "$(cat FILE)" instead')
     token = _read_token(token_file)
 
     async def body(client: "Client") -> None:

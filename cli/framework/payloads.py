@@ -58,10 +58,12 @@ def read_payload(data: str | None, file: Path | None) -> bytes:
         raise cannot_read(path or "standard input", error) from None
 
 
-def warn_of_file_reference(run: Invocation, data: str | None) -> None:
+def warn_of_file_reference(
+    run: Invocation, data: str | None, remedy: str = "use --file to send a file, or - as BODY for standard input"
+) -> None:
     """Warn of a body that names an existing file as curl does. A text such as "@ann" is an ordinary message."""
     if data is not None and data.startswith("@") and (data == "@-" or os.path.isfile(data[1:])):
-        run.advise(f"{data!r} is sent as that text: use --file to send a file, or - as BODY for standard input")
+        run.advise(f"{data!r} is sent as that text: {remedy}")
 
 
 def optional_payload(run: Invocation, data: str | None, file: Path | None) -> bytes:

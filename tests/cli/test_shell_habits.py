@@ -124,11 +124,22 @@ def test_two_files_of_one_name_get_a_warning(cli, offline):
     assert done.code == 0 and "a/run.csv and b/run.csv arrive under one name" in done.err
 
 
-@pytest.mark.parametrize("words", ["publish a", "queue put a", f"send {ANN} a", f"notify {ANN} a", f"request {ANN} a"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "publish a",
+        "queue put a",
+        f"send {ANN} a",
+        f"notify {ANN} a",
+        f"request {ANN} a",
+        f"session open {ANN} a",
+        "queue schedule set a daily --every 1d",
+    ],
+)
 def test_a_body_that_names_a_file_as_curl_does_gets_a_warning(cli, offline, words):
     for body, warnings in ((f"@{__file__}", 1), ("@-", 1), ("@ann", 0)):
         done = cli(*words.split(), body)
-        assert (done.code, done.err.count("use --file")) == (0, warnings)
+        assert (done.code, done.err.count("is sent as that text")) == (0, warnings)
 
 
 @pytest.mark.parametrize(("topics", "warnings"), [("a,b", 1), ("a b", 0)])
