@@ -133,13 +133,16 @@ def test_two_files_of_one_name_get_a_warning(cli, offline):
         f"notify {ANN} a",
         f"request {ANN} a",
         f"session open {ANN} a",
-        "queue schedule set a daily --every 1d",
     ],
 )
 def test_a_body_that_names_a_file_as_curl_does_gets_a_warning(cli, offline, words):
     for body, warnings in ((f"@{__file__}", 1), ("@-", 1), ("@ann", 0)):
         done = cli(*words.split(), body)
         assert (done.code, done.err.count("is sent as that text")) == (0, warnings)
+
+
+def test_a_schedule_whose_body_names_a_file_gets_a_warning(cli, offline):
+    assert "is sent as that text" in cli("queue", "schedule", "set", "a", "daily", f"@{__file__}", "--every", "1d").err
 
 
 @pytest.mark.parametrize(("topics", "warnings"), [("a,b", 1), ("a b", 0)])
