@@ -4,6 +4,7 @@ The path is put together when a handler is registered, and leaves out each step 
 """
 
 import copy
+import inspect
 import logging
 import math
 import sys
@@ -107,6 +108,10 @@ def handler_path(handler: Handler, kind: HandlerKind, name: str, opening: Openin
                 return result if encode is None else encode(result)
 
         return lambda message: run(partial(call, message))
+
+    is_bare = not hooks and prepare is None and encode is None and inspect.iscoroutinefunction(handler)
+    if is_bare and opening == "node" and kind in ("request", "notify"):
+        return handler  # messaging awaits what it returns, and a wrapper would hide that it `never_waits`
 
     typed = typed_handler(handler, prepare, encode)
 

@@ -8,6 +8,7 @@ import trio
 from msgspec import Struct
 
 from dep2p.base.arguments import WrongTypeError, check_text
+from dep2p.base.concurrency.coroutines import final_result, is_unstarted
 from dep2p.base.seams.time import time
 from dep2p.messaging.handlers import HandlerGoneError, Registry, RequestHandler
 from dep2p.messaging.message_stream import MessageStream
@@ -81,6 +82,8 @@ class _ServiceGroup:
             self.times.requests += 1
             try:
                 answer = await handler.fn(request)
+                if is_unstarted(answer):
+                    answer = await final_result(answer)
             except HandlerGoneError as error:
                 self.times.errors += 1
                 self.turns.remove(handler)

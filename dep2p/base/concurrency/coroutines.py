@@ -1,9 +1,10 @@
-"""Recognise a handler that never suspends, and so needs neither a task of its own nor a cancel scope."""
+"""Recognise a handler that never suspends, and so needs no task of its own, and one that has returned its work."""
 
 import dis
 import functools
 import inspect
 from types import CodeType
+from typing import Any
 
 
 def never_waits(handler: object) -> bool:
@@ -26,3 +27,15 @@ def never_waits(handler: object) -> bool:
 @functools.lru_cache(maxsize=256)  # reading the bytecode takes a millisecond, and thousands of handlers may share it
 def _has_no_await(code: CodeType) -> bool:
     return all(instruction.opname not in ("YIELD_VALUE", "SEND") for instruction in dis.get_instructions(code))
+
+
+def is_unstarted(result: object) -> bool:
+    """Whether a handler has returned a coroutine that nothing runs, as by ``return charge(job)``."""
+    return inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED
+
+
+async def final_result(result: Any) -> Any:
+    """Await a handler's result for as long as it `is_unstarted`."""
+    while is_unstarted(result):
+        result = await result
+    return result

@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, Protocol, Self, TypeVar, Union, get_args
 import msgspec
 
 from dep2p.base.arguments import WrongTypeError, generator_as_handler
+from dep2p.base.concurrency.coroutines import final_result, is_unstarted
 from dep2p.base.encoding.bodies import BodyDecoder, HasBody, Payload, decoder_of
 from dep2p.base.encoding.responses import (
     encode_answer,
@@ -52,15 +53,11 @@ def typed_handler(
     async def call(message: object) -> object:
         begun: Any = handler(message if prepare is None else prepare(message))
         result: Any = await (begun if begun.__class__ is CoroutineType else _result_of(handler, begun))
-        while result is not None and _is_unstarted(result):
-            result = await result
+        if result is not None and is_unstarted(result):
+            result = await final_result(result)
         return result if encode is None else encode(result)
 
     return call
-
-
-def _is_unstarted(result: object) -> bool:
-    return inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED
 
 
 async def _result_of(handler: Handler, returned: object) -> Any:
@@ -77,7 +74,7 @@ def check_work_is_done(handler: object, result: object) -> None:
     """Raises ``TypeError`` if a plain handler has returned a coroutine or a generator, which nothing would run."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise generator_as_handler(handler)
-    if inspect.iscoroutine(result) and _is_unstarted(result):
+    if inspect.iscoroutine(result) and is_unstarted(result):
         result.close()
         raise WrongTypeError(
             f"the handler returned the coroutine {result.__qualname__}(), which a blocking client cannot run: make "

@@ -13,6 +13,7 @@ from typing import Final, Literal, Protocol, TypeGuard
 
 import trio
 
+from dep2p.base.concurrency.coroutines import final_result
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.handler_path import handler_failures
 from dep2p.base.loading.loggers import RenamedLogger
@@ -322,7 +323,7 @@ class ReceiveLink:
                 reason: str | None = None
                 entry.running += 1
                 try:
-                    await entry.fn(
+                    result = await entry.fn(
                         Notification(
                             peer,
                             self._known_name,
@@ -333,6 +334,8 @@ class ReceiveLink:
                             True,  # `is_reliable`; as a keyword it would take a third longer
                         )
                     )
+                    if result is not None:
+                        await final_result(result)
                 except handler_failures() as error:
                     reason = self._failed(number, entry.name, error)
                 except BaseException:
@@ -593,7 +596,9 @@ class ReceiveLink:
                 return denial
             realm_id = self._context.realm_id
             headers = dict(app) if app else {}
-            await entry.fn(Notification(self.peer, name, body, headers, realm_id, is_reliable=True))
+            result = await entry.fn(Notification(self.peer, name, body, headers, realm_id, is_reliable=True))
+            if result is not None:
+                await final_result(result)
         except handler_failures() as error:
             return self._failed(number, name, error)
         finally:
