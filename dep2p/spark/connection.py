@@ -94,12 +94,13 @@ class QueueConnection:
                 found += run_blocking(self._calls.ask(HostedQueues, "GET", path)).queues
         return [each for each in found if each.name == self.options.queue]
 
-    def post(self, route: str, body: Struct, reply: type[S], timeout_s: float = ANSWER_TIMEOUT_S) -> S:
-        """Call a route below the queue's path."""
+    def post(
+        self, route: str, body: Struct, reply: type[S], timeout_s: float = ANSWER_TIMEOUT_S, *, waits: bool = True
+    ) -> S:
+        """Call a route below the queue's path. Unless it ``waits``, a full queue is an error at once."""
         path, fields = f"{queue_path(self.options.queue)}/{route}", reply_fields(body)
-        return self._retried(
-            lambda: self._calls.ask(reply, "POST", path, fields, timeout_s=timeout_s), QueueFullError, RateLimitedError
-        )
+        passing = (QueueFullError, RateLimitedError) if waits else (RateLimitedError,)
+        return self._retried(lambda: self._calls.ask(reply, "POST", path, fields, timeout_s=timeout_s), *passing)
 
     def publish(self, ops: Sequence[ReliablePublishOp], *, retain: bool) -> None:
         """Publish to topics in order; return when the daemon's outbox or a keeper has all the messages.

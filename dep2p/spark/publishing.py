@@ -186,4 +186,5 @@ def _send(
     call = calls.NewQueueBatch(
         messages=sent, publisher=publisher[0].hex(), number=publisher[1], destination=destination
     )
-    return connection.post("publishes", call, calls.PublishedBatch).ids
+    # `StagedRows` divides a batch that does not fit, and each division would otherwise wait for `retryTimeoutMs`.
+    return connection.post("publishes", call, calls.PublishedBatch, waits=len(messages) == 1).ids

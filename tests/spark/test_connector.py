@@ -283,6 +283,21 @@ def test_a_batch_that_the_driver_began_before_an_upgrade_is_finished_in_its_orde
     assert first + taken(hub, "begun") == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.parametrize("is_staged", [True, False])
+def test_a_batch_waits_for_room_only_after_its_parts_have_filled_the_queue(hub, is_staged, monkeypatch):
+    hub.queues.create(name := f"crowded{is_staged}", {"items_max": 4})
+    hub.put(name, [0])
+    options, waited_at = hub.options(WriteOptions, name), []
+
+    def pause(_connection, _started_s, _error):
+        waited_at.append(taken(hub, name))
+
+    monkeypatch.setattr(QueueConnection, "pause", pause)
+    batch = batch_of(options) if is_staged else SinkBatch("query", 3, None)
+    write(options, [("a", each) for each in range(1, 7)], batch=batch)
+    assert (waited_at, taken(hub, name)) == ([[0, 1, 2, 3]], [4, 5, 6])
+
+
 def test_abandoned_rows_expire_but_those_of_a_begun_batch_stay_and_their_loss_is_reported(hub):
     options, rows = small_queue(hub, "unsure"), [("a", each) for each in range(5)]
     with pytest.raises(QueueFullError):
