@@ -16,6 +16,7 @@ from dep2p.base.slips import warn_of_assigned_callback
 from dep2p.base.system.signals import match_termination_handler, stop_signals
 from dep2p.client.background import DRAIN_TIMEOUT_S, Background
 from dep2p.client.client import Client as AsyncClient
+from dep2p.client.handler_table import HandlerTable
 from dep2p.client.link.blocking_shell import BlockingLink, run_blocking
 from dep2p.client.opening import target_of, transport_for
 from dep2p.client.reconnection.outages import reconnect_bounds
@@ -248,7 +249,8 @@ class BlockingClient(Blocking):
         if name not in _DIRECT or self._is_closed:
             return False
         if (hand_over := self._hand_over) is not None and (
-            self._thread.root.group is None or (name == "publish" and hand_over.is_busy)
+            self._thread.root.group is None
+            or (name == "publish" and (hand_over.is_busy or _handlers_of(self._target).starting))
         ):
             return False
         return DEADLINE_S.get() == math.inf and HANDLER_RUN.get() is None
@@ -271,6 +273,10 @@ def _background_of(client: AsyncClient) -> Background:
     return client._background  # pyright: ignore[reportPrivateUsage]
 
 
+def _handlers_of(client: AsyncClient) -> HandlerTable:
+    return client._incoming.handlers  # pyright: ignore[reportPrivateUsage]
+
+
 @asynccontextmanager
 async def _opened(
     opener: Opener, is_embedded: bool, thread: LoopThread
@@ -279,6 +285,8 @@ async def _opened(
         background = thread.background = _background_of(client)
 
         async def drain(is_by_error: bool) -> None:
+            if not is_by_error:
+                _handlers_of(client).warn_if_unserved()
             if not (is_by_error and is_embedded):  # an error stops an embedded node at once
                 await background.drain()
 
