@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, Literal, NamedTuple, TypeVar, Unpack, overload
 
 from dep2p.api.control.defaults import SEND_TIMEOUT_S
 from dep2p.api.files.options import ReceiveFileOptions
@@ -20,6 +20,7 @@ from dep2p.api.topics import BaseSubscription, ReaderOptions, SubscriptionT, Top
 from dep2p.api.unentered import MustBeEntered
 from dep2p.base.aliases.hooks import drop_unknown_options, given_body, reads_old_keywords
 from dep2p.base.arguments import (
+    WrongTypeError,
     check_decorated,
     check_handler,
     check_options,
@@ -77,6 +78,13 @@ H = TypeVar("H", bound=Handler)
 RequestHandler = Callable[[Request], Awaitable[bytes]]
 NotifyHandler = Callable[[Notification], Awaitable[None]]
 
+_FOREIGN_OPTIONS: Final = {
+    **dict.fromkeys(("cb", "callback", "handler"), 'decorate the handler with @client.on_message("topic")'),
+    "queue": "subscribers with the same group= share the messages",
+    "qos": "the publisher chooses, by publish() or publish_reliably()",
+}
+"""What to write in place of the options that `subscribe` has in NATS and paho."""
+
 
 class Broadcast(NamedTuple):
     """The receivers of a broadcast. Without ``peers``, they are all members that are up."""
@@ -103,6 +111,15 @@ class Serving(NamedTuple):
     concurrency: int
     rate_per_s: float
     replace: bool = False
+
+
+def _drop_unknown_options(call: str, given: Mapping[str, object], options: type) -> None:
+    """Also log each one, since Python shows a DeprecationWarning only for a call in the main module."""
+    if given and (unknown := given.keys() - options.__annotations__.keys()):
+        warn_once(
+            f"{call}() ignores {', '.join(sorted(unknown))}: its options are {', '.join(options.__annotations__)}"
+        )
+        drop_unknown_options(call, given, options)
 
 
 @checked_by_subclasses
@@ -234,7 +251,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         When ``peers`` is None, it goes to every member that is up. ``options`` are those of `request`: ``timeout_s``,
         ``idempotent``, ``headers``.
         """
-        drop_unknown_options("broadcast_request", options, RequestOptions)
+        _drop_unknown_options("broadcast_request", options, RequestOptions)
         to = Broadcast(name, None if peers is None else tuple(peers), concurrency, realm)
         return await self._broadcast_request(to, encode_with_options(body, options), options)
 
@@ -448,7 +465,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         RequestTimeoutError, StreamClosedError (each says which members were tried), HandlerError (a member's handler
         failed: that counts as a response), MessageTooLargeError, NotInRealmError, or ``ValueError``.
         """
-        drop_unknown_options("request_any", options, AnyOptions)
+        _drop_unknown_options("request_any", options, AnyOptions)
         decode = bytes if response_type is None else answer_decoder_of(response_type)
         return decode(await self._request_any(name, encode_with_options(body, options), realm, options))
 
@@ -581,6 +598,9 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         subscription takes over its durable name, it raises SubscriptionTakenError, which a client wraps in
         FeedEndedError.
         """
+        if foreign := sorted(history.keys() & _FOREIGN_OPTIONS.keys()):
+            advice = "; ".join(_FOREIGN_OPTIONS[name] for name in foreign)
+            raise WrongTypeError(f"subscribe does not accept {', '.join(foreign)}: {advice}")
         catch_up = catch_up_of(history, group=group, public=public)
         keep_seat = history.get("keep_seat")
         check_keep_seat(keep_seat, group, catch_up, public=public)
@@ -621,7 +641,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         be published in time, OverloadedError above 256 concurrent gathers, ``ValueError``, NotInRealmError. The public
         network does not support answers.
         """
-        drop_unknown_options("gather", options, GatherOptions)
+        _drop_unknown_options("gather", options, GatherOptions)
         return self._gather(topic, encode_with_options(body, options), realm, options)
 
     # Handlers
@@ -657,7 +677,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         """
         warn_of_text_flags("on_request", replace=replace)
         check_decorated(name)
-        drop_unknown_options("on_request", service, ServiceOptions)
+        _drop_unknown_options("on_request", service, ServiceOptions)
         register = self._on_request(Serving(name, realm, concurrency, rate_per_s, replace), service)
         return self._decorator("request", name, register)
 
@@ -776,7 +796,7 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         node is removed, or when it offers a service and loses the right ``serve``.
         """
         warn_of_pattern_as_name(name)
-        drop_unknown_options("reply", service, ServiceOptions)
+        _drop_unknown_options("reply", service, ServiceOptions)
         return self._reply(Serving(name, realm, concurrency, rate_per_s), service)
 
     # What a node and a client each do in their own way

@@ -29,6 +29,10 @@ _INT_END: Final = 1 << 64
 _ITEMS_CHECKED: Final = (Sequence, Collection, list, tuple, set, frozenset)
 _SHARED_BASES: Final[set[type]] = set()
 _ITERABLES: Final = (Iterable, *_ITEMS_CHECKED)
+_DECORATORS: Final = {"Client.subscribe": "on_message", "Node.subscribe": "on_message"} | {
+    f"Client.{name}": name for name in ("on_message", "on_notify", "on_request", "on_stream")
+}
+"""Methods to which programs pass a handler out of habit, each with the decorator that takes it."""
 
 
 class WrongTypeError(TypeError, ValueError):
@@ -188,6 +192,7 @@ def _checked(function: Callable[..., object], name: str) -> Callable[..., object
     checks: tuple[list[tuple[str, Check | None]], dict[str, Check | None], Check | None] | None = None
     usual: dict[int, list[tuple[int, type]]] = {}
     old_keywords: dict[str, Callable[[dict[str, object]], dict[str, object]]] = {}  # `dep2p.base.aliases` fills it
+    decorator = _DECORATORS.get(name)
 
     @wraps(function)
     def check_and_call(owner: object, /, *args: object, **kwargs: object) -> object:
@@ -203,6 +208,8 @@ def _checked(function: Callable[..., object], name: str) -> Callable[..., object
             else:
                 return function(owner, *args)
         positional, by_name, of_rest = checks
+        if decorator is not None and any(map(callable, args)):
+            raise WrongTypeError(f'{name}() takes no function: decorate the handler with @client.{decorator}("name")')
         parameter = ""
         try:
             given = list(args)

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dep2p import sync
+from dep2p import ServiceNotFoundError, sync
 from dep2p.testing import open_nodes
 
 
@@ -72,3 +72,30 @@ def test_an_unknown_option_of_a_job_names_the_known_ones(play):
 def test_a_url_for_a_socket_gets_a_warning(warned, socket, warnings):
     sync.Client(socket).close()
     assert len(warned("not a URL")) == warnings
+
+
+@pytest.mark.parametrize("opening", ["node", "embedded"])
+def test_a_handler_as_an_argument_names_the_decorator(play):
+    async def handle(message):
+        pass
+
+    async def scenario(world):
+        target = world.program.target
+        with pytest.raises(TypeError, match=r"@client\.on_message"):
+            target.subscribe("news", handle)
+        with pytest.raises(TypeError, match=r"cb, queue: .*@client\.on_message.*group="):
+            target.subscribe("news", cb=handle, queue="workers")
+        with pytest.raises(TypeError, match=r"@\w+\.on_request\("):
+            target.on_request(handle)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("opening", ["node"])
+def test_an_ignored_option_is_logged_since_python_hides_its_deprecation(play, warned):
+    async def scenario(world):
+        with pytest.warns(DeprecationWarning, match="unknown option"), pytest.raises(ServiceNotFoundError):
+            await world.program.request_any("greet", b"", timeout=1, wait=False)
+
+    play(scenario)
+    assert len(warned("request_any() ignores timeout: its options are timeout_s")) == 1
