@@ -79,7 +79,13 @@ _TASKS: Final = {
 """The commands by heading, in the order of the help, each with the module below ``dep2p.cli`` that registers it."""
 _MODULES: Final = {name: module for commands in _TASKS.values() for name, module in commands.items()}
 _ALIASES: Final = {"pub": "publish", "sub": "subscribe", "stop": "shutdown", "version": "--version"}
-_SYNONYMS: Final = (("rm", "remove", "delete"), ("ls", "list"), ("create", "new", "add"), ("put", "publish", "pub"))
+_SYNONYMS: Final = (
+    ("rm", "remove", "delete"),
+    ("ls", "list"),
+    ("create", "new", "add"),
+    ("put", "publish", "pub"),
+    ("consume", "work", "worker"),
+)
 """Verbs that differ between groups, and that no likeness of spelling finds."""
 _FORMS_FOR_MOSQUITTO: Final = {
     "dep2p publish": "dep2p publish TOPIC BODY   (without mosquitto_pub's -t and -m)",
@@ -87,6 +93,12 @@ _FORMS_FOR_MOSQUITTO: Final = {
 }
 _MOSQUITTO_OPTION: Final = re.compile(r"no such option: -[mCW]$|'-t': '[^-.\d]")
 """The errors that those options cause. Here -t is the timeout, so a topic is refused as a time."""
+_FORMS_FOR_ERRORS: Final = {
+    ("dep2p publish", "no such option: -l"): "dep2p publish TOPIC --lines",
+    ("dep2p publish", "got unexpected extra"): "dep2p publish TOPIC 'several words'   (quote the body)",
+    ("dep2p reply", "got unexpected extra"): "dep2p reply NAME --command 'echo ANSWER'",
+}
+"""By a command and the start of its error: what someone with the habits of other tools has meant."""
 _OPTIONS_WITH_VALUE: Final = ("--data-dir", "--socket", "--context")
 _FLAGS: Final = ("--json", "--quiet", "-q", "--no-color", "--no-reconnect")
 
@@ -212,6 +224,8 @@ def _usage_error(error: Any, args: list[str], *, json: bool) -> int:
     message = message.split(". Did you mean")[0].split(" (Possible options")[0].rstrip(".")
     if path in _FORMS_FOR_MOSQUITTO and _MOSQUITTO_OPTION.search(message):
         tries = [_FORMS_FOR_MOSQUITTO[path], *tries]
+    elif forms := [form for (at, start), form in _FORMS_FOR_ERRORS.items() if at == path and message.startswith(start)]:
+        tries = [*forms, *tries]
     elif nearest is not None and not nearest.startswith("-") and type(error).__name__ == "NoSuchOption":
         tries = [f"{path} … {nearest} …   (a positional argument: give its value without an option name)", *tries]
     elif nearest is not None:

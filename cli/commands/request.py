@@ -166,7 +166,7 @@ def request(
                 name, content, realm=realm, timeout_s=timeout, idempotent=idempotent, headers=app_headers
             )
             return _show_results(run, results, await _down(client, realm))
-        peer = await resolve_peer(client, peer_text)
+        peer = await _peer_to_ask(client, peer_text)
         answer = await client.request(
             peer, name, content, realm=realm, timeout_s=timeout, idempotent=idempotent, headers=app_headers
         )
@@ -230,6 +230,15 @@ def _end_gather(run: Invocation, result: "GatherResult", quorum: int | None) -> 
         say = run.warn if is_short else run.say
         say(f"{answered}{wanted} answered{silent}")
     return EXIT_TIMEOUT if is_short else EXIT_OK
+
+
+async def _peer_to_ask(client: "Client", text: str) -> "PeerId":
+    try:
+        return await resolve_peer(client, text)
+    except CliError as error:
+        if error.code == "D4001":  # the first word of `nats request` is a subject
+            error.tries += ("dep2p request --any NAME BODY   (for a service)",)
+        raise
 
 
 async def _down(client: "Client", realm: str | None) -> "list[PeerId]":

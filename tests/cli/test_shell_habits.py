@@ -149,3 +149,18 @@ def test_a_schedule_whose_body_names_a_file_gets_a_warning(cli, offline):
 def test_topics_with_a_comma_between_them_get_a_warning(cli, offline, topics, warnings):
     done = cli("subscribe", *topics.split())
     assert (done.code, done.err.count("with spaces")) == (0, warnings)
+
+
+@pytest.mark.parametrize(
+    ("words", "form"),
+    [
+        ("publish a -l", "publish TOPIC --lines"),
+        ("publish a hello world", "quote the body"),
+        ("reply a pong", "--command 'echo ANSWER'"),
+        ("request greet Bob", "request --any NAME BODY"),
+        ("queue work jobs", "queue consume"),
+    ],
+)
+def test_a_command_of_another_tool_fails_with_the_form_that_works(cli, fake, words, form):
+    done = cli(*words.split())
+    assert done.code != 0 and form in done.err
