@@ -85,6 +85,7 @@ async def embedded_client(
                     finally:
                         if node.error is not None:
                             background.fail(node.error)
+                    client._incoming.handlers.warn_if_unserved()  # pyright: ignore[reportPrivateUsage]
                     await background.drain()  # first, since the handlers may still call the node
                     await client.flush()
                     await drain(node)

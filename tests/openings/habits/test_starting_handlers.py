@@ -3,10 +3,11 @@
 import anyio
 import pytest
 
-from dep2p import sync
-from dep2p.client import DaemonUnreachableError
+from dep2p import Realm, sync
+from dep2p.client import Client, DaemonUnreachableError
 from dep2p.client.handler_table import HandlerEntry
 from dep2p.client.messages import Incoming
+from dep2p.testing import MemoryNetwork
 
 
 async def handle(message):
@@ -39,6 +40,13 @@ def test_a_block_that_ends_right_after_its_handler_gets_a_warning(play, warned, 
 
     play(scenario)
     assert len(warned("call serve()")) == warnings
+
+
+async def test_an_embedded_client_that_ends_right_after_its_handler_gets_a_warning(autojump_clock, warned):
+    host = MemoryNetwork().host()
+    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as client:
+        client.on_notify("news")(handle)
+    assert len(warned("call serve()")) == 1
 
 
 @pytest.mark.threads
