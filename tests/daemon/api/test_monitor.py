@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from dep2p import Node
+from dep2p.api.control.losses import LEDGER_CHANGES
 from dep2p.api.control.monitor import (
     BacklogRow,
     MemberRow,
@@ -386,3 +387,19 @@ async def test_a_deploy_is_no_warning_and_a_worker_that_stays_away_is_one(autoju
         assert await NodeMonitor(control).findings() == ()
         await trio.sleep(DEPLOY_S + 1)
         assert [each.kind for each in await NodeMonitor(control).findings()] == ["no_consumer"]
+
+
+async def test_the_stall_of_a_slow_start_is_no_warning_and_a_later_one_is(autojump_clock, monkeypatch):
+    async with watched() as (ann, _, control):
+        monkeypatch.setattr(ann.host, "counters", lambda: {"loop_delay_max_ms": 1_500})
+        await trio.sleep(65)
+        assert await NodeMonitor(control).findings() == ()
+        await trio.sleep(30)
+        assert [each.kind for each in await NodeMonitor(control).findings()] == ["loop_blocked"]
+
+
+async def test_a_forgotten_removal_is_not_taken_for_lost_messages(autojump_clock):
+    async with watched() as (ann, _, control):
+        ann.membership().report_loss(LEDGER_CHANGES, "of a restore")
+        (finding,) = await NodeMonitor(control).findings()
+        assert (finding.todo, finding.table) == ("Then run `dep2p losses --acknowledge`.", "removals")
