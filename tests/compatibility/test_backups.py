@@ -1,5 +1,6 @@
 """Backups and lost keys of earlier releases."""
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -10,6 +11,9 @@ from dep2p import IdentityError
 from dep2p.cli import tree
 from dep2p.config.node_record import refuse_lost_key
 from tests.cli.test_node_record import run_node
+from tests.compatibility.conftest import COMMITS
+from tests.compatibility.data_directories import check as stored
+from tests.compatibility.data_directories.daemons import two_daemons, unpack
 
 RELEASES = sorted((Path(__file__).parent / "releases").glob("*/data.tar.gz"))
 
@@ -42,3 +46,23 @@ def test_an_earlier_backup_is_restored_and_an_earlier_release_refuses_the_new_ou
     assert earlier("backup", "old.tar", "--data-dir", "first").returncode == 0
     assert tree.run(["restore", "old.tar", "--data-dir", "third"]) == 0
     assert run_node(tmp_path / "third") == node
+
+
+@pytest.mark.long_except("0.11.0")
+@pytest.mark.real
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("version", [each for each in COMMITS if each != "0.2.0"])  # which had no `backup`
+def test_the_backup_of_each_release_restores_all_its_data(version, tree_of, monkeypatch):
+    def unpack_through_a_backup(archive, root):
+        unpack(archive, root)
+        backup = [*python_of(tree_of(version)), "-m", "dep2p", "--data-dir", "ann", "backup", "ann.tar"]
+        subprocess.run(backup, cwd=root, env=plain_environment(), check=True)
+        (root / "ann/trace").rename(root / "trace")  # no backup has it
+        shutil.rmtree(root / "ann")
+        assert tree.run(["restore", str(root / "ann.tar"), "--data-dir", str(root / "ann")]) == 0
+        (root / "trace").rename(root / "ann/trace")
+
+    monkeypatch.setattr(stored, "unpack", unpack_through_a_backup)
+    with two_daemons() as (root, ann, bob):
+        faults, passed = stored.check(Path(__file__).parent / "releases" / version / "data.tar.gz", root, ann, bob)
+    assert passed and not faults
