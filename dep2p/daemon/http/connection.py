@@ -447,6 +447,13 @@ class _Exchange:
 
     async def send(self, message: Message) -> None:
         """Send a part of the answer. Nothing is written any more to a client that is gone."""
+        before = self.pieces_written
+        await self._send(message)
+        if message.get("more_body") and self.pieces_written == before:
+            # A feed that went on would ask for its next message, and so count this one as handled.
+            await trio.lowlevel.checkpoint_if_cancelled()
+
+    async def _send(self, message: Message) -> None:
         if self._connection.is_broken or self._http.our_state is h11.ERROR or self.scope.cancel_called:
             return
         self._sent_at_s = trio.current_time()
@@ -456,6 +463,7 @@ class _Exchange:
             if heartbeat and self._has_answer_body:
                 self._heartbeat = heartbeat
                 self._nursery.start_soon(self._send_heartbeats)
+                self._connection.cut_if_reset()  # a reader that left before the head could not be probed
         elif message["type"] == "http.response.body":
             data = message.get("body", b"")
             if data:

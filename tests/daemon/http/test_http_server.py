@@ -533,3 +533,29 @@ async def test_a_message_that_a_closed_socket_refuses_does_not_count_as_written(
         app.has_message.set()
         await app.ended.wait()
     assert not app.taken
+
+
+@pytest.mark.parametrize("content_type", [b"application/x-ndjson", b"application/octet-stream"])
+async def test_a_feed_does_not_go_on_after_a_message_that_its_client_has_refused(content_type: bytes) -> None:
+    """A subscription counts a message as handled when it is asked for the next."""
+    has_left, ended, steps = trio.Event(), trio.Event(), []
+
+    async def feed(_scope: Scope, _receive: Receive, send: Send) -> None:
+        try:
+            await has_left.wait()
+            await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", content_type)]})
+            await trio.lowlevel.checkpoint_if_cancelled()
+            steps.append("opened")
+            await send({"type": "http.response.body", "body": b"message\n", "more_body": True})
+            steps.append("handled")
+        finally:
+            ended.set()
+
+    async with connected(feed, tcp=True, bounds=PATIENT) as client:
+        await client.send_all(GET)
+        await client.aclose()
+        await trio.testing.wait_all_tasks_blocked()  # the server has seen the end, and had nothing to probe with
+        has_left.set()
+        await ended.wait()
+    assert "handled" not in steps
+    assert not steps or content_type == b"application/octet-stream"  # only a feed of lines ends with its head
