@@ -4,6 +4,9 @@ import pytest
 import trio
 
 from dep2p import GossipParams
+from dep2p.delivery.readers import own_table
+from dep2p.protocols.delivery.readers.own_rows import OwnRows
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
 from tests.pubsub.members import LooseMembers, bodies_of
 
 each_role = pytest.mark.parametrize("is_leaf", [False, True], ids=["full member", "leaf"])
@@ -101,4 +104,23 @@ async def test_publishes_that_wait_beside_a_viewer_make_room_for_another_topic(a
         assert author.pubsub().counters()["router_drop_publish_without_peers"] == 2
         assert "publishes to 'viewed' are dropped" in caplog.text
         async with reader.subscribe("jobs") as messages:
+            assert await bodies_of(messages) == [b"1"]
+
+
+@each_role
+@pytest.mark.parametrize("group", [None, "workers"])
+async def test_a_reader_that_is_only_expected_back_after_a_restart_does_not_count_beside_a_viewer(
+    autojump_clock, monkeypatch, is_leaf, group
+):
+    before = ReaderRow("jobs") if group is None else ReaderRow("jobs", ReaderKind.WORKER, group=group)
+    async with LooseMembers() as members:
+        author = await members.open(leaf=is_leaf)
+        with monkeypatch.context() as restarted:
+            restarted.setattr(own_table, "OwnRows", lambda _stored, *rest, **times: OwnRows([before], *rest, **times))
+            reader = await members.open()
+        await members.enter_async_context(reader.pubsub().readers.viewing("jobs"))
+        await members.connect(author, reader)
+        assert (await author.publish("jobs", b"1", on_no_peers="queue")).queued
+        await trio.sleep(5)
+        async with reader.subscribe("jobs", group=group) as messages:
             assert await bodies_of(messages) == [b"1"]

@@ -6,18 +6,30 @@ Invariant: a message is held only for a subscriber whose next table of readers w
 releases what has a reader by then. So a table that lags behind a new subscription only delays the message.
 """
 
+from collections.abc import Collection
 from typing import Final
 
 from dep2p.delivery.readers.discovery import ReaderDiscovery
 from dep2p.delivery.readers.known import KnownReaders
 from dep2p.delivery.readers.links import ReaderLinks
 from dep2p.gossipsub.hubs.reports import SAMPLE_SIZE
-from dep2p.protocols.delivery.readers.rows import ReaderKind, RowState
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, RowState
 from dep2p.pubsub.service import PubSub
 from dep2p.types import PeerId
 
 _NOT_READING: Final = frozenset({ReaderKind.VIEWER, ReaderKind.JOINED, ReaderKind.NOBODY})
 _LEARN_S: Final = 4.0
+
+
+def _has_running_reader(rows: Collection[ReaderRow]) -> bool:
+    """After a restart, a member also declares the programs that it only expects back. A viewer or a handle with the
+    same filter gives them away, since those are declared only while the filter has no subscription."""
+    idle = {row.filter for row in rows if row.kind in (ReaderKind.VIEWER, ReaderKind.JOINED)}
+    return any(
+        row.kind not in (ReaderKind.PROGRAM, ReaderKind.WORKER) or row.filter not in idle
+        for row in rows
+        if row.state is not RowState.CLOSED and row.kind not in _NOT_READING
+    )
 
 
 class UnreadTopics:
@@ -39,8 +51,7 @@ class UnreadTopics:
         self._links.want(topic)
         subscribers = self._hubs.subscribers(topic)
         for member, rows in self._known.directory.of_topic(topic).items():
-            is_reading = any(row.state is not RowState.CLOSED and row.kind not in _NOT_READING for row in rows)
-            if is_reading and (member in subscribers or self._is_behind(subscribers, member)):
+            if _has_running_reader(rows) and (member in subscribers or self._is_behind(subscribers, member)):
                 return False
         return bool(subscribers) and all(map(self._will_declare, subscribers))
 
