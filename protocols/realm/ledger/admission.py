@@ -24,10 +24,11 @@ cause, and the first rule that applies decides:
 
 To wait means that the last verdict stands. A peer that is already admitted skips rules 2, 5 and 6, and the waits for
 witnesses and keys. No verdict is final: an expiry or a removal refuses an admitted peer, a renewal admits a refused
-one, and a new claim makes a refused one UNDECIDED.
+one, and a new claim makes a refused one UNDECIDED. A refusal by itself ends no link. The wait for a silent peer's
+summary, entries or keys has no timeout. If neither end has a ledger, the secret alone admits, and no link opens.
 
 A full member that was away may have missed a removal, which the removed peer would hide. So two waits begin when a link
-opens while no other is admitted, or after a suspend. Both count only members that were listed before:
+opens while no other is admitted, or as the first after a suspend. Both count only members that were listed before:
 
 - *Catching up* ends when the node has compared with `CATCH_UP_MEMBERS` full members (all, if it lists fewer), when it
   gets its first ledger by an invite, or after `CATCH_UP_S`. Meanwhile it signs nothing by itself.
@@ -525,7 +526,7 @@ class RealmAdmission:
         return [each.peer for each in self._links.values() if each.verdict == UNDECIDED and each.peer_summary]
 
     def next_deadline(self, time: RealmTime) -> float:
-        """Return when `settle` is due."""
+        """Return when `settle` is due. The shell also settles each second while a peer waits, for `ENROL_TIMEOUT_S`."""
         duty_at = self._catch_up_until if self._is_catching_up else self._rotation.due_at
         times = [duty_at, self.keyring.next_deadline(time.now), self._wait.until]
         times += self._news.deadlines() if self.leaf is None else self.leaf.deadlines(time.now)
