@@ -394,7 +394,7 @@ async def test_the_stall_of_a_slow_start_is_no_warning_and_a_later_one_is(autoju
         monkeypatch.setattr(ann.host, "counters", lambda: {"loop_delay_max_ms": 1_500})
         await trio.sleep(65)
         assert await NodeMonitor(control).findings() == ()
-        await trio.sleep(30)
+        await trio.sleep(10)
         assert [each.kind for each in await NodeMonitor(control).findings()] == ["loop_blocked"]
 
 
