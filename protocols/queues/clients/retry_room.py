@@ -1,8 +1,8 @@
 """How many jobs that wait long for a retry may leave their room in a FIFO consumer to other keys. Pure.
 
 A consumer cannot tell many failing keys from an outage of what its handlers need. In the first case it should pass
-them; in the second, each key that it tries uses up its attempts. So it passes a limited number after each success, and
-further ones slowly.
+them; in the second, each key that it tries uses up its attempts. So it passes a limited number, a few more for each
+success, and further ones slowly.
 """
 
 from typing import Final
@@ -10,7 +10,9 @@ from typing import Final
 from dep2p.protocols.queues.clients.earlier_runs import EARLIER_RUNS_MAX
 
 _IN_A_ROW_MAX: Final = 128
-"""The failing keys that are passed at full speed after a success."""
+"""The most failing keys in a row that are passed at full speed."""
+_PER_SUCCESS: Final = 4
+"""The further keys that a success allows. Some jobs succeed even in an outage, so one must not renew all the room."""
 PROBE_S: Final = 1.0
 """Beyond those, the time after which one more key is tried."""
 
@@ -29,8 +31,8 @@ class RetryRoom:
         return min(parked, self._allowed, EARLIER_RUNS_MAX)
 
     def succeeded(self, parked: int) -> None:
-        """Take a handler's success, which shows that the failures so far were no outage."""
-        self._allowed = parked + _IN_A_ROW_MAX
+        """Take a handler's success, which makes an outage less likely."""
+        self._allowed = min(self._allowed + _PER_SUCCESS, parked + _IN_A_ROW_MAX)
 
     def gave_up(self) -> None:
         """Take back the room of a dead letter, or a long outage would make them ever faster."""

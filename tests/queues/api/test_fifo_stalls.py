@@ -78,20 +78,37 @@ async def test_the_next_worker_knows_that_a_job_has_failed(autojump_clock, kind)
     assert runs == [(b"created", 1), (b"created", 2), (b"paid", 1)]
 
 
-async def test_an_outage_spares_most_of_a_backlog(autojump_clock, kind):
-    async def handle(_message):
-        if trio.current_time() < healed_s:
+@pytest.mark.parametrize("unaffected", [(), range(0, 400, 50)], ids=["all fail", "a few succeed"])
+async def test_an_outage_spares_most_of_a_backlog(autojump_clock, kind, unaffected):
+    async def handle(message):
+        if trio.current_time() < healed_s and int(message.body) not in unaffected:
             raise RetryMessage("the database is down", delay_s=30)
 
     async with remote_queue(kind, max_attempts=2) as jobs:
         for number in range(400):
-            await jobs.publish(b"job", key=f"customer {number}")
+            await jobs.publish(b"%d" % number, key=f"customer {number}")
         healed_s = trio.current_time() + 55
         async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
             await trio.sleep(100)
         info = await jobs.info()
     assert info.messages == 0
     assert 0 < info.dead <= 200
+
+
+async def test_failing_keys_among_enough_healthy_ones_delay_none(autojump_clock, kind):
+    healthy = []
+
+    async def handle(message):
+        if int(message.body) % 4:
+            raise RetryMessage("closed", delay_s=600)
+        healthy.append(message.key)
+
+    async with remote_queue(kind) as jobs:
+        for number in range(300):
+            await jobs.publish(b"%d" % number, key=f"customer {number}")
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
+            await trio.sleep(4)
+    assert len(healthy) == 75
 
 
 async def test_very_many_failing_keys_only_delay_a_healthy_one(autojump_clock, kind, caplog):
