@@ -74,6 +74,16 @@ def _stored(split: SilverSplit) -> Tables | None:
         return None
 
 
+def _simulation_ends(stops: pa.Table) -> pa.Table:
+    """Return a row for each simulation. Its count of events names it, since the times of its nodes may be shifted.
+
+    Simulations before 0.12.0 wrote no count, so only their times tell them apart.
+    """
+    ends = stops.filter(pc.starts_with(stops["reason"], SIMULATION_ENDED))
+    t = pc.if_else(ends["count"].is_null(), ends["t"], pa.scalar(0, ends["t"].type))
+    return grouped(pa.table({"t": t, "events": ends["count"].fill_null(0)}), "t events")
+
+
 def _survey(split: SilverSplit) -> Tables:
     more = {
         "messages": "msg_id peer_id topic_id realm_id",
@@ -93,13 +103,12 @@ def _survey(split: SilverSplit) -> Tables:
     seen = grouped(messages, "topic_id realm_id node_id k")
     stretches = _stretches(pa.concat_tables(rows.select(_EVENT.split()) for rows in parts.values()))
     stops = of_kinds(parts["node"], "node_stop")
-    ends = stops.filter(pc.starts_with(stops["reason"], SIMULATION_ENDED))
     return {
         **survey_restated(split, parts["node"], parts["mesh"], parts["app"], stretches),
         "stretches": stretches,
         "releases": grouped(of_kinds(parts["node"], "node_start"), "node_id run version"),
         "stopped_traces": grouped(stops.filter(pc.starts_with(stops["reason"], TRACE_STOPPED)), "node_id run"),
-        "simulation_ends": grouped(pa.table({"t": ends["t"], "events": ends["count"].fill_null(0)}), "t events"),
+        "simulation_ends": _simulation_ends(stops),
         "copies": lowest(messages.select("msg_id node_id t run seq k peer_id".split()), COPIES_MAX),
         "readings": lowest(readings.drop_null(), READINGS_MAX, per="node_id"),
         "changes": changes.select("t node_id run source_id seq k peer_id topic_id realm_id".split()),

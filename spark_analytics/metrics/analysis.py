@@ -228,7 +228,7 @@ def surveyed(
     if not len(first["stretches"]):
         raise NothingToAnalyse(found.file_errors)
     names = _unique_names(first["names"], found)
-    found.simulations = len(first.get("simulation_ends", ()))  # a stored survey may lack the table
+    found.simulations = len(first["simulation_ends"])
     found.realms = realm_labels(first["realms"])
     found.names = _member_names(first["realms"], first["peer_names"], names)
     topics = catalogue(

@@ -131,7 +131,7 @@ def test_other_columns_or_bounds_of_a_survey_come_with_another_name_of_its_file(
         (name, table.column_names, sorted((table.schema.metadata or {}).items()))
         for name, table in exchange.read_tables(str(path)).items()
     ]
-    assert (path.suffixes[0], zlib.crc32(repr(form).encode())) == (".7", 4030924659), "see `SURVEY_VERSION`"
+    assert (path.suffixes[0], zlib.crc32(repr(form).encode())) == (".8", 1621822015), "see `SURVEY_VERSION`"
 
 
 @pytest.mark.long
