@@ -201,6 +201,7 @@ _PATHS_CHECKED = {
     "directory / offer.name": "protocols/messaging/file_names.py refuses every name that is not one component",
     "self._directory / offer.name": "the same",
     "self._directory / entry.name": "the same, for a line of the list of unread files",
+    "self._directory / name": "an entry of a listing of the inbox",
     "directory / f'.dep2p-{key}.part'": "hex digits of a digest",
     "self._place.root / name": "a path that the Delta table derives from a file of the pipeline",
     "tables / f'{name}.parquet'": "a table of the report",
