@@ -1,11 +1,13 @@
 """What docs/reference/guarantees.md says of each loss: what arrives, who is told, and what prevents it."""
 
 import random
+from contextlib import AsyncExitStack
 
 import pytest
 import trio
 
-from dep2p import DeliveryFailedError, Limits, MemberTerms, NoPeersSubscribedError, RightSet
+from dep2p import AccessDeniedError, DeliveryFailedError, Limits, MemberTerms, NoPeersSubscribedError, RightSet
+from dep2p.client import FeedEndedError
 from tests.guarantees.world import DAY_S, GAP, HOUR_S, in_a_firm, read, warnings_of
 
 SPANS = {"seconds": 20, "hours": 3 * HOUR_S, "days": 6 * DAY_S}
@@ -55,6 +57,24 @@ async def test_a_plain_publish_during_an_outage_becomes_a_gap(firm, span_s):
                 await sender.publish("orders", b"lost")
                 await firm.pass_time(span_s)
             assert await read(orders, 120) == [b"first", GAP]
+
+
+@in_a_firm
+async def test_a_plain_publish_of_a_node_that_restarts_during_the_outage_leaves_no_gap(firm):
+    async with firm.running("reader") as reader, firm.running("other") as other:
+        async with reader.subscribe("orders") as orders, other.subscribe("orders"):
+            async with AsyncExitStack() as first_run:
+                sender = await first_run.enter_async_context(firm.running("sender"))
+                await sender.publish("orders", b"first")
+                async with firm.cut_off("reader"):
+                    await sender.publish("orders", b"lost")
+                    await firm.pass_time(600)
+                    assert "cut_off" in await warnings_of(reader)
+                    await first_run.aclose()
+            async with firm.running("sender") as sender:
+                await trio.sleep(30)
+                await sender.publish("orders", b"next")
+                assert await read(orders, 20) == [b"first", b"next"]
 
 
 @in_a_firm
@@ -207,6 +227,31 @@ async def test_a_lost_right_fails_the_receipt(firm):
 
 
 @in_a_firm
+async def test_a_reader_that_loses_its_right_is_refused_until_it_has_the_right_again(firm):
+    async with firm.running("hub") as hub, firm.running("reader") as reader:
+
+        async def allow(rights):
+            await hub.governance().admit(await reader.peer_id(), MemberTerms(rights=RightSet.parse(rights)))
+            await trio.sleep(10)
+
+        await hub.governance().rotate()
+        await capture(hub)
+        async with reader.subscribe("orders", durable="billing") as orders:
+            await publish(hub, b"first")
+            assert await read(orders, 10) == [b"first"]
+            await allow("subscribe:news")
+            await publish(hub, b"second")
+            with pytest.raises(FeedEndedError, match="lacks the right subscribe:orders"):
+                await read(orders)
+        with pytest.raises(AccessDeniedError):
+            async with reader.subscribe("orders", durable="billing") as orders:
+                await read(orders)
+        await allow("subscribe:orders")
+        async with reader.subscribe("orders", durable="billing") as orders:
+            assert await read(orders) == [b"second"]
+
+
+@in_a_firm
 async def test_a_repeated_publish_is_a_second_message(firm):
     async with firm.running("hub") as hub:
         await capture(hub)
@@ -259,6 +304,21 @@ async def test_an_offline_subscriber_is_a_reader_for_an_hour_or_the_time_to_live
         async with firm.running("laptop") as laptop, laptop.subscribe("orders") as orders:
             assert await read(orders) == [item]
         await receipt.wait()
+
+
+@in_a_firm
+async def test_an_offline_subscriber_gets_its_gap_once_the_sender_is_up_too(firm):
+    async with firm.running("desk") as desk:
+        desk.on_message("orders")(ignore)
+        async with firm.running("sender") as sender:
+            async with firm.running("laptop") as laptop, laptop.subscribe("orders"):
+                await trio.sleep(20)
+            await firm.pass_time(65 * 60)
+            await publish(sender, b"order")
+        async with firm.running("laptop") as laptop, laptop.subscribe("orders") as orders:
+            assert await read(orders) == []
+            async with firm.running("sender"):
+                assert await read(orders) == [GAP]
 
 
 @in_a_firm
