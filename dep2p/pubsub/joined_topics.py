@@ -49,6 +49,8 @@ class JoinedTopics:
         self.on_readers_changed: Callable[[], None] = lambda: None
         self.readers_version: int = 0
         self.by_name: dict[str, SharedTopic] = {}
+        self.viewed: Counter[str] = Counter()
+        """The topics and patterns of viewers, from a moment before they join."""
         self.recorders: dict[TopicRecorder, str] = {}
         self._topic_bytes_max = topic_bytes_max
         self._patterns: PatternSet[SharedTopic] = PatternSet()

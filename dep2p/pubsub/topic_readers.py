@@ -69,13 +69,14 @@ class _Viewers:
         self._messaging = messaging
         self._pubsub = pubsub
         self._membership = membership
-        self._names: Counter[str] = Counter()
+        self._names = pubsub.joined.viewed
         self._answers: FIFOCache[tuple[PeerId, str], _ViewerAnswer] = FIFOCache(_ANSWERS_MAX)
 
     @asynccontextmanager
     async def viewing(self, name: str) -> AsyncGenerator[None, None]:
         membership = self._membership
         self._names[name] += 1
+        self._pubsub.joined.readers_changed()  # the table of readers needs the head start too
         try:
             fits = name not in membership.announce(VIEWER_NAME, list(self._names))
             with trio.move_on_after(_ANNOUNCE_TIMEOUT_S):
@@ -93,6 +94,7 @@ class _Viewers:
                 self._pubsub.leave(joined)
         finally:
             self._names -= Counter([name])
+            self._pubsub.joined.readers_changed()
             membership.announce(VIEWER_NAME, list(self._names))
 
     async def answer(self, request: Request) -> bytes:

@@ -124,3 +124,27 @@ async def test_a_reader_that_is_only_expected_back_after_a_restart_does_not_coun
         await trio.sleep(5)
         async with reader.subscribe("jobs", group=group) as messages:
             assert await bodies_of(messages) == [b"1"]
+
+
+@each_role
+@pytest.mark.parametrize(("before", "viewed"), [("jobs.a", "jobs.a"), ("jobs.a", "jobs.>"), ("jobs.>", "jobs.a")])
+@pytest.mark.parametrize("is_viewer_first", [False, True], ids=["publish first", "viewer first"])
+async def test_a_viewer_that_overlaps_a_reader_that_is_expected_back_swallows_no_queued_publish(
+    autojump_clock, monkeypatch, is_leaf, before, viewed, is_viewer_first
+):
+    async with LooseMembers() as members:
+        author, stored = await members.open(leaf=is_leaf), [ReaderRow(before)]
+        with monkeypatch.context() as restarted:
+            restarted.setattr(own_table, "OwnRows", lambda _stored, *rest, **times: OwnRows(stored, *rest, **times))
+            reader = await members.open()
+        await members.connect(author, reader)
+        if is_viewer_first:
+            await members.enter_async_context(reader.pubsub().readers.viewing(viewed))
+        await trio.sleep(2)
+        assert (await author.publish("jobs.a", b"1", on_no_peers="queue")).queued
+        await trio.sleep(2)
+        if not is_viewer_first:
+            await members.enter_async_context(reader.pubsub().readers.viewing(viewed))
+        await trio.sleep(5)
+        async with reader.subscribe(before) as messages:
+            assert await bodies_of(messages) == [b"1"]

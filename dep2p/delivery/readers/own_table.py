@@ -4,7 +4,7 @@ Invariant: the subscriptions that a shutdown closes stay in the table, so publis
 `freeze` declares them as the next run will, and `run` declares nothing after that.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import trio
@@ -14,7 +14,7 @@ from dep2p.delivery.readers.known import KnownReaders
 from dep2p.gossipsub.absent_subscribers import RETURN_S, SHUTDOWN_S
 from dep2p.history.capture.service import Captures
 from dep2p.protocols.delivery.readers.own_rows import OwnRows
-from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
+from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderKind, ReaderRow, RowState, filters_overlap
 from dep2p.pubsub.joined_topics import JoinedTopics
 from dep2p.pubsub.subscription import Subscription
 from dep2p.pubsub.topic import SharedTopic
@@ -112,8 +112,22 @@ class OwnTable:
             for name, until_s in programs.left_filters():
                 self._rows.keep_closed(ReaderRow(name), until_s)
         rows = self._rows.update(running, trio.current_time(), {ReaderRow(each) for each in awaited})
+        if marks := self._marks_of_expected(rows):
+            rows = tuple(sorted([*rows, *marks][:ROWS_MAX]))
         if rows != self._declared:
             self._known.declare(rows)
+
+    def _marks_of_expected(self, rows: Sequence[ReaderRow]) -> list[ReaderRow]:
+        """Return a viewer's row for the filter of each program that is only expected back, if a viewer or a handle
+        overlaps it. Authors then go on holding their queued publishes (`unread_topics.py`)."""
+        idle = [*self._joined.viewed, *(each.filter for each in rows if each.kind is ReaderKind.JOINED)]
+        if not idle:
+            return []
+        programs = (each for each in rows if each.kind in (ReaderKind.PROGRAM, ReaderKind.WORKER))
+        declared = {each.filter for each in programs if each.state is not RowState.CLOSED}
+        expected = declared - {name for name, topic in self._joined.by_name.items() if topic.subscriptions}
+        marked = (name for name in expected if any(filters_overlap(name, each) for each in idle))
+        return sorted({ReaderRow(name, ReaderKind.VIEWER) for name in marked}.difference(rows))
 
     def _capturing(self) -> Iterator[ReaderRow]:
         for each in self._captures.own_captures():
