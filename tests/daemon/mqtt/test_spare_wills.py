@@ -67,6 +67,44 @@ async def test_every_site_reads_online_again_once_a_broken_link_heals(autojump_c
         assert await statuses(sites) == [[b"online"]] * 3
 
 
+async def move_device_to(site):
+    device = await site.connect(will=("status", b"offline"), will_flags=0x28)
+    await device.publish("status", b"online", 1, retain=True)
+
+
+@pytest.mark.parametrize("fault", ["restart", "freeze"])
+@pytest.mark.parametrize("watched", [2, 3], ids=["its new site", "another site"])
+async def test_a_device_that_has_moved_reads_online_although_nobody_stores_its_old_will(autojump_clock, fault, watched):
+    network = MemoryNetwork()
+    async with sites_with_a_device(network, 4) as sites:
+        home, first, new_home, _ = sites
+        watcher = await sites[watched].subscriber("status")
+        isolate(network, home, sites)
+        if fault == "restart":
+            await first.restart()
+        await trio.sleep(3)
+        await move_device_to(new_home)
+        if fault == "freeze":
+            isolate(network, first, sites, is_noticed=False)
+        await trio.sleep(120)
+        assert await watcher.payloads() == [b"online", b"online", b"offline", b"online"]
+        assert await statuses(sites[2:]) == [[b"online"]] * 2
+
+
+async def test_the_status_of_a_device_that_moves_after_its_will_is_not_repeated(autojump_clock):
+    network = MemoryNetwork()
+    async with sites_with_a_device(network) as sites:
+        home, _, new_home = sites
+        watcher = await new_home.subscriber("status")
+        isolate(network, home, sites)
+        with trio.fail_after(120):
+            while b"offline" not in await watcher.payloads():
+                pass
+        await move_device_to(new_home)
+        await trio.sleep(60)
+        assert await watcher.payloads() == [b"online"]
+
+
 async def test_nobody_stands_in_once_the_lost_site_is_back(autojump_clock, monkeypatch):
     monkeypatch.setattr("dep2p.protocols.mqtt.federation._TURN_S", 120)
     network = MemoryNetwork()
