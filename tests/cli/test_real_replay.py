@@ -44,7 +44,7 @@ def test_a_restored_daemon_replays_and_knows_its_ids(tmp_path: Path) -> None:
         assert ann.json("queue", "seek", "jobs", "w", "--to", "end", "--yes")["dropped"] == 2
         assert "six fields" in ann.run("queue", "schedule", "set", "jobs", "s", "go", "--cron", "0 0 8 * * *").stderr
         assert "earlier ids" not in ann.run("queue", "expand", "jobs", "2").stderr
-        ann.run("realm", "create", "team")
+        ann.run("realm", "new", "team")
         ann.run("queue", "create", "spread", "--realm", "team", "--node", "self")
         assert "earlier ids" in ann.run("queue", "expand", "spread", "2", "--realm", "team").stderr
 
