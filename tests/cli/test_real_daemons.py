@@ -71,6 +71,10 @@ class Person:
             self.peer_id = json.loads(status.stdout)["peer_id"]
         return status.returncode == 0
 
+    def keep_port(self) -> None:
+        """Listen on the running daemon's port after a restart too, where those who knew it find it again."""
+        self.listen = self.json("status")["listen"][0].partition("/p2p/")[0]
+
     def kill(self, number: int) -> None:
         assert self.daemon is not None
         self.daemon.send_signal(number)
@@ -136,6 +140,8 @@ def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Person, P
         ann, bob = (stack.enter_context(Person(root, name)) for name in ("ann", "bob"))
         ann.start()
         bob.start()
+        for each in (ann, bob):  # as with the default port: one that is killed may not have saved the other's address
+            each.keep_port()
         made = ann.run("realm", "new", "team")
         assert "the running daemon has joined it" in made.stderr
         invite = ann.run("realm", "invite", "team").stdout

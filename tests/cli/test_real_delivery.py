@@ -24,7 +24,7 @@ def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Person, P
         for person in (ann, bob):
             person.start()
             # The same port again after a restart: else two that were killed would never find each other.
-            person.listen = person.json("status")["listen"][0].partition("/p2p/")[0]
+            person.keep_port()
         ann.run("realm", "new", "team")
         bob.run("realm", "join", "-", data=ann.run("realm", "invite", "team").stdout)
         see_each_other(ann, bob)

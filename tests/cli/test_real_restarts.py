@@ -46,7 +46,7 @@ def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Person, P
     with ExitStack() as stack:
         ann, bob = (stack.enter_context(Person(root, name)) for name in ("ann", "bob"))
         ann.start()
-        ann.listen = ann.json("status")["listen"][0].rpartition("/p2p/")[0]  # found again by those who knew it
+        ann.keep_port()
         bob.start()
         ann.run("realm", "new", "team")
         bob.run("realm", "join", "-", data=ann.run("realm", "invite", "team").stdout)
