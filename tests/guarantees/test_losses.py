@@ -160,6 +160,24 @@ async def test_a_durable_handler_that_raises_loses_its_message_unless_it_retries
         assert ("drops" in await warnings_of(hub)) == (retry_delay_s is None)
 
 
+@pytest.mark.parametrize(("kind", "bodies"), [(dict, [{"id": 1}]), (bytes, [b"not json", b'{"id": 1}'])])
+@in_a_firm
+async def test_a_durable_handler_skips_a_body_that_does_not_fit_its_type(firm, caplog, kind, bodies):
+    async with firm.running("hub") as hub:
+        await capture(hub)
+        calls = []
+
+        @hub.on_message("orders", durable="billing", retry_delay_s=1)
+        async def bill(order: kind):
+            calls.append(order)
+
+        for body in (b"not json", b'{"id": 1}'):
+            await publish(hub, body)
+        await trio.sleep(30)
+        assert calls == bodies
+        assert ("drops" in await warnings_of(hub)) == ("orders" in caplog.text) == (kind is dict)
+
+
 @in_a_firm
 async def test_a_message_that_is_too_large_for_the_capture_fails_its_receipt(firm):
     async with firm.running("sender") as sender, firm.running("hub", limits=SMALL) as hub:

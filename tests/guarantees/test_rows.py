@@ -16,6 +16,7 @@ ROWS = {
         "the capture is unreachable": "a_message_waits_for_an_absent_capture",
         "the reader stays away": "a_durable_name_gets_all",
         "the reader's handler raises": "a_durable_handler_that_raises",
+        "its body does not fit": "a_durable_handler_skips_a_body",
         "a disk or a buffer reaches": "a_full_history_drops",
         "it is [too large]": "a_message_that_is_too_large_for_the_capture",
         "it runs out of retries": "a_silent_capture_uses_up_the_retries",
