@@ -100,7 +100,8 @@ _ROWS: Final = (
         "D1008",
         "wrong or missing token",
         "The control API on TCP accepts only requests with the bearer token of this daemon.",
-        "Read the token from the file that [control] token_file names (by default <data_dir>/control.token).",
+        "Replace a token that has expired or was revoked with `dep2p token create`. The owner's token, which has all "
+        "rights, is in the file that [control] token_file names (by default <data_dir>/control.token).",
         401,
         EXIT_REFUSED,
     ),

@@ -11,10 +11,11 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.api.monitor.drops import drop_findings
 from dep2p.daemon.mqtt.logins import MqttLogins
 from dep2p.daemon.recent_counts import CountKey, Rise
+from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import ConfigError
 from dep2p.protocols.mqtt.acl import AclFile
 from dep2p.protocols.mqtt.topics import native_name
-from dep2p.protocols.rights.right_set import RightKind
+from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet, string
 
 ACL = "pattern home/%c/#\nuser ha\ntopic #\ntopic deny home/+/secret\n"
@@ -43,6 +44,16 @@ async def test_each_login_is_checked_and_logged_without_its_password(autojump_cl
     assert "'id at client:1, user ha' has connected" in caplog.text
     assert r"user no\nbody' got 'NOT_AUTHORIZED'" in caplog.text
     assert "hunter2" not in caplog.text
+
+
+async def test_a_token_that_has_ended_is_not_logged_as_a_wrong_password(autojump_clock, files, tmp_path, caplog):
+    caplog.set_level(logging.INFO)
+    async with open_sites(tokens=TokenTable(tmp_path / "tokens"), **files) as (site,):
+        _, secret = await site.tokens.create("till", ALL_RIGHTS)
+        await site.tokens.revoke("till")
+        assert (await site.connect(user="till", password=secret)).reason == 0x87
+        await trio.sleep(1)
+    assert "revoked or expired" in caplog.text and secret not in caplog.text
 
 
 @pytest.mark.parametrize(("tries", "findings"), [(3, 0), (20, 1)])
