@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, Protocol
 
+from cachetools import FIFOCache
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -29,6 +30,7 @@ from dep2p.types import Rng
 _SPARKPLUG: Final = b"spBv1.0/"
 _LEVEL_BYTES: Final = 320
 """The memory that each level of a filter may take in the routing table."""
+_WITHHELD_MAX: Final = 16_384
 
 
 class MqttLimits(Struct, frozen=True, kw_only=True):
@@ -82,6 +84,8 @@ class MqttBroker:
         self.namesakes: Namesakes = Namesakes(lambda login: self.rights_of(login) is not None)
         self.sys_values: dict[str, MqttMessage] = {}
         """The broker's own retained messages, by native name."""
+        self._withheld = FIFOCache[str, int](_WITHHELD_MAX)
+        """By native name, a hash of the retained will of a client that has left without the right to publish it."""
         self._by_token: dict[str, dict[MqttSession, None]] = {}
         self._table = dispatch.table
         self._rng = rng
@@ -361,6 +365,7 @@ class MqttBroker:
     def _set_will(self, session: MqttSession, will: Will | None) -> None:
         self.take_will(session)
         if will is not None:
+            self._withheld.pop(self._table.route(will.message.topic).name, None)
             will_id = will_id_for(session.record.origin or session.client_id, random_id(self._rng))
             will = session.record.will = replace(will, message=replace(will.message, will_id=will_id))
             delay_s = min(will.delay_s, session.record.expiry_s)
@@ -383,13 +388,24 @@ class MqttBroker:
             session.save()
         return will
 
+    def withhold_will(self, session: MqttSession) -> None:
+        """Remove the will of a client that may no longer publish it."""
+        will = self.take_will(session)
+        if will is not None and will.message.retain:
+            self._withheld[self._table.route(will.message.topic).name] = hash(will.message.payload)
+
+    def has_withheld_will(self, name: str, payload: bytes) -> bool:
+        """Whether such a will is true, since its client is gone, although this site has not published it."""
+        return self._withheld.get(name) == hash(payload)
+
     def _publish_will(self, session: MqttSession, now: float) -> None:
-        will, rights = self.take_will(session), self._present_rights(session)
-        if will is None or rights is None:
-            return
-        if rights.allows(RightKind.PUBLISH, self._table.route(will.message.topic).name):
+        will, rights = session.record.will, self._present_rights(session)
+        if will and rights is not None and rights.allows(RightKind.PUBLISH, self._table.route(will.message.topic).name):
+            self.take_will(session)
             self.space.counts["wills_published"] += 1
             self.dispatch.publish_for_client(will_message(will, now), now)
+        else:
+            self.withhold_will(session)
 
     def restore_statuses(self, is_replaced: Callable[[str, Will], bool], now: float) -> None:
         """Undo the retained wills that another site published for clients that are still connected."""

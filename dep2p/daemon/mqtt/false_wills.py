@@ -17,6 +17,7 @@ class FalseWills:
 
     def __init__(self, values: RetainedValues, broker: MqttBroker, publisher: RealmPublisher) -> None:
         self._values = values
+        self._broker = broker
         self._dispatch = broker.dispatch
         self._publisher = publisher
         self._replaced: dict[str, MqttMessage] = {}
@@ -32,6 +33,7 @@ class FalseWills:
         replaced, self._replaced = self._replaced, {}
         for name, before in replaced.items():
             for value in () if self._publisher.is_retaining(name) else self._values.current(name):
-                if is_in_place_of(value.headers, self._dispatch.realm.own) and value.body != before.payload:
+                is_true = value.body == before.payload or self._broker.has_withheld_will(name, value.body)
+                if is_in_place_of(value.headers, self._dispatch.realm.own) and not is_true:
                     with suppress(MqttError):  # no client of this site can have used that topic
                         self._dispatch.publish_for_client(before, now)

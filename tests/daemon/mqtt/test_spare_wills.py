@@ -5,19 +5,25 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from dep2p.daemon.tokens import TokenTable
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.test_leaves import hub_and_leaves
+from tests.daemon.mqtt.test_limits import issue
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import open_sites
 from tests.rights.certificates import bodies
+
+
+async def go_online(site, **options):
+    device = await site.connect(will=("status", b"offline"), will_flags=0x28, **options)
+    await device.publish("status", b"online", 1, retain=True)
 
 
 @asynccontextmanager
 async def sites_with_a_device(network, count=3):
     """Yield the site of a device that is online, and then the others in the order of their turns."""
     async with open_sites(count, network=network) as (home, *others):
-        device = await home.connect(will=("status", b"offline"), will_flags=0x28)
-        await device.publish("status", b"online", 1, retain=True)
+        await go_online(home)
         await trio.sleep(5)
         yield [home, *sorted(others, key=lambda each: each.node.peer_id)]
 
@@ -67,11 +73,6 @@ async def test_every_site_reads_online_again_once_a_broken_link_heals(autojump_c
         assert await statuses(sites) == [[b"online"]] * 3
 
 
-async def move_device_to(site):
-    device = await site.connect(will=("status", b"offline"), will_flags=0x28)
-    await device.publish("status", b"online", 1, retain=True)
-
-
 @pytest.mark.parametrize("fault", ["restart", "freeze"])
 @pytest.mark.parametrize("watched", [2, 3], ids=["its new site", "another site"])
 async def test_a_device_that_has_moved_reads_online_although_nobody_stores_its_old_will(autojump_clock, fault, watched):
@@ -83,7 +84,7 @@ async def test_a_device_that_has_moved_reads_online_although_nobody_stores_its_o
         if fault == "restart":
             await first.restart()
         await trio.sleep(3)
-        await move_device_to(new_home)
+        await go_online(new_home)
         if fault == "freeze":
             isolate(network, first, sites, is_noticed=False)
         await trio.sleep(120)
@@ -100,7 +101,7 @@ async def test_the_status_of_a_device_that_moves_after_its_will_is_not_repeated(
         with trio.fail_after(120):
             while b"offline" not in await watcher.payloads():
                 pass
-        await move_device_to(new_home)
+        await go_online(new_home)
         await trio.sleep(60)
         assert await watcher.payloads() == [b"online"]
 
@@ -115,6 +116,34 @@ async def test_nobody_stands_in_once_the_lost_site_is_back(autojump_clock, monke
         assert await watcher.payloads() == [b"online", b"offline"]
         network.heal()
         assert b"offline" not in await bodies(program, 150)
+
+
+@pytest.mark.parametrize("outage", ["crash", "partition"])
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["device is gone", "device has a new token"])
+async def test_a_returning_site_undoes_no_will_of_a_device_whose_token_has_ended(
+    autojump_clock, tmp_path, outage, is_replaced
+):
+    network, tokens = MemoryNetwork(), TokenTable(tmp_path / "tokens")
+    async with open_sites(2, network=network, tokens=tokens) as sites:
+        home, other = sites
+        await go_online(home, password=await issue(home, "device", "publish"))
+        await trio.sleep(5)
+        isolate(network, home, sites)
+        if outage == "crash":
+            await home.crash()
+        await trio.sleep(60)
+        assert await statuses([other]) == [[b"offline"]]
+        await tokens.revoke("device")
+        if outage == "crash":
+            await home.start()
+        await trio.sleep(5)
+        if is_replaced:  # and does not repeat its status
+            await home.connect(
+                will=("status", b"offline"), will_flags=0x28, password=await issue(home, "new", "publish")
+            )
+        network.heal()
+        await trio.sleep(120)
+        assert await statuses(sites) == [[b"online" if is_replaced else b"offline"]] * 2
 
 
 async def test_a_leaf_ranks_last_although_it_has_not_spoken_since_the_start(autojump_clock):
