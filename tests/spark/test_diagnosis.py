@@ -170,6 +170,13 @@ def test_the_timeouts_of_one_caller_blame_no_server_that_answers_the_others(tmp_
     assert [each.subject for each in trace.findings(tmp_path, "failing-requests")] == ["far"]
 
 
+def test_a_slow_callers_queries_for_its_waiting_requests_blame_no_server(tmp_path):
+    trace = Trace(["near", "far"])
+    trace.call("near", "x", "price", "ok")
+    trace.call("far", "x", "$dep2p/waiting", "timeout")
+    assert trace.findings(tmp_path, "failing-requests") == []
+
+
 def test_a_partition_has_its_sides_and_begins_with_its_first_loss(tmp_path):
     trace = Trace("abcde", end_s=100)
     for node in "abcde":
