@@ -15,7 +15,7 @@ def is_output_closed() -> bool:
     """Whether stdout is a pipe or socket that nobody reads any more. Windows cannot tell."""
     import select
 
-    if not hasattr(select, "poll"):
+    if sys.platform == "win32" or not hasattr(select, "poll"):
         return False
     poll = select.poll()
     try:

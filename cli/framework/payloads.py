@@ -83,7 +83,7 @@ def may_have_input() -> bool:
         if stat.S_ISREG(status.st_mode):
             return os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
         if stat.S_ISFIFO(status.st_mode):
-            if not hasattr(select, "poll"):
+            if sys.platform == "win32" or not hasattr(select, "poll"):
                 return True
             (poller := select.poll()).register(descriptor, select.POLLIN)
             return poller.poll(0) != [(descriptor, select.POLLHUP)]
