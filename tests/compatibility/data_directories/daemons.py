@@ -95,10 +95,13 @@ class Daemon:
         with self.feed("GET", path, check=False, token=token) as answer:
             return answer.status
 
-    def command(self, *words, timeout_s=90):
+    def run(self, *words, timeout_s=90):
         environment = ENVIRONMENT | {"HOME": str(self.root)}
         command = [*self._program, "--data-dir", self.name, *words]
-        done = run_forked(command, cwd=self.root, env=environment, timeout_s=timeout_s)
+        return run_forked(command, cwd=self.root, env=environment, timeout_s=timeout_s)
+
+    def command(self, *words, timeout_s=90):
+        done = self.run(*words, timeout_s=timeout_s)
         if done.returncode:
             raise Refused(f"dep2p {' '.join(words)[:80]}: {done.stderr[:300]}")
         return done.stdout.strip()
