@@ -1,4 +1,4 @@
-"""The daemon of the previous release, in this process. Its source is imported under another package name."""
+"""Earlier releases in this process. Their source is imported under another package name."""
 
 import contextlib
 import re
@@ -18,27 +18,33 @@ _IMPORT = re.compile(rf'(^\s*from |import_module\(f?")dep2p\b{_SHARED}', re.MULT
 _MODULE_NAME = re.compile(rf'(")dep2p\b{_SHARED}')
 
 
-@cache
 def previous_daemon():
-    """Return that release's counterpart of `virtual._Daemon`."""
-    folder = THIS_TREE / "build" / "simulation" / f"{PREVIOUS_RELEASE}-{zlib.crc32(Path(__file__).read_bytes()):x}"
+    """Return the previous release's counterpart of `virtual._Daemon`."""
+    imported_release(PREVIOUS_RELEASE)
+    return import_module(f"{PACKAGE}.simulated")._Daemon
+
+
+@cache
+def imported_release(commit):
+    """Return the package `dep2p` of a release."""
+    name = PACKAGE if commit == PREVIOUS_RELEASE else f"dep2p_{commit}"
+    folder = THIS_TREE / "build" / "simulation" / f"{name}-{commit}-{zlib.crc32(Path(__file__).read_bytes()):x}"
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder.parent) as temporary:
-            tree = export_commit(PREVIOUS_RELEASE, Path(temporary) / "tree")
-            _rename_package(tree)
+            tree = export_commit(commit, Path(temporary) / "tree")
+            _rename_package(tree, name)
             with contextlib.suppress(OSError):  # another process was faster
                 tree.rename(folder)
     sys.path.append(str(folder))
     try:
-        import_module(PACKAGE)
+        return import_module(name)
     finally:
         sys.path.remove(str(folder))
-    return import_module(f"{PACKAGE}.simulated")._Daemon
 
 
-def _rename_package(tree):
-    package = (tree / "dep2p").rename(tree / PACKAGE)
+def _rename_package(tree, name):
+    package = (tree / "dep2p").rename(tree / name)
     # Its simulated daemon imports the helpers of this tree's tests, some of which have moved since.
     simulated = (tree / "tests/simulation/virtual.py").read_text()
     (package / "simulated.py").write_text(
@@ -47,5 +53,5 @@ def _rename_package(tree):
     for folder in (package, tree / "protocols", tree / "gossipsub"):
         for path in folder.rglob("*.py"):
             pattern = _MODULE_NAME if path.parent.name in ("loading", "aliases") else None
-            text = _IMPORT.sub(rf"\1{PACKAGE}", path.read_text())
-            path.write_text(pattern.sub(rf"\1{PACKAGE}", text) if pattern else text)
+            text = _IMPORT.sub(rf"\1{name}", path.read_text())
+            path.write_text(pattern.sub(rf"\1{name}", text) if pattern else text)

@@ -1,0 +1,101 @@
+"""A subscriber that is killed costs no other program anything, although its daemon sees only a broken connection."""
+
+import os
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from dep2p import NoPeersSubscribedError
+from dep2p.delivery.programs.seat_store import SeatStore
+from tests.delivery.daemons import Readers, at_a_site, send
+
+
+async def read_until_killed(daemon, **options):
+    async with daemon.client(reconnect_s=0) as client, Readers() as readers:
+        got = await readers.start(client.subscribe("news", **options))
+        await trio.sleep(3)
+        daemon.cut_newest_link()
+    await trio.sleep(2)
+    return got
+
+
+@at_a_site
+async def test_a_receipt_does_not_wait_for_it(site):
+    home, peer = await site.pair()
+    async with peer.client() as author, Readers() as readers:
+        await readers.start(author.subscribe("news"))
+        await read_until_killed(home, keep_seat=True)
+        with trio.fail_after(0.5):
+            await send(author, b"x")
+
+
+@at_a_site
+async def test_a_publish_without_another_reader_is_refused(site):
+    home, peer = await site.pair()
+    for daemon in (peer, home):
+        await read_until_killed(home, keep_seat=True)
+        async with daemon.client() as author:
+            with trio.fail_after(4.5), pytest.raises(NoPeersSubscribedError):
+                await send(author, b"x")
+
+
+@at_a_site
+async def test_a_queued_publish_waits_for_a_real_reader(site):
+    home, peer = await site.pair()
+    await read_until_killed(home, keep_seat=True)
+    async with peer.client() as author, home.client() as later, Readers() as readers:
+        await author.publish("news", b"queued", on_no_peers="queue")
+        await trio.sleep(5)
+        got = await readers.start(later.subscribe("news", keep_seat=False))
+        await trio.sleep(10)
+    assert got == [b"queued"]
+
+
+@at_a_site
+async def test_each_run_of_a_script_under_a_timeout_begins_with_a_current_value(site):
+    home, peer = await site.pair()
+
+    async def measure():
+        while True:
+            await author.publish_reliably("news", b"%f" % trio.current_time())
+            await trio.sleep(1.1)
+
+    async with peer.client() as author, Readers() as readers, trio.open_nursery() as nursery:
+        await readers.start(author.subscribe("news"))
+        nursery.start_soon(measure)
+        for _ in range(3):
+            began_s = trio.current_time()
+            assert float((await read_until_killed(home))[0]) > began_s - 0.5
+            await trio.sleep(25)
+        nursery.cancel_scope.cancel()
+
+
+@at_a_site
+async def test_nothing_piles_up_for_it_before_a_thin_link(site):
+    home, peer = await site.pair()
+    site.network.bytes_per_s = 8_000
+    async with peer.client() as author, home.client() as script, Readers() as readers:
+        await readers.start(author.subscribe("news"))
+        await read_until_killed(home, keep_seat=True)
+        for _ in range(70):
+            await send(author, os.urandom(20_000))
+            await trio.sleep(1)
+        got = await readers.start(script.subscribe("news", keep_seat=False))
+        with trio.fail_after(4.5):
+            await send(author, b"x")
+    assert got == [b"x"]
+
+
+@at_a_site
+async def test_the_messages_of_its_next_process_are_not_stored_for_it(site):
+    home = await site.daemon()
+    async with home.client() as old, Readers() as readers:
+        await readers.start(old.subscribe("news", keep_seat=True))
+        home.cut_newest_link()
+        await trio.sleep(0.001)
+    async with home.client() as new, Readers() as readers:
+        await readers.start(new.subscribe("news", keep_seat=True))
+        with patch.object(SeatStore, "_row", autospec=True, side_effect=SeatStore._row) as stored:
+            await send(new, *[b"x"] * 20)
+    assert not stored.called
