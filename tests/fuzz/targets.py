@@ -140,6 +140,7 @@ def _reader_seeds():
         msgpack.encode([readers_wire.TablesGreeting(b"x"), readers_wire.HeldStamps({member: table.stamp})]),
         msgpack.encode([readers_wire.ScopeRequest(("a.*",), b""), readers_wire.StaleMembers([member])]),
         msgpack.encode([readers_wire.TableNews(member, table, 9), readers_wire.ExchangeComplete()]),
+        msgpack.encode([readers_wire.TableChange(readers_wire.TableNews(member, table), 6, [0, 3])]),
     ]
 
 
