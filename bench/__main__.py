@@ -19,6 +19,7 @@ from bench.distance.benchmark import distance
 from bench.distance.slow_link import slow_link
 from bench.footprint import footprint
 from bench.gate import gate
+from bench.gateway.benchmark import gateway
 from bench.growth import growth
 from bench.harness.compare import FULL, QUICK, TINY, Run
 from bench.harness.environment import describe
@@ -60,6 +61,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "log": (log, "acknowledged publishes into a capture, against JetStream and mosquitto; a large backlog"),
     "hub": (hub, "lone readings of 100 leaves, against JetStream; a history of 30 million, against one of 3 million"),
     "subjects": (subjects, "one pattern over 10, 1,000 and 100,000 topics, against nats-py"),
+    "gateway": (gateway, "400 and 4,000 subscriptions of one program: open, deliver, churn, restart, against nats-py"),
     "last-values": (last_values, "the last values of 10,000 topics for a late joiner, against mosquitto"),
     "repair": (repair, "finding 100 missing messages among 100,000 and a million; filling an empty copy"),
     "devices": (devices, "two hubs and 1,000 leaves behind one NAT: idle bytes, loss, recovery, against mosquitto"),

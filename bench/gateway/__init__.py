@@ -1,0 +1,1 @@
+"""A web gateway with one subscription for each browser."""
