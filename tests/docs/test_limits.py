@@ -398,7 +398,7 @@ def test_the_manual_states_the_limit(row):
 
 
 @pytest.mark.real
-@pytest.mark.timeout(2_400)  # on a busy machine, the last row's 32,768 round trips take over ten minutes
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "row", [pytest.param(row, id=row.reach.__name__, marks=[pytest.mark.long] * row.is_long) for row in ROWS]
 )
