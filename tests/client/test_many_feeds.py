@@ -76,3 +76,24 @@ async def test_a_message_that_is_being_written_counts_against_the_bound_of_all_s
         await client.publish("unread", bytes(900_000))  # larger than the link's window, so the write waits
         while "subscriptions_cut_off" not in await client.admin.metrics():  # noqa: ASYNC110 - it has no event
             await trio.sleep(0.2)
+
+
+async def test_a_long_outage_wakes_few_of_a_thousand_feeds_and_all_resume_at_once(autojump_clock, monkeypatch):
+    watch, wakes, may_probe = DaemonWatch("there", ReconnectBounds()), [], DaemonWatch.may_probe
+    monkeypatch.setattr(DaemonWatch, "may_probe", lambda self: wakes.append(None) or may_probe(self))
+
+    async def attempt():
+        if trio.current_time() < 5:
+            raise DaemonUnreachableError("gone")
+
+    async def feed():
+        outages = Outages(watch, "a feed", loses=True)
+        outages.lost(DaemonUnreachableError("gone"))
+        await outages.over(attempt)
+        outages.resumed()
+
+    with trio.fail_after(5.2):
+        async with trio.open_nursery() as nursery:
+            for _ in range(1_000):
+                nursery.start_soon(feed)
+    assert len(wakes) < 4_000
