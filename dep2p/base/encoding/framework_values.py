@@ -1,0 +1,134 @@
+"""Values of SQLAlchemy and Django that the encoders would write without their contents. Pure.
+
+Neither library is imported here. The encoders have no hook for these values, so a body is searched for them after it
+has been encoded, and only if it shows the empty object or list that they leave.
+"""
+
+import copy
+import sys
+from collections.abc import Callable, Iterable
+from typing import Any, Final, cast
+
+import msgspec
+
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+def is_lazy_text(value: object) -> bool:
+    """Whether Django computes the value when it is used, as for ``gettext_lazy``."""
+    functional = sys.modules.get("django.utils.functional")
+    return functional is not None and isinstance(value, functional.Promise)
+
+
+def is_mapped(value: object) -> bool:
+    """Whether SQLAlchemy maps the value's class to a table."""
+    return "_sa_class_manager" in type(value).__dict__
+
+
+def unloaded_columns(value: Any) -> list[str]:
+    """Return the fields of a mapped object that a flush has expired. Raises ``ValueError`` if all of it has expired.
+
+    It loads nothing: a blocking client encodes in its own thread, where a query can break the app's session.
+    """
+    loaded: dict[str, Any] = value.__dict__
+    if (state := loaded.get("_sa_instance_state")) is None or not state.expired_attributes:
+        return []
+    absent = set(_field_names(value)).intersection(state.expired_attributes).difference(loaded)
+    names = [column.key for column in state.mapper.column_attrs if column.key in absent and not column.deferred]
+    if names and state.expired:
+        raise ValueError(
+            f"the {type(value).__name__} has expired, as at a commit, and has no fields to send: call "
+            "session.refresh() on it first, or give the session expire_on_commit=False"
+        )
+    return names
+
+
+def refuse_expired_parts(value: object, body: bytes) -> None:
+    """Raises ``ValueError`` if ``body``, the JSON of ``value``, has ``{}`` in place of an expired object."""
+
+    def check(part: object) -> object:
+        if is_mapped(part):
+            unloaded_columns(part)
+        return part
+
+    if "sqlalchemy.orm" in sys.modules and b"{}" in body:
+        _converted(value, check, {})
+
+
+def with_form_errors(value: object, body: bytes) -> object:
+    """Return a copy of ``value`` with the messages of each ``ErrorList`` of Django, or else ``value`` itself.
+
+    That class derives from ``list``, but keeps its items elsewhere, so that ``body`` has ``[]`` for it.
+    """
+    if (forms := sys.modules.get("django.forms.utils")) is None or b"[]" not in body:
+        return value
+    return _with_messages(value, forms.ErrorList)
+
+
+def with_translated_errors(value: object) -> object:
+    """Do as `with_form_errors` before a value leaves the thread that knows the request's language.
+
+    Each call of a blocking client pays for this, so it looks only at the value, and at the values of a dict.
+    """
+    if (forms := sys.modules.get("django.forms.utils")) is None or not isinstance(value, dict):
+        return value
+    fields = cast(dict[object, object], value)
+    has_errors = any(
+        isinstance(each, (forms.ErrorDict, forms.ErrorList)) for each in dict[object, object].values(fields)
+    )
+    return _with_messages(fields, forms.ErrorList) if has_errors else fields
+
+
+def _with_messages(value: object, error_list: Any) -> object:
+    return _converted(value, lambda part: list(part) if isinstance(part, error_list) else part, {})
+
+
+def _converted(value: object, convert: Callable[[Any], object], seen: dict[int, object]) -> object:
+    """Apply ``convert`` to a value and all its parts. Only what contains a changed part is copied."""
+    if id(value) in seen:  # a model's own serializer may hide a cycle
+        return seen[id(value)]
+    result = seen[id(value)] = convert(value)
+    changes: dict[Any, object] = {}
+    for place, part in _parts(result):
+        if type(part) not in _SCALARS and (new := _converted(part, convert, seen)) is not part:
+            changes[place] = new
+    if changes:
+        result = seen[id(value)] = _changed(result, changes)
+    return result
+
+
+def _parts(value: Any) -> Iterable[tuple[Any, object]]:
+    """Return what the encoders write of a value, by key, index or name. No code of the app runs for it."""
+    if isinstance(value, dict):
+        return dict[Any, object].items(cast(Any, value))
+    if isinstance(value, list):
+        return enumerate(list[object].__iter__(cast(Any, value)))
+    if isinstance(value, tuple):
+        return enumerate(tuple[object].__iter__(cast(Any, value)))
+    names = _field_names(value)
+    if names and (stored := getattr(value, "__dict__", None)):  # `getattr` would load an attribute of a mapped object
+        return [(name, stored.get(name)) for name in names]
+    return [(name, getattr(value, name, None)) for name in names]
+
+
+def _field_names(value: object) -> list[str]:
+    """Return the fields that are sent of a model, dataclass, struct or class of attrs."""
+    cls: Any = type(value)
+    if hasattr(cls, "__pydantic_serializer__") and hasattr(cls, "model_fields"):
+        return [name for name, field in cls.model_fields.items() if not field.exclude]
+    if hasattr(cls, "__attrs_attrs__"):
+        return [field.name for field in cls.__attrs_attrs__]
+    return list(getattr(cls, "__dataclass_fields__", ()) or getattr(cls, "__struct_fields__", ()))
+
+
+def _changed(value: object, changes: dict[Any, object]) -> object:
+    if isinstance(value, dict | list | tuple):
+        parts = dict(_parts(value)) | changes
+        return parts if isinstance(value, dict) else list(parts.values())
+    changed = copy.copy(value)
+    for name, part in changes.items():  # the class may be frozen
+        if isinstance(changed, msgspec.Struct):
+            msgspec.structs.force_setattr(changed, name, part)
+        else:
+            object.__setattr__(changed, name, part)
+    return changed
