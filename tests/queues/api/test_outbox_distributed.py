@@ -315,3 +315,16 @@ async def test_an_outbox_of_an_earlier_version(tmp_path: Path) -> None:
             await flush(relay)
         assert await by_key(controller.queues) == {"": [1]}
     db.close()
+
+
+async def test_rows_that_have_waited_for_their_queue_go_while_one_of_its_nodes_is_away(outbox: Outbox) -> None:
+    async with cluster(3) as nodes:
+        controller, away, user = nodes.sides
+        async with user.at(controller).relay(outbox.path, poll_s=3_600) as relay:
+            outbox.put("k", 1)
+            await flush(relay)
+            await make(controller.queues, [controller, away], 2, order="best_effort")
+            await nodes.kill(1)
+            outbox.put("k", 2)
+            await flush(relay)
+            assert relay.counts["published"] == 2
