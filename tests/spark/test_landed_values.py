@@ -29,14 +29,18 @@ USUAL = {
 }
 ODD_NUMBERS = ["87.0", "87.5", "200", '"87"', '"1,5"', '"72F"', "1e40", "1e999", "1e-30", "NaN"]
 ODD_TIMES = ["1767225600000", "18448511299310", '"20260131"', '"20261331"', '"12:00"', '"2026-02-30"']
+ODD_TIMES += ["1767225600.25", '"2026-01-31T12:00Z"']  # these are odd only inside a list or an inner object
 ODD_SHAPES = ["null", "true", '""', "[]", "{}", "[1,[2]]", '{"n":1}']
 ENDINGS = ["\r\n", "\0", '{"n":1}', '\n{"n":', ',{"n":1}', "[1]", "]", "}", ',"n":1']
 
 
-def landed(spark, schema, bodies, is_lenient):
+def messages_of(spark, bodies):
     listed = ",".join(each.encode().hex() for each in bodies)
-    messages = spark.sql(f"SELECT unhex(col) AS value, now() AS publishedAt FROM explode(split('{listed}', ','))")
-    return table_rows(messages, schema, is_lenient=is_lenient).select("reading", "error").collect()
+    return spark.sql(f"SELECT unhex(col) AS value, now() AS publishedAt FROM explode(split('{listed}', ','))")
+
+
+def landed(spark, schema, bodies, is_lenient):
+    return table_rows(messages_of(spark, bodies), schema, is_lenient=is_lenient).select("reading", "error").collect()
 
 
 def drawn(random, kind, odd_share):
@@ -72,7 +76,7 @@ def time_of(said):
     if isinstance(said, str):
         time = datetime.fromisoformat(said)
         return time if time.tzinfo else time.replace(tzinfo=UTC)
-    return datetime.fromtimestamp(0, UTC) + timedelta(seconds=said if said < 1e11 else said / 1_000)
+    return datetime.fromtimestamp(0, UTC) + timedelta(seconds=float(said if said < 1e11 else said / 1_000))
 
 
 def is_equal(cell, said, kind):
@@ -164,3 +168,81 @@ def test_a_list_of_records_and_a_bare_value_are_checked_too(spark):
         ([(1,)], "the body has several values, and only the first is read"),
     ]
     assert landed(spark, "double", ["72F"], False) == [(None, "the body is not of the type double")]
+
+
+def cells(spark, schema, bodies, is_lenient, *expressions, **options):
+    """Return the values of SQL expressions for each body, and whether its row has an error."""
+    rows = table_rows(messages_of(spark, bodies), schema, is_lenient=is_lenient, **options)
+    return [tuple(each) for each in rows.selectExpr(*expressions, "error IS NOT NULL").collect()]
+
+
+@both_modes
+def test_a_field_never_takes_the_value_of_another_that_differs_in_case(spark, is_lenient):
+    assert cells(spark, "T double", ['{"t": 1767225600, "T": null}'], is_lenient, "reading.T") == [(None, False)]
+    spark.conf.set("spark.sql.caseSensitive", "true")
+    try:
+        both = cells(spark, "t long, T double", ['{"t": 5}', '{"T": 2.5}'], is_lenient, "reading.t", "reading.T")
+    finally:
+        spark.conf.unset("spark.sql.caseSensitive")
+    assert both == [(5, None, False), (None, 2.5, False)]
+
+
+@both_modes
+def test_usual_times_are_read_and_keep_the_other_fields(spark, is_lenient):
+    times_us = {
+        "1767225600.25": 1767225600_250000,
+        "1767225600.1234562": 1767225600_123456,  # Python's time.time()
+        '"2026-01-01T00:00Z"': 1767225600_000000,
+        '"2026-01-01T01:00+01:00"': 1767225600_000000,
+    }
+    bodies = [f'{{"c": 21.5, "at": {each}}}' for each in times_us]
+    read = cells(spark, "c double, at timestamp", bodies, is_lenient, "reading.c", "unix_micros(reading.at)")
+    assert read == [(21.5, each, False) for each in times_us.values()]
+    bare = cells(spark, "timestamp", [*times_us, "1767225600"], is_lenient, "unix_micros(reading)")
+    assert bare == [(each, False) for each in (*times_us.values(), 1767225600_000000)]
+
+
+@both_modes
+def test_a_mended_time_hides_no_other_misfit(spark, is_lenient):
+    bodies = ['{"at": 1767225600.25, "c": "warm"}', '{"at": 1767225600.25, "all": [{"at": true}]}']
+    rows = cells(spark, "c double, at timestamp, all array<struct<at:timestamp>>", bodies, is_lenient)
+    assert rows == [(True,), (True,)]
+
+
+@both_modes
+def test_a_cell_that_other_engines_refuse_is_null_with_an_error(spark, is_lenient):
+    bodies = [
+        '{"counts": {"a": 1, "a": 2}}',
+        '{"inner": {"all": [{"a": 1, "a": 2}]}}',
+        '{"at": "0001-01-01T00:00:00+01:00"}',
+        '{"at": "9999-12-31T23:30:00-01:00"}',
+    ]
+    schema = "counts map<string,int>, inner struct<all:array<map<string,int>>>, at timestamp"
+    parts = ("reading.counts", "get(reading.inner.all, 0)", "reading.at")
+    assert cells(spark, schema, bodies, is_lenient, *parts) == [(None, None, None, True)] * len(bodies)
+
+
+@both_modes
+@pytest.mark.parametrize("parses_variants", [True, False])
+def test_a_variant_holds_an_object_unless_its_table_has_texts(spark, is_lenient, parses_variants):
+    parts = ("try_variant_get(reading, '$.c', 'double')", "schema_of_variant(reading) = 'STRING'")
+    rows = cells(spark, "variant", ['{"c": 21.5}', "on"], is_lenient, *parts, parses_variants=parses_variants)
+    assert rows == [(21.5, False, False) if parses_variants else (None, True, False), (None, True, False)]
+
+
+@both_modes
+def test_spellings_of_other_languages_keep_their_values(spark, is_lenient):
+    wanted = {
+        '"at": "2026-01-31 12:00:00 JST"': "2026-01-31 03:00:00",
+        '"at": "2026-01-31 12:00:00 PST"': "2026-01-31 20:00:00",
+        '"at": "2026-01-31 12:00:00 Etc/GMT+5"': "2026-01-31 17:00:00",
+        '"at": "9999-12-31T23:59:59Z"': "9999-12-31 23:59:59",
+        '"day": "2026-01-31 12:00:00 +0000 UTC"': "2026-01-31",  # Go
+        '"day": "2026-01-31T12:00:00+01:00[Europe/Berlin]"': "2026-01-31",  # Java
+        '"day": "2026-07-31 12:00:00 CEST"': "2026-07-31",
+        '"level": 21.50': "21.5",  # a GROUP BY would otherwise split at an upgrade
+    }
+    schema = "at timestamp, day date, level string, uptime interval day to second"
+    text = "concat_ws('', string(reading.at), string(reading.day), reading.level)"
+    rows = cells(spark, schema, [f"{{{each}}}" for each in wanted], is_lenient, text)
+    assert rows == [(each, False) for each in wanted.values()]

@@ -9,6 +9,8 @@ The value and its error have a walk each. One expression for both would be copie
 and Spark would take minutes to plan a deep one.
 """
 
+from functools import partial
+
 from pyspark.sql import Column, types
 from pyspark.sql import functions as sql
 
@@ -16,25 +18,29 @@ from dep2p.spark.landing.json_texts import CORRUPT, computed_once, exact_field_t
 from dep2p.spark.landing.scalars import confirmed_scalar, lenient_scalar
 
 
-def value_of(text: Column, parsed: Column | None, kind: types.DataType) -> Column:
+def value_of(text: Column, parsed: Column | None, kind: types.DataType, *, parses_variants: bool) -> Column:
     """Read a value of any type, with null for each part that does not fit."""
+    part_of = partial(value_of, parses_variants=parses_variants)
     match kind:
         case types.StructType():
-            return computed_once(field_texts(text, kind.names), lambda texts: value_of_object(texts, parsed, kind))
+            read = partial(value_of_object, parses_variants=parses_variants)
+            return computed_once(field_texts(text, kind.names), lambda texts: read(texts, parsed, kind))
         case types.ArrayType(elementType=inner):
-            return sql.transform(_items(text), lambda each, index: value_of(each, _part(parsed, index + 1), inner))
+            return sql.transform(_items(text), lambda each, index: part_of(each, _part(parsed, index + 1), inner))
         case types.MapType(valueType=inner):
-            return sql.transform_values(_entries(text), lambda key, each: value_of(each, _part(parsed, key), inner))
+            return sql.transform_values(_entries(text), lambda key, each: part_of(each, _part(parsed, key), inner))
+        case _ if parsed is None:
+            return lenient_scalar(text, kind, parses_variants=parses_variants)
         case _:
-            return lenient_scalar(text, kind) if parsed is None else confirmed_scalar(text, parsed, kind)
+            return confirmed_scalar(text, parsed, kind)
 
 
-def value_of_object(texts: Column, parsed: Column | None, kind: types.StructType) -> Column:
+def value_of_object(texts: Column, parsed: Column | None, kind: types.StructType, *, parses_variants: bool) -> Column:
     """Read an object, given its `field_texts`."""
     fields: list[Column] = []
     for field in kind:
         known = _field(parsed, field.name)
-        value = value_of(texts[field.name], known, field.dataType)
+        value = value_of(texts[field.name], known, field.dataType, parses_variants=parses_variants)
         fields.append((value if known is None else sql.when(known.isNotNull(), value)).alias(field.name))
     return sql.when(_is_object(texts), sql.struct(*fields))
 
@@ -57,8 +63,8 @@ def error_of(text: Column, parsed: Column | None, kind: types.DataType, path: st
                 _entries(text), lambda key, each: error_of(each, _part(parsed, key), inner, item)
             )
             error = _errors_of_items(sql.map_values(errors), wrong_type)
-        case _:
-            error = sql.when(value_of(text, parsed, kind).isNull(), wrong_type)
+        case _:  # any text fits a variant, parsed or not
+            error = sql.when(value_of(text, parsed, kind, parses_variants=False).isNull(), wrong_type)
     return sql.when(text.isNotNull(), error)
 
 
