@@ -671,6 +671,27 @@ def test_a_wrong_option_is_named_with_its_remedy(given, words):
     assert "hunter2" not in str(refused.value) + repr(StreamReadOptions(queue="q", token="hunter2"))
 
 
+def test_a_write_that_counts_as_a_retry_says_that_it_publishes_nothing(hub, caplog):
+    options = hub.options(WriteOptions, hub.queues.create("versioned").name, txnAppId="revised", txnVersion=3)
+    write(options, [("a", 1)])
+    assert not caplog.text
+    write(options, [("a", 2)])
+    assert numbers(hub.read("versioned")) == [1]
+    assert "nothing is published" in caplog.text and "another txnAppId" in caplog.text
+
+
+def test_a_retry_without_the_staged_rows_stores_each_row_without_a_key_once(hub):
+    options = small_queue(hub, "keyless")
+    with pytest.raises(QueueFullError):
+        write(options, [(None, each) for each in (3, 4, 5, 0, 1, 2)])
+    first = taken(hub, "keyless")
+    for each in stage_files(hub):  # no backup has them, nor has another daemon
+        each.unlink()
+    hub.restart()
+    write(options, [(None, each) for each in range(6)])
+    assert sorted(first + taken(hub, "keyless")) == [*range(6)]
+
+
 def test_a_wrong_address_fails_without_retries(hub):
     with pytest.raises(DaemonUnreachableError):
         hub.read("q", dataDir=hub.folder.parent, retryTimeoutMs=10**9)
