@@ -48,4 +48,4 @@ def read(spark: "SparkSession", **options: object) -> "DataFrame":
 
 def _require_arrow() -> None:
     if find_spec("pyarrow") is None:
-        raise ConfigError("Spark needs pyarrow to read and write queues: pip install 'pyspark[sql]'")
+        raise ConfigError("Spark needs pyarrow to read and write queues: pip install pyarrow")
