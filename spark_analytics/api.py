@@ -18,7 +18,7 @@ from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.findings.why import MessageStory, published_ids, story_of
 from dep2p.spark_analytics.follow import FollowOptions, follow, stored_silver
-from dep2p.spark_analytics.job import ReportOptions, check_places, check_urls, report_of
+from dep2p.spark_analytics.job import ReportOptions, check_places, check_urls, default_title, report_of
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, analyse
 from dep2p.spark_analytics.metrics.selection import SelectionError, TraceSelection
 from dep2p.spark_analytics.output import TraceReport, claimed
@@ -64,7 +64,7 @@ def analyze(
         silver = silver or stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-traces-")) + "/silver"
         engine.compact(given, silver)
         file_errors += check_urls(engine, given)
-        return report_of(engine, silver, ReportOptions(options, f"Traces in {', '.join(given)}"), file_errors)
+        return report_of(engine, silver, ReportOptions(options, default_title(given)), file_errors)
 
 
 def pipeline(
@@ -82,7 +82,7 @@ def pipeline(
     ``delta`` and ``groups`` are its ``--delta`` and ``--group``. Other arguments and errors are those of `analyze`.
     """
     given, folder = [home_place(place) for place in places], home_path(out)
-    options = ReportOptions(AnalysisOptions(groups=groups), f"Traces in {', '.join(given)}")
+    options = ReportOptions(AnalysisOptions(groups=groups), default_title(given))
     following = FollowOptions(once, 2_000, every_s, delta=delta and home_place(delta))
     with claimed(folder):
         follow(engine, given, folder, options, following)

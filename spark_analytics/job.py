@@ -6,7 +6,7 @@ import shutil
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Final
 
 from dep2p.spark_analytics.engines.compact import foreign_in
@@ -51,6 +51,12 @@ class ReportOptions:
     refresh_s: float | None = None
     survey: RunningSurvey | None = None
     queries: Sequence[NamedQuery] = ()
+
+
+def default_title(places: Sequence[str]) -> str:
+    """Name the places, except one whose name says only that it has traces."""
+    named = [each for each in places if PurePath(each).name not in ("trace", "traces")]
+    return f"Trace report: {', '.join(named)}" if named else "Trace report"
 
 
 @dataclass(frozen=True, slots=True)

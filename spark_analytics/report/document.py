@@ -34,7 +34,7 @@ svg .mark{stroke:var(--bad);stroke-dasharray:3 3}footer{margin-top:40px;color:va
 h1,h2,p{overflow-wrap:anywhere}a{color:var(--note)}nav{margin:14px 0 0}
 nav a,.links a,.legend span{display:inline-block;margin-right:12px}.findings td:nth-child(2){white-space:nowrap}
 .findings td:nth-child(4){width:28%}svg .row{fill:transparent}svg .row:hover{stroke:var(--ink)}
-figure:has([aria-label="propagation tree"]){grid-row:span 2}
+figure:has(svg.tall){grid-row:span 2}
 .detail{display:none}.detail:target{display:block;min-height:100vh}
 @media(min-width:1900px){body{max-width:1840px}}
 @media(max-width:600px){body{padding:12px}figure{padding:8px}svg text,svg .label{font-size:13px}

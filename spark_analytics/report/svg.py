@@ -387,7 +387,12 @@ def _margin_label(name: str) -> str:
 
 def _margin(names: Iterable[str]) -> int:
     """Return the width of a left margin that has room for these names."""
-    return max([_LEFT, *(12 + 6 * len(_margin_label(name)) for name in names)])
+    return max([_LEFT, *(12 + _small_text_width(_margin_label(name)) for name in names)])
+
+
+def _small_text_width(text: str) -> int:
+    """Estimate for a wide font such as DejaVu Sans. A peer id has many capitals."""
+    return sum(10 if each in "MWmw…" or not each.isascii() else 8 if each.isupper() else 7 for each in text)
 
 
 def png(pixels: Sequence[Sequence[tuple[int, int, int, int]]]) -> str:
@@ -457,4 +462,5 @@ def _legend(named: Sequence[tuple[str, str]]) -> str:
 
 
 def _svg(content: str, label: str, height: int = HEIGHT) -> str:
-    return f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(label)}">{content}</svg>'
+    tall = ' class="tall"' if height > 1.75 * HEIGHT else ""  # its card takes two rows
+    return f'<svg viewBox="0 0 {WIDTH} {height}"{tall} role="img" aria-label="{escape(label)}">{content}</svg>'

@@ -6,7 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from dep2p.spark_analytics.report.svg import Axes, Series, TimeAxis, plot
+from dep2p.spark_analytics.job import default_title
+from dep2p.spark_analytics.report.svg import Axes, Series, TimeAxis, plot, tree
 
 _BASE_S = datetime(2026, 1, 31, 23, 58, 47, 300_000, UTC).timestamp()
 
@@ -33,3 +34,17 @@ def test_a_plot_over_time_shows_them() -> None:
     shown = plot([Series("a", [(0.0, 1.0), (635.0, 2.0)])], Axes(x_text=TimeAxis(_BASE_S)))
     assert re.findall(r">(\d\d:\d\d:\d\d)<", shown) == ["00:00:00", "00:02:00", "00:04:00", "00:06:00", "00:08:00"]
     assert TimeAxis(_BASE_S, with_days=True)(75.0) == "01. 00:00"
+
+
+def test_a_short_peer_id_fits_left_of_its_plot_and_a_small_tree_takes_one_row() -> None:
+    label, width_in_dejavu_sans = "12D3KooW…TQUS", 93
+    shown = tree([(label, None, 0, 0.0), ("bob", label, 1, 2.0)])
+    (label_end,) = re.findall(rf'x="(\d+)"[^>]*>{label}<', shown)
+    assert int(label_end) >= width_in_dejavu_sans
+    assert "tall" not in shown
+    assert "tall" in tree([("ann", None, 0, 0.0), *((f"node {n}", "ann", 1, 2.0) for n in range(50))])
+
+
+def test_the_title_names_a_place_only_if_that_says_something() -> None:
+    assert default_title(["traces"]) == default_title(["/var/lib/dep2p/trace/"]) == "Trace report"
+    assert default_title(["before", "s3://bucket/after"]) == "Trace report: before, s3://bucket/after"
