@@ -129,6 +129,7 @@ class World:
         self.now += seconds
         for node, core in enumerate(self.nodes):
             self.perform(node, core.settle(self.time(node)))
+            core.check_expiry(self.time(node))
             assert core.next_deadline(self.time(node)) > self.now, "a shell would spin"
 
     def calm(self) -> None:
