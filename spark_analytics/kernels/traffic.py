@@ -1,4 +1,41 @@
-"""Messages and RPCs: counts by link, and what needs all events of a message. Formulas: docs/reference/traces.md."""
+"""Counts messages and RPCs by link, and finds what needs all events of a message. Formulas: docs/reference/traces.md.
+
+`map_messages` and `map_rpcs` each see one split of silver, so they cannot know all events of a message. They return two
+kinds of tables. A *partial result* is `grouped`, and merges with those of other splits. *Rows*, whose names end in
+``_rows``, are `shuffled` by message, and `reduce_messages` gets all of them for each of its messages.
+
+The events have these columns, and further ones by their kind (`ingest/silver.py`). Their names are stored in silver.
+
+| Column | Meaning |
+|---|---|
+| ``k`` | The kind of the event, as a number of `KIND_CODES`. Test it with `is_kind` or `of_kinds`. |
+| ``t`` | Its time in µs since the Unix epoch, by the common clock. ``bucket`` is its step of the timeline. |
+| ``node_id`` | The node that recorded it. Each ``…_id`` is the int64 hash of a name. |
+| ``peer_id`` | The other end of the link: the sender of a copy, or of a received RPC; the receiver of a sent one. |
+| ``topic_id``, ``msg_id`` | The topic and the message. ``msg`` is the message's id as text. |
+| ``source_id`` | The trace file that has it. |
+
+A *link* is a pair of ``node_id`` and ``peer_id``, as that node saw it. A *copy* is one appearance of a message at a
+node: its ``publish``, its first arrival (``deliver``), or a later one (``duplicate``). In an RPC, ``iwant`` and
+``idontwant`` list message ids, ``ihave`` counts them, and ``announced`` lists those of them that the trace has kept.
+
+| Rows | One for each | Columns |
+|---|---|---|
+| ``copy_rows`` | copy; duplicates only if `PassScope.with_duplicates` | `_COPY` |
+| ``text_rows`` | publish | ``msg_id``, ``msg`` |
+| ``iwant_rows``, ``idontwant_rows`` | id in a sent RPC | ``node_id``, ``peer_id``, ``t``, ``msg_id`` |
+| ``ihave_rows`` | message that a peer without a trace has announced | ``peer_id``, ``msg_id`` |
+
+``reject_rows`` are those of `verdicts.py`. Other kernels add ``relay_rows``, ``discard_rows`` and ``hold_rows``. The
+keys and columns of each partial result are the arguments of its `grouped`.
+
+Invariants:
+
+1. No result depends on how the events are split. So a mapper only sums, or takes a minimum or a maximum.
+2. All rows of a message reach the same reducer, and only a reducer compares the events of different nodes.
+3. The counts by link obey the selection of nodes, peers and times. ``copy_rows`` and ``text_rows`` do not, because the
+   path of a message to a selected node leads through others.
+"""
 
 import numpy as np
 import pyarrow as pa
@@ -135,10 +172,10 @@ def map_rpcs(split: SilverSplit, scope: PassScope) -> Tables:
 def reduce_messages(rows: Tables, scope: PassScope) -> Tables:
     """Walk the trees of the messages of a partition, and match their copies with IWANT and IDONTWANT."""
     copies = rows["copy_rows"]
-    asked, answers, ask = _after(rows["iwant_rows"], copies)
-    declined, late, decline = _after(rows["idontwant_rows"], copies)
-    late_copies = np.bincount(decline[is_kind(late, "duplicate")], minlength=len(declined))
-    broken = np.bincount(ask, minlength=len(asked)) == 0
+    asked, answers, row_in_asked = _after(rows["iwant_rows"], copies)
+    declined, late, row_in_declined = _after(rows["idontwant_rows"], copies)
+    late_copies = np.bincount(row_in_declined[is_kind(late, "duplicate")], minlength=len(declined))
+    broken = np.bincount(row_in_asked, minlength=len(asked)) == 0
     # A node that got the message from another peer may withdraw its request.
     broken &= ~np.isin(_copy_keys(asked), _copy_keys(declined))
     firsts = of_kinds(copies, "publish", "deliver")
@@ -154,12 +191,16 @@ def reduce_messages(rows: Tables, scope: PassScope) -> Tables:
 
 
 def _copy_keys(rows: pa.Table) -> np.ndarray:
+    """Return one number for each row's link and message, by which a request meets the copy that answers it."""
     return mixed(*(numbers(rows, name) for name in ("node_id", "peer_id", "msg_id")))
 
 
 def _after(sent: pa.Table, copies: pa.Table) -> tuple[pa.Table, pa.Table, np.ndarray]:
-    """Return the first time that a node named a message to a peer, the copies that the peer sent afterwards, and for
-    each of these its row in the former."""
+    """Match the ids that nodes have sent in IWANT or IDONTWANT with the copies that came afterwards.
+
+    Returns a table with the first time that a node named a message to a peer, the copies that this peer sent from then
+    on, and for each of these copies the index of its row in that table.
+    """
     first = grouped(sent, "node_id peer_id msg_id", t=("min", "t"))
     copies = copies if len(first) else copies.slice(0, 0)
     place = pc.index_in(pa.array(_copy_keys(copies)), pa.array(_copy_keys(first))).fill_null(-1).to_numpy()
