@@ -1,4 +1,7 @@
-"""The queue core: what each operation does, also over a crash. Names say the behaviour; (#N): the report it answers."""
+"""The queue core: what each operation does, also over a crash.
+
+Some tests answer a report from the users of another queue. Their docstrings name it by its repository on GitHub.
+"""
 
 import pytest
 
@@ -43,7 +46,7 @@ def test_each_channel_gets_a_copy_and_its_consumers_share_it_fairly() -> None:
 
 
 def test_what_is_published_before_the_first_channel_is_kept_for_it_and_only_for_it() -> None:
-    """(#1520) The policy is explicit: hold, or drop and count."""
+    """An option says whether such messages are held, or dropped and counted (nsqio/nsq#1520)."""
     world = World()
     queue = world.create()
     world.publish(queue, b"1", b"2")
@@ -64,7 +67,7 @@ def test_what_is_published_before_the_first_channel_is_kept_for_it_and_only_for_
 
 
 def test_a_message_that_is_not_settled_in_time_comes_again_without_a_person_or_client() -> None:
-    """(#390) Expiry works with no client attached."""
+    """A message times out also while no client is attached (nsqio/nsq#390)."""
     world = World()
     queue = world.create(requeue_on_disconnect=False)
     channel = world.channel(queue)
@@ -79,7 +82,7 @@ def test_a_message_that_is_not_settled_in_time_comes_again_without_a_person_or_c
 
 
 def test_a_consumer_that_is_gone_gives_back_what_it_held_at_once() -> None:
-    """(#137) Connection loss requeues at once, attempts kept; (qmq#50) a crashed consumer's messages are re-queued."""
+    """The messages of a lost consumer need no timeout, and keep their attempts (nsqio/nsq#137, qunarcorp/qmq#50)."""
     world = World()
     queue = world.create()
     channel = world.channel(queue)
@@ -113,7 +116,7 @@ def test_settling_what_is_not_held_is_refused_and_harms_nothing() -> None:
 
 
 def test_touching_gives_more_time_up_to_the_most_allowed() -> None:
-    """(go-nsq#172) Touch returns the new deadline, or an error."""
+    """A touch returns the new deadline, or an error (nsqio/go-nsq#172)."""
     world = World()
     queue = world.create(msg_timeout_s=10.0, msg_timeout_max_s=25.0)
     channel = world.channel(queue)
@@ -132,7 +135,7 @@ def test_touching_gives_more_time_up_to_the_most_allowed() -> None:
 
 
 def test_a_requeue_waits_as_long_as_asked_and_no_longer_than_allowed() -> None:
-    """(#865) A delay above the maximum is clamped."""
+    """A delay above the maximum is cut to it, and is no error (nsqio/nsq#865)."""
     world = World()
     queue = world.create(delay_max_s=100.0)
     taker = world.consumer(world.channel(queue))
@@ -160,7 +163,7 @@ def test_releasing_does_not_count_as_an_attempt() -> None:
 
 
 def test_after_the_last_attempt_a_message_is_a_dead_letter_with_its_history_and_can_be_replayed() -> None:
-    """(#974) Dead letters; (pgmq#274) it is the server that counts."""
+    """There are dead letters (nsqio/nsq#974), and the server counts the attempts (pgmq/pgmq#274)."""
     world = World()
     queue = world.create(max_attempts=2)
     channel = world.channel(queue)
@@ -246,7 +249,7 @@ def test_the_owner_is_told_of_each_dead_letter_above_the_limit() -> None:
 
 
 def test_a_deferred_publish_keeps_its_time_over_a_crash_and_whatever_the_memory() -> None:
-    """(#1107, #674, #871, #1375) Deferral is durable and independent of memory limits."""
+    """NSQ forgets a delay at a restart (nsqio/nsq#674, nsqio/nsq#871), and on disk (nsqio/nsq#1375)."""
     for cache_bytes in (1, 1 << 26):
         world = World(cache_bytes=cache_bytes)
         queue = world.create()
@@ -265,7 +268,7 @@ def test_a_deferred_publish_keeps_its_time_over_a_crash_and_whatever_the_memory(
 
 
 def test_equal_due_times_keep_the_order_of_publishing() -> None:
-    """(#1272, #1389)"""
+    """Messages that become due together come in order, which NSQ does not promise (nsqio/nsq#1389)."""
     world = World()
     queue = world.create()
     taker = world.consumer(world.channel(queue), 100)
@@ -288,7 +291,7 @@ def test_a_clock_that_is_set_back_changes_nothing_in_a_running_process() -> None
 
 
 def test_everything_acknowledged_is_there_after_a_crash_and_what_was_in_flight_comes_back() -> None:
-    """(#1386, #755)"""
+    """A kill loses neither waiting messages nor those in flight (nsqio/nsq#755, nsqio/nsq#1386)."""
     world = World()
     queue = world.create()
     taker = world.consumer(world.channel(queue), 4)
@@ -316,7 +319,7 @@ def test_numbers_are_never_used_twice() -> None:
 
 
 def test_what_was_finished_does_not_come_back_after_a_crash() -> None:
-    """(redis#7105, #5433)"""
+    """Finished messages stay finished over any number of restarts (redis/redis#5433, redis/redis#7105)."""
     world = World()
     queue = world.create()
     taker = world.consumer(world.channel(queue), 100)
@@ -347,7 +350,7 @@ def test_a_publish_that_was_not_written_leaves_nothing_behind_and_the_rest_goes_
 
 
 def test_a_full_queue_takes_no_more_until_there_is_room() -> None:
-    """(#302) A size cap with back-pressure."""
+    """A queue has a size limit, at which publishers wait (nsqio/nsq#302)."""
     world = World()
     queue = world.create(items_max=3)
     taker = world.consumer(world.channel(queue))
@@ -367,7 +370,7 @@ def test_a_full_queue_takes_no_more_until_there_is_room() -> None:
 
 
 def test_old_messages_are_dropped_and_counted() -> None:
-    """(#302) A time to live."""
+    """A queue can give its messages a time to live (nsqio/nsq#302)."""
     world = World()
     queue = world.create(ttl_s=60.0)
     channel = world.channel(queue)
@@ -594,7 +597,7 @@ def test_a_large_backlog_is_read_in_pages_and_costs_no_memory() -> None:
 
 
 def test_done_messages_cost_a_range_and_not_a_row_each() -> None:
-    """(persist-queue#77) Acknowledged messages leave, without anybody calling for it."""
+    """Finished messages leave the store without a call to clean it up (peter-wangxu/persist-queue#77)."""
     world = World()
     queue = world.create()
     channel = world.channel(queue)
