@@ -1,4 +1,4 @@
-"""docs/tutorial/first-messages.md: every command runs as written, and what it says is printed is printed."""
+"""Every command and program of the tutorials runs as written, and prints what the page shows."""
 
 import os
 import re
@@ -13,7 +13,7 @@ from typing import Self
 
 import pytest
 
-TUTORIAL = Path(__file__).parents[2] / "docs/tutorial/first-messages.md"
+TUTORIALS = Path(__file__).parents[2] / "docs/tutorial"
 BLOCK_S = 90.0
 
 
@@ -38,26 +38,31 @@ class Terminal:
             start_new_session=True,
         )
         self._number = 0
-        self.output = ""
-        """Output since the last block began."""
+        self._output = b""
+        self.transcript = ""
 
     def run(self, commands: str) -> None:
         """Run the commands to their end; background ones go on."""
-        assert self._shell.stdin is not None and self._shell.stdout is not None
+        assert self._shell.stdin is not None
         self._number += 1
         mark = f"block-{self._number}-is-done"
+        self._output = b""
         self._shell.stdin.write(f"{commands}\necho; echo {mark}\n".encode())
         self._shell.stdin.flush()
+        self.expect(mark)
+
+    def expect(self, wanted: str) -> None:
+        """Wait until the output since the last block began matches. A background program may still be printing."""
+        assert self._shell.stdout is not None
         deadline = time.monotonic() + BLOCK_S
-        got = b""
         with selectors.DefaultSelector() as selector:
             selector.register(self._shell.stdout, selectors.EVENT_READ)
-            while f"\n{mark}\n".encode() not in got:
-                assert selector.select(deadline - time.monotonic()), f"{commands}\nprinted so far:\n{got.decode()}"
+            while not re.search(wanted, output := self._output.decode(errors="replace")):
+                assert selector.select(deadline - time.monotonic()), f"{wanted!r} is not in\n{output}"
                 piece = os.read(self._shell.stdout.fileno(), 65_536)
-                assert piece, f"the shell ended:\n{got.decode()}"
-                got += piece
-        self.output = got.decode()
+                assert piece, f"the shell ended:\n{output}"
+                self._output += piece
+                self.transcript += piece.decode(errors="replace")
 
     def __enter__(self) -> Self:
         return self
@@ -78,21 +83,36 @@ def pattern(line: str) -> str:
     return r"\s+".join(".*".join(re.escape(part) for part in word.split("…")) for word in line.split())
 
 
+def follow(page: str, directory: Path) -> int:
+    """Do what a tutorial says, and return the number of the lines of output that it shows."""
+    shown = 0
+    with ExitStack() as stack:
+        terminals = {who: stack.enter_context(Terminal(directory)) for who in ("ann", "bob")}
+        for kind, who, content in blocks((TUTORIALS / page).read_text("utf-8")):
+            if kind == "sh":
+                terminals[who].run(content)
+            elif kind == "python":
+                (directory / content.partition("\n")[0].removeprefix("# ")).write_text(content)
+            else:
+                for line in content.splitlines():
+                    shown += 1
+                    terminals[who].expect(pattern(line))
+        for name in ("ann", "bob"):
+            log = (directory / f"{name}.log").read_text()
+            assert "stopped" in log.splitlines()[-1] and "exit_code=0" in log
+            assert "Traceback" not in terminals[name].transcript
+    return shown
+
+
 @pytest.mark.real
 @pytest.mark.timeout(300)
 def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:
-    shown = 0
-    with ExitStack() as stack:
-        terminals = {who: stack.enter_context(Terminal(tmp_path)) for who in ("ann", "bob")}
-        for kind, who, content in blocks(TUTORIAL.read_text("utf-8")):
-            terminal = terminals[who]
-            if kind == "sh":
-                terminal.run(content)
-                continue
-            for line in content.splitlines():
-                shown += 1
-                assert re.search(pattern(line), terminal.output), f"{line!r} is not in\n{terminal.output}"
-        for name in ("ann", "bob"):
-            log = (tmp_path / f"{name}.log").read_text()
-            assert "stopped" in log.splitlines()[-1] and "exit_code=0" in log
-    assert shown > 15
+    assert follow("first-messages.md", tmp_path) > 15
+
+
+@pytest.mark.real
+@pytest.mark.spark
+@pytest.mark.timeout(600)
+def test_the_python_tutorial_runs_as_written(tmp_path: Path) -> None:
+    assert follow("python.md", tmp_path) > 10
+    assert "Made with Spark" in (tmp_path / "report/report.html").read_text()

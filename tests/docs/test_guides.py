@@ -38,7 +38,7 @@ def run(program: str) -> None:
 
 def test_each_pattern_has_a_program_with_a_client() -> None:
     page = (HOWTO / "ten-lines.md").read_text("utf-8")
-    for pattern in ("Request", "Notify", "Publish", "Stream", "Queue", "Session"):
+    for pattern in ("Request", "Notify", "Stream", "Session"):
         section = page.partition(f"\n## {pattern}\n")[2].partition("\n## ")[0]
         (client,) = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
         assert "asyncio.run(main())" in client

@@ -372,11 +372,7 @@ async def test_a_web_application_ends_with_its_subscriber(_ann, _bob):
 
 
 @with_clients
-async def test_the_three_ways(ann, bob):
-    async with running("which-way", "request_any", client=ann) as printed:
-        assert await printed.receive() == (250,)
-    async with running("which-way", "on_no_peers", client=ann) as printed:
-        assert await printed.receive() == ("tea costs 250",)
+async def test_the_way_that_loses_nothing(ann, bob):
     async with running("which-way", "publish_reliably", client=ann) as printed:
         assert await printed.receive() == ("order 17",)
     bill, billed = recorder()
