@@ -27,7 +27,7 @@ Menu = list["str | dict[str, str | Menu]"]
 
 def documents() -> list[Path]:
     """Return the Markdown files that become pages."""
-    return [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md"]
+    return [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md", ROOT / "tests/README.md"]
 
 
 def stage(pages: Path) -> None:
