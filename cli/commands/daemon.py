@@ -54,9 +54,14 @@ def daemon(
         ),
     ] = None,
 ) -> int | None:
-    """Run the node in the foreground. SIGTERM, SIGHUP or Ctrl-C drains and stops it, a second one stops it at once."""
+    """Run the node in the foreground. SIGTERM, SIGHUP or Ctrl-C drains and stops it, a second one stops it at once.
+
+    Under nohup, it ignores SIGHUP.
+    """
+    from dep2p.base.system.process import obey_stop_signals_as_init
     from dep2p.config.daemon_options import parse_daemon_options
 
+    obey_stop_signals_as_init()
     repeated = {"--listen": listen, "--advertise": advertise, "--bootstrap": bootstrap, "--set": settings}
     single = {"--log-level": log_level, "--log-format": log_format, "--trace-json": trace_json}
     words = [f"{option}={value}" for option, values in repeated.items() for value in values or ()]

@@ -6,6 +6,7 @@ from typing import Final
 
 from dep2p.base.concurrency.imports import raise_gc_threshold
 from dep2p.base.files.standard_streams import fill_standard_streams
+from dep2p.base.system.process import obey_stop_signals_as_init
 from dep2p.config.daemon_options import OPTIONS, parse_daemon_options
 from dep2p.config.loader import load_config
 from dep2p.errors import ConfigError
@@ -16,6 +17,7 @@ _USAGE: Final = f"usage: python -m dep2p.daemon [OPTION]...\noptions (see `dep2p
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the daemon; returns its exit code."""
+    obey_stop_signals_as_init()
     raise_gc_threshold()
     fill_standard_streams()
     words = sys.argv[1:] if arguments is None else arguments
