@@ -4,6 +4,7 @@ import logging
 import sys
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, TypeVar, cast
 from weakref import finalize
@@ -22,6 +23,17 @@ def warn_when_dropped(block: object, what: str) -> "finalize[..., object]":
     return finalize(block, _logger.warning, text, what)
 
 
+def _warn_of_wait(when_dropped: "finalize[..., object]", what: str) -> None:
+    """The program may still enter the block, so this must be true for one that is only slow."""
+    if when_dropped.detach() is not None:
+        _logger.warning(
+            "%s is not running yet, %g s after it was created: it starts when the program enters it with `async with`, "
+            "or `with` in a blocking client",
+            what,
+            _PATIENCE_S,
+        )
+
+
 class MustBeEntered(Generic[T]):
     """Warns once if the program drops the block without entering it, or keeps it for long and does not enter it.
 
@@ -31,7 +43,7 @@ class MustBeEntered(Generic[T]):
     def __init__(self, manager: AbstractAsyncContextManager[T], what: str, *, may_wait: bool = False) -> None:
         self._manager = manager
         self._warn = warn_when_dropped(self, what)
-        self._cancel_timer = ignore if may_wait else _call_later(_PATIENCE_S, self._warn)
+        self._cancel_timer = ignore if may_wait else _call_later(_PATIENCE_S, partial(_warn_of_wait, self._warn, what))
 
     def __call__(self, function: object) -> object:
         """Decorate a function, as every block of `contextlib` can. That makes no handler, so the warning stays."""

@@ -128,6 +128,19 @@ def test_a_block_that_is_never_entered_warns_once(play, warned, call, tmp_path):
     assert call in text
 
 
+def test_the_warning_for_a_consumer_that_is_entered_late_is_true(play, warned):
+    async def scenario(world):
+        await world.program.queues.create("jobs")
+        block = await BLOCKS["consumer"](world.program, None)
+        await trio.sleep(15)
+        async with block:
+            pass
+
+    play(scenario)
+    (text,) = warned("async with")
+    assert "is not running yet" in text and "it starts when" in text
+
+
 def test_a_dropped_block_warns_at_once_and_an_entered_one_never(warned):
     async def main():
         async with unentered.MustBeEntered(AsyncExitStack(), "entered"):
