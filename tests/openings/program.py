@@ -119,7 +119,7 @@ class Call:
             return [each async for each in value]
         if not inspect.iscoroutinefunction(value):
             return value
-        token = trio.lowlevel.current_trio_token()
+        token = trio.lowlevel.current_trio_token() if self._is_blocking else None
 
         @functools.wraps(value)
         async def handler(*given):

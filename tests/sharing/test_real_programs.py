@@ -1,0 +1,192 @@
+"""Whole programs that share a client between event loops, threads and forks, and get signals."""
+
+import asyncio
+import signal
+import sys
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from dep2p import NotInFlightError, Realm, sync
+from dep2p.client import Client
+from tests.examples.programs import Member, wait_for
+from tests.sync.test_real_processes import run, start
+
+pytestmark = pytest.mark.real
+needs_fork = pytest.mark.skipif(sys.platform != "linux", reason="it calls the C library's fork")
+
+
+@pytest.fixture(scope="module")
+def member():
+    with tempfile.TemporaryDirectory(prefix="dep2p-") as folder, closing(Member(Path(folder) / "d")) as started:
+        started.wait_ready()
+        with sync.Client(data_dir=started.directory) as client:
+            client.join_realm(Realm.generate("team"))
+        yield started
+
+
+@pytest.fixture
+def client(member):
+    with sync.Client(data_dir=member.directory) as opened:
+        yield opened
+
+
+def test_threads_may_run_the_loop_of_a_client_in_turn(member, client):
+    with closing(asyncio.new_event_loop()) as loop:
+        block = Client.open(data_dir=member.directory)
+        opened = loop.run_until_complete(block.__aenter__())
+        with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
+            for pool in (first, second):
+                assert pool.submit(loop.run_until_complete, opened.topics()).result() == client.topics()
+        loop.run_until_complete(block.__aexit__(None, None, None))
+
+
+@pytest.mark.parametrize("call", ["publish", "publish_buffered"])
+def test_a_client_of_an_earlier_asyncio_run_sends_or_raises(member, call):
+    program = f"""
+import asyncio
+from dep2p.client import Client as AsyncClient
+
+async def opened():
+    made = await block.__aenter__()
+    await made.publish("runs", 0)
+    return made
+
+with client.subscribe("runs", keep_seat=False) as messages:
+    block = AsyncClient.open(data_dir=sys.argv[1])
+    made = asyncio.run(opened())
+    next(messages)
+    for number in (1, 2):
+        try:
+            asyncio.run(made.{call}("runs", number))
+            print(int(next(messages).body), flush=True)
+        except RuntimeError as error:
+            print("closed" if "the client is closed" in str(error) else error, flush=True)
+os._exit(0)
+"""
+    assert run(program, member.directory)[0].split() == (["1", "2"] if call == "publish" else ["closed"] * 2)
+
+
+@needs_fork
+def test_a_client_that_was_used_before_a_fork_in_c_works_in_the_child_and_spares_its_files(member, tmp_path):
+    program = f"""
+import ctypes
+jobs = client.queues.create("forked")
+client.on_request("pid")(lambda request: b"")
+client.handlers_ready()
+client.request(client.peer_id(), "pid", b"")  # opens the direct link
+for closes_all in (False, True):
+    if not (child := ctypes.PyDLL(None).fork()):
+        signal.alarm(60)
+        if closes_all:
+            os.closerange(3, 100)
+        logs = [open(f"{tmp_path}/{{closes_all}}{{n}}", "wb", buffering=0) for n in range(10)]
+        jobs.publish(b"by a handle")
+        client.queues.publish("forked", b"by the client")
+        for log in logs:
+            log.write(b"x")
+        os._exit(0)
+    print(os.waitpid(child, 0)[1])
+print(len(client.queues.peek("forked", count=9)))
+"""
+    assert run(program, member.directory) == ("0\n0\n4\n", "", 0)
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"x"] * 20
+
+
+CELLS = """
+for version in ("first", "second"):
+    client.on_request("cell", replace=True)(lambda request, version=version: version.encode())
+    client.handlers_ready()
+    before = signal.getsignal(signal.SIGINT)
+
+    def tell_when_serving(version=version):
+        while signal.getsignal(signal.SIGINT) is before:
+            time.sleep(0.01)
+        print(version, flush=True)
+
+    threading.Thread(target=tell_when_serving, daemon=True).start()
+    client.serve()
+"""
+
+
+def test_after_ctrl_c_a_client_serves_new_handlers(member, client):
+    with start(CELLS, member.directory) as process:
+        try:
+            for version in ("first", "second"):
+                assert process.stdout.readline() == f"{version}\n"
+                assert client.request(client.peer_id(), "cell", b"") == version.encode()
+                process.send_signal(signal.SIGINT)
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
+def test_one_sigterm_ends_every_later_serve(member):
+    with start(CELLS, member.directory) as process:
+        try:
+            assert process.stdout.readline() == "first\n"
+            process.terminate()
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
+def test_three_threads_on_one_loop_lose_no_job_when_their_program_gets_sigterm(member, client):
+    program = """
+def work():
+    for job in messages:
+        os.write(1, b"took %b\\n" % job.body)
+        if int(job.body) in (5, 6):
+            threading.Event().wait()
+        os.write(1, b"did %b\\n" % job.body)
+        job.finish()
+
+client = Client(data_dir=sys.argv[1], drain_timeout_s=0.5)
+with client.queues.consume("terminated", "workers", max_in_flight=3) as messages:
+    for _ in range(3):
+        threading.Thread(target=work, daemon=True).start()
+    sys.stdin.read()
+"""
+    jobs, lines = client.queues.create("terminated"), []
+    jobs.publish_many(list(range(30)))
+    with start(program, member.directory) as process:
+        try:
+            while not {"took 5\n", "took 6\n"} <= set(lines):
+                lines.append(process.stdout.readline())
+                assert lines[-1]
+            process.terminate()
+            assert process.wait(60) == -signal.SIGTERM
+            lines += process.stdout.readlines()
+        finally:
+            process.kill()
+    done = {int(line.split()[1]) for line in lines if line.startswith("did")}
+    with jobs.consume("workers") as messages, sync.timeout(60):
+        while done != set(range(30)):
+            done.add(int((job := next(messages)).body))
+            job.finish()
+
+
+def test_three_threads_on_one_loop_lose_no_job_when_the_daemon_is_killed(member, client):
+    def work():
+        for job in messages:
+            if int(job.body) >= 10 and not is_back.is_set():
+                holding.append(job)
+                is_back.wait(60)
+            done.add(int(job.body))
+            with suppress(NotInFlightError):
+                job.finish()
+
+    jobs, done, holding, is_back = client.queues.create("restarted"), set(), [], threading.Event()
+    jobs.publish_many(list(range(30)))
+    with ThreadPoolExecutor(3) as pool:
+        with jobs.consume("workers", max_in_flight=3) as messages:
+            workers = [pool.submit(work) for _ in range(3)]
+            wait_for("a job in each thread", lambda: len(holding) == 3)
+            member.restart(signal.SIGKILL)
+            is_back.set()
+            wait_for("all jobs", lambda: done == set(range(30)))
+        assert [each.result() for each in workers] == [None] * 3
