@@ -13,7 +13,7 @@ import outcome
 import trio
 
 import dep2p
-from dep2p import Dep2pError, Realm
+from dep2p import Dep2pError, Limits, Realm
 from dep2p.testing import MemoryNetwork, MemoryRealm, run_seeded
 from tests.openings.lockstep import LinkToTrio, Lockstep
 from tests.openings.program import Program
@@ -21,6 +21,8 @@ from tests.openings.virtual_world import VirtualDaemon, virtual_world
 
 NAME = "shared"
 """Of the topic, queue, stream or session."""
+SECOND_READER = "two tasks or threads"
+"""Words of the warning."""
 _STEP_S = 0.1
 _LIMIT_S = 200
 _VIRTUAL_PATIENCE_S, _REAL_PATIENCE_S = 8, 60
@@ -28,6 +30,10 @@ _VIRTUAL_PATIENCE_S, _REAL_PATIENCE_S = 8, 60
 
 class LostError(AssertionError):
     """An item has not arrived. No warning excuses that."""
+
+
+class ConfirmedEarlyError(AssertionError):
+    """All else is right, but a reliable item was confirmed before its reader had finished."""
 
 
 @dataclass
@@ -47,7 +53,7 @@ class Cell:
         """The numbers that were handled."""
         self.confirmed = set()
         """The numbers whose receipts are good."""
-        self._started = []
+        self._confirmed_early = []
 
     async def run(self, scenario):
         self.my_id, self.other_id = await self.me.peer_id(), await self.other.peer_id()
@@ -56,12 +62,18 @@ class Cell:
                 result = await outcome.acapture(scenario, self)
                 self._tasks.cancel_scope.cancel()
         result.unwrap()
-        for each in self._started:
-            if isinstance(each.error, AssertionError):
-                raise each.error
+        if self._confirmed_early:
+            raise ConfirmedEarlyError(self._confirmed_early)
+
+    async def work_on(self, number, seconds):
+        """Handle an item. Its sender must not learn of that before the work is done."""
+        await anyio.sleep(seconds)
+        if seconds and number in self.confirmed:
+            self._confirmed_early.append(number)
+        self.got.append(number)
 
     def start(self, work, *arguments):
-        self._started.append(started := Started())
+        started = Started()
 
         async def run():
             try:
@@ -75,7 +87,7 @@ class Cell:
 
     async def comes_true(self, condition):
         with anyio.move_on_after(_REAL_PATIENCE_S if self.opening == "guest" else _VIRTUAL_PATIENCE_S):
-            while not condition():
+            while not condition():  # noqa: ASYNC110
                 await anyio.sleep(_STEP_S)
         return bool(condition())
 
@@ -159,7 +171,8 @@ async def _under_trio(opening, run):
 
 async def _as_guests(run):
     realm = MemoryRealm()
-    async with realm.client() as me, realm.client() as other:
+    impatient = Limits(drain_timeout_s=0.1)  # some cells leave a message unconfirmed
+    async with realm.client() as me, realm.client(limits=impatient) as other:
         await run(Program(me, False), Program(other, False))
 
 

@@ -132,9 +132,7 @@ async def three_hold(cell, row):
         async for item in items:
             await anyio.sleep(0.1)
             confirm = await items.hold()
-            await anyio.sleep(0.3)
-            assert int(item.body) not in cell.confirmed, "confirmed before its reader has finished"
-            cell.got.append(int(item.body))
+            await cell.work_on(int(item.body), 0.3)
             await value_of(getattr(confirm, "target", confirm)())
 
     async with row.block() as items:
@@ -230,6 +228,16 @@ async def sent_in_a_second_loop(cell, row):
         _is_refused_in_second_loop(partial(row.send, end, 1))
         await row.send(end, 2)
         await cell.has_got([0, 2])
+
+
+async def filled_in_a_second_loop(cell, row):
+    """A stream's `send` needs its loop only to wait for room."""
+    async with row.block() as end:
+        await row.send(end, 0)
+        await cell.has_got([0])
+        _is_refused_in_second_loop(partial(_send_all, row, end, range(1, 9), sent := []))
+        await row.send(end, 9)
+        await cell.has_got([0, *sent, 9])
 
 
 # Receipts

@@ -47,9 +47,7 @@ async def take(cell, row, items, work_s=0.0, count=inf):
         if isinstance(item, Lagged) or (number := row.number(item)) is None:
             continue
         with anyio.CancelScope(shield=True):
-            await anyio.sleep(work_s)
-            assert not work_s or number not in cell.confirmed, "confirmed before its reader has finished"
-            cell.got.append(number)
+            await cell.work_on(number, work_s)
             await value_of(row.finish(item))
         if not (count := count - 1):
             return
@@ -242,7 +240,7 @@ async def files(cell):
 async def members(cell):
     async def put(number):
         await cell.other.set_fields({NAME: str(number)})
-        while not any(each.fields.get(NAME) == str(number) for each in await cell.me.members()):
+        while not any(each.fields.get(NAME) == str(number) for each in await cell.me.members()):  # noqa: ASYNC110
             await anyio.sleep(0.1)
 
     def number(update):

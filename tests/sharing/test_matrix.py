@@ -1,8 +1,8 @@
 """Each object that yields, sends or settles, when it is shared, cancelled, closed by another task or dropped.
 
 A cell is right if each item is handled once, and no reliable one is confirmed before its reader has finished, or if a
-clear error comes at once. Readers that share an iterator of `WARNING_ROWS` may get one warning instead, but lose nothing.
-docs/reference/clients.md has the same table for users.
+clear error comes at once. Readers that share an iterator of `WARNING_ROWS` may get one warning instead, but
+lose nothing. docs/reference/clients.md has the same table for users.
 """
 
 import itertools
@@ -10,10 +10,9 @@ import itertools
 import pytest
 
 from tests.sharing import columns, rows
-from tests.sharing.cell import LostError
+from tests.sharing.cell import SECOND_READER, ConfirmedEarlyError, LostError
 
 VIRTUAL = ("node", "embedded", "asyncio", "blocking")
-CLIENTS = VIRTUAL[1:]
 UNDER_ASYNCIO = ("asyncio", "guest")
 
 WARNING_ROWS = [
@@ -22,10 +21,11 @@ WARNING_ROWS = [
     *(rows.opened_session, rows.served_session, rows.new_sessions),
 ]
 SOURCES = [*WARNING_ROWS, rows.consume, rows.decoded_jobs]
-SINKS = [
-    *(rows.publish, rows.publish_buffered, rows.producer),
-    *(rows.opened_stream_send, rows.accepted_stream_send, rows.session_request, rows.session_push),
-]
+MESSAGE_SINKS = [rows.publish, rows.publish_buffered, rows.producer, rows.session_request, rows.session_push]
+STREAM_SINKS = [rows.opened_stream_send, rows.accepted_stream_send]
+SINKS = [*MESSAGE_SINKS, *STREAM_SINKS]
+VARIANTS = [rows.group, rows.decoded, rows.durable, rows.accepted_stream, rows.accepted_stream_send]
+"""They share most of their code with another row."""
 BLOCKS = [*SOURCES, rows.producer, rows.push_consumer]
 SHARING = [
     *(columns.pool_of_three, columns.three_take_one_each, columns.closed_while_three_wait),
@@ -46,13 +46,26 @@ TABLE = [
     (VIRTUAL, [*SINKS, rows.push_consumer], [columns.three_send, columns.cancelled_and_sent_again]),
     (VIRTUAL, [*SINKS, rows.push_consumer], [columns.closed_while_three_send]),
     (VIRTUAL, SINKS, [columns.sent_after_its_block]),
-    (UNDER_ASYNCIO, SINKS, [columns.sent_in_a_second_loop]),
+    (UNDER_ASYNCIO, MESSAGE_SINKS, [columns.sent_in_a_second_loop]),
+    (UNDER_ASYNCIO, STREAM_SINKS, [columns.filled_in_a_second_loop]),
     (VIRTUAL, [rows.receipt], [columns.three_wait, columns.cancelled_and_awaited_again]),
     (UNDER_ASYNCIO, [rows.receipt], [columns.awaited_in_a_second_loop]),
     (VIRTUAL, [rows.job], RESULTS),
     (VIRTUAL, [rows.reliable], [columns.held_and_confirmed_twice, columns.three_hold]),
     (VIRTUAL, [rows.reliable, rows.group], [columns.pool_meets_a_backlog]),
 ]
+
+
+def marks_of(opening, row):
+    if opening == "guest":
+        yield pytest.mark.real
+        if row not in (rows.consume, rows.opened_stream):
+            yield pytest.mark.long
+        return
+    if opening in ("asyncio", "blocking") or row is rows.files:
+        yield pytest.mark.threads
+    if row in VARIANTS and opening != "asyncio":
+        yield pytest.mark.long
 
 
 def cells():
@@ -64,17 +77,15 @@ def cells():
                 if opening == "blocking" or "guest" in openings:
                     continue
                 opening = "guest"
-            marks = [pytest.mark.real if opening == "guest" else pytest.mark.threads]
-            yield pytest.param(opening, row, column, id=f"{opening}-{row.__name__}-{column.__name__}", marks=marks)
+            name = f"{opening}-{row.__name__}-{column.__name__}"
+            yield pytest.param(opening, row, column, id=name, marks=list(marks_of(opening, row)))
 
 
 def confirms_early(opening, row, column):
     """The two limits that the manual states. Readers that never wait together look like one that changes its task."""
-    return (
-        (row is rows.listen and column is columns.pool_of_three)
-        if opening == "node"
-        else (column is columns.pool_meets_a_backlog)
-    )
+    if opening == "node":
+        return row is rows.listen and column is columns.pool_of_three
+    return column is columns.pool_meets_a_backlog
 
 
 @pytest.mark.parametrize(("opening", "row", "column"), list(cells()))
@@ -82,13 +93,12 @@ def test_a_cell_is_right_or_warns_once(play, warned, opening, row, column):
     async def scenario(cell):
         await column(cell, await row(cell))
 
-    may_warn = column in SHARING and row in WARNING_ROWS and (opening in CLIENTS or row is rows.members)
+    may_warn = column in SHARING and row in WARNING_ROWS and (opening != "node" or row is rows.members)
     try:
         play(opening, scenario)
-    except LostError:
-        if not confirms_early(opening, row, column):
+    except AssertionError as error:
+        is_limit = isinstance(error, ConfirmedEarlyError) and confirms_early(opening, row, column)
+        is_reported = may_warn and warned(SECOND_READER) and not isinstance(error, LostError)
+        if not (is_limit or is_reported):
             raise
-    except Exception:
-        if not (confirms_early(opening, row, column) or (may_warn and warned("two tasks or threads"))):
-            raise
-    assert len(warned("two tasks or threads")) <= may_warn
+    assert len(warned(SECOND_READER)) <= may_warn
