@@ -247,7 +247,7 @@ async def messages_in_one_publish(pair, most):
     assert (await queues.info(name)).messages == before + most
 
 
-@limit("howto/schedules-and-limits.md", "can have N schedules")
+@limit("reference/queues.md", "can have N schedules")
 async def schedules(pair, most):
     queues, never = pair.bob.queues, Timing(every_s=86_400, start_s=2**32)
     name = await queue(queues, "timed")
@@ -257,7 +257,7 @@ async def schedules(pair, most):
     assert len(await queues.schedules(name)) == most
 
 
-@limit("howto/schedules-and-limits.md", "with messages of up to N")
+@limit("reference/queues.md", "with messages of up to N")
 async def schedule_bytes(pair, most):
     queues, never = pair.bob.queues, Timing(every_s=86_400, start_s=2**32)
     name = await queue(queues, "timed-large")

@@ -116,7 +116,7 @@ def register(app: typer.Typer) -> None:
             ("dep2p check --realm team", "on a hub, for all sites"),
             ("dep2p check --ignore members_down", "in a realm of laptops"),
         ],
-        notes="The findings are the same as on the dashboard's first page; docs/howto/dashboard.md lists their "
+        notes="The findings are the same as on the dashboard's first page; docs/reference/check.md lists their "
         "kinds. A daemon that does not answer is critical. This command uses only the exit statuses above, not the "
         "usual ones of dep2p.",
     )(check)

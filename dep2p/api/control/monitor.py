@@ -36,7 +36,7 @@ class Attention(Reply, frozen=True, kw_only=True):
     """A state of the node that needs its operator."""
 
     kind: str
-    """A stable name; docs/howto/dashboard.md lists them."""
+    """A stable name; docs/reference/check.md lists them."""
     level: Literal["warn", "fail"]
     text: str
     todo: str
