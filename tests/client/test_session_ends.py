@@ -36,6 +36,27 @@ async def test_the_handler_of_an_ended_session_takes_no_mail_of_the_next(autojum
             assert (await session.receive()).body == b"first"
 
 
+@pytest.mark.parametrize("reads_close_reason", [False, True])
+async def test_a_handler_keeps_its_work_after_the_last_push_only_if_it_asks(autojump_clock, reads_close_reason):
+    """Without asking, it must end at once, or it could take what belongs to the user's next session."""
+    realm, marked = MemoryRealm(), []
+
+    async def deliver(session):
+        if reads_close_reason:
+            assert session.close_reason is None
+        await session.push(b"invoice")
+        await trio.sleep(2)
+        marked.append("sent")
+
+    async with realm.client() as server, realm.client() as user:
+        server.sessions.serve("mail", deliver)
+        await server.handlers_ready()
+        async with user.sessions.open(await server.peer_id(), "mail") as session:
+            await session.receive()
+        await trio.sleep(10)
+    assert marked == ["sent"] * reads_close_reason
+
+
 async def test_a_dropped_session_gives_up_its_place_and_a_kept_one_does_not(autojump_clock):
     realm = MemoryRealm()
 

@@ -5,7 +5,7 @@ import itertools
 import pytest
 import trio
 
-from dep2p import RetryMessage
+from dep2p import RejectMessage, RetryMessage
 from dep2p.client import ChannelLimits
 from tests.queues.api.test_prefetch import remote_queue
 
@@ -129,6 +129,38 @@ async def test_very_many_failing_keys_only_delay_a_healthy_one(autojump_clock, k
             await trio.sleep(35)
     assert healthy == ["another"]
     assert caplog.text.count("looks like an outage") == 1
+    assert "set cache_items above their number" in caplog.text
+
+
+async def test_the_remedy_of_the_log_passes_very_many_failing_keys_at_once(autojump_clock, kind):
+    healthy = []
+
+    async def handle(message):
+        if message.body == b"failing":
+            raise RetryMessage("closed", delay_s=600)
+        healthy.append(message.key)
+
+    async with remote_queue(kind) as jobs:
+        for number in range(160):
+            await jobs.publish(b"failing", key=f"customer {number}")
+        await jobs.publish(b"healthy", key="another")
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1, cache_items=200):
+            await trio.sleep(5)
+            assert healthy == ["another"]
+
+
+async def test_an_outage_spares_the_backlog_of_a_handler_that_counts_its_attempts(autojump_clock, kind):
+    async def handle(message):
+        if trio.current_time() < healed_s:
+            raise RejectMessage("given up") if message.attempts >= 2 else RetryMessage("database down", delay_s=30)
+
+    async with remote_queue(kind, max_attempts=0) as jobs:
+        for number in range(400):
+            await jobs.publish(b"job", key=f"customer {number}")
+        healed_s = trio.current_time() + 55
+        async with jobs.consumer("billing", handle, mode="fifo", concurrency=1):
+            await trio.sleep(100)
+        assert 0 < (await jobs.info()).dead <= 200
 
 
 @pytest.mark.parametrize(("changed", "own", "expected"), [(7, None, 7), (2, None, 2), (7, 3, 3)])
