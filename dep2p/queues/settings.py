@@ -8,6 +8,7 @@ from dep2p.base.slips import warn_of_text_flags
 from dep2p.base.text.secret_text import SecretText
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.queues.access import Access, Who
+from dep2p.storage.address_checks import refuse_unexpanded
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.replication import HOSTS_MAX
 from dep2p.storage.shared_store import LEASE_S, SharedStores
@@ -70,6 +71,7 @@ class QueueSettings:
         if self.store == "auto" and data_dir is not None:
             return SqliteStore(data_dir / "queues.sqlite", sync=self.sync)
         if "://" not in self.store:
+            refuse_unexpanded(self.store)
             return SqliteStore(Path(self.store).expanduser(), sync=self.sync)
         from dep2p.storage.factory import open_url
 

@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 
 from dep2p.base.files.formats import STORE_SCHEMES
 from dep2p.base.loading.distributions import extra_advice
+from dep2p.base.text.database_urls import without_driver
 from dep2p.base.text.secret_text import SecretText
 from dep2p.errors import StoreError
 from dep2p.storage.queue_store import QueueStore
@@ -25,6 +26,7 @@ def open_url(url: str, sync: Sync, replicas: int = 0, *, lease_s: float = LEASE_
     Raises ``ValueError`` for an unknown scheme or a malformed address (whose text may hold a password and is never
     shown), StoreError without its driver.
     """
+    url = without_driver(url)
     scheme = url.partition("://")[0]
     is_synced = sync == "always"
     if scheme in STORE_SCHEMES:
@@ -58,6 +60,7 @@ def open_shared(url: str, sync: Sync, peer: str, *, replicas: int = 0, lease_s: 
 
     Raises ``ValueError`` for any other kind of store, or a malformed address; StoreError without its driver.
     """
+    url = without_driver(url)
     scheme = url.partition("://")[0]
     if scheme not in ("postgresql", "postgres"):
         raise ValueError(

@@ -32,7 +32,7 @@ def test_a_configuration_hides_the_password_and_keeps_it_for_the_driver(tmp_path
 @pytest.mark.parametrize("key", ["queues.store", "queues.standby", "dashboard.url"])
 @pytest.mark.parametrize(
     "text",
-    ["postgresql+psycopg://ann:hunter2@db/q", "postgresql:/ann:hunter2@db/q", "host=db password = hunter2"],
+    ["mssql+pyodbc://ann:hunter2@db/q", "postgresql:/ann:hunter2@db/q", "host=db password = hunter2"],
 )
 def test_an_error_hides_the_password(tmp_path, key, text):
     with pytest.raises(ConfigError, match=r"\*\*\*") as refused:

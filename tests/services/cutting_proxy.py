@@ -13,7 +13,8 @@ class CuttingProxy:
 
     def __init__(self, url: str) -> None:
         parts = urlsplit(url)
-        self._target = (parts.hostname or "127.0.0.1", parts.port or 0)
+        self.target = (parts.hostname or "127.0.0.1", parts.port or 0)
+        """As with a name in DNS, a change affects only new connections."""
         self._server = socket.create_server(("127.0.0.1", 0))
         port = int(self._server.getsockname()[1])
         user = f"{parts.username}@" if parts.username else ""
@@ -51,7 +52,7 @@ class CuttingProxy:
 
     def _join(self, client: socket.socket) -> None:
         try:
-            server = socket.create_connection(self._target)
+            server = socket.create_connection(self.target)
         except OSError:
             client.close()
             return

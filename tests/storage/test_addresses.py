@@ -2,7 +2,11 @@
 
 import pytest
 
-from dep2p.storage.factory import open_url
+from dep2p import Node, QueueSettings
+from dep2p.cli import tree
+from dep2p.storage.address_checks import ignored_part
+from dep2p.storage.factory import open_shared, open_url
+from dep2p.storage.recorded_stores import RecordedStores
 
 _RAW = ["hush#x", "hu/sh", "hush?x", "hu@sh", "hu:sh", "hu%sh", "hu sh", "hu[sh", "hu]sh", "hush%", "hush%2"]
 
@@ -38,3 +42,82 @@ def test_a_wrong_port_is_refused_and_the_password_not_shown(scheme: str, where: 
 def test_a_right_address_is_taken(driver: str, url: str) -> None:
     pytest.importorskip(driver)
     open_url(url, "always")
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    """Runs a command beside a store, and returns its exit status and its messages."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(store, *words):
+        monkeypatch.setenv("DEP2P_QUEUES_STORE", store)
+        return tree.run(["--data-dir", str(tmp_path / "data"), *words]), capsys.readouterr().err
+
+    return run
+
+
+@pytest.mark.parametrize("store", ["${DATABASE_URL}", "$(DATABASE_URL)", "$DATABASE_URL", "%DB%", "{{ db }}"])
+def test_an_unexpanded_variable_is_refused_unless_that_file_exists(store, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match="not expanded"):
+        QueueSettings(store=store).make_store(tmp_path)
+    QueueSettings(store=f"./{store}").make_store(tmp_path)
+    (tmp_path / store).touch()
+    QueueSettings(store=store).make_store(tmp_path)
+
+
+def test_only_the_start_of_a_daemon_refuses_an_unexpanded_variable(run):
+    status, said = run("${DATABASE_URL}", "config", "check")
+    assert status == 2 and "DEP2P_QUEUES_STORE: [queues] store begins with a variable" in said
+    for words in (["check", "--file-only"], ["show"]):  # they read the settings, as a health check does
+        assert run("${DATABASE_URL}", "config", *words)[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("url", "is_ignored"),
+    [
+        ("postgresql://db/shop?options=-csearch_path%3Dstaging", True),
+        ("postgresql+psycopg://db/shop?sslmode=require&options=-c%20search_path%3Dstaging,public", True),
+        ("redis://db/staging", True),
+        ("postgresql://db/shop?options=-csearch_path%3Ddep2p", False),
+        ("postgresql://db/search_path=x?options=-cwork_mem%3D8MB", False),
+        *((url, False) for url in ("redis://db", "redis://db/", "redis://db/3/", "redis://db/staging?db=3", "a.db")),
+    ],
+)
+def test_an_address_that_names_a_store_within_a_database_gets_a_warning(url, is_ignored):
+    assert ("One database holds one store" in ignored_part(url)) is is_ignored
+
+
+def test_config_check_gives_that_warning_and_passes(run):
+    status, said = run("redis://127.0.0.1:1/staging", "config", "check")
+    assert status == 0 and "database 0" in said
+
+
+@pytest.mark.real
+async def test_a_node_gives_that_warning_and_keeps_its_store(running_servers, caplog):
+    url = running_servers("postgres").url
+    for store in (url, url.replace(":", "+psycopg2:", 1) + "?options=-csearch_path%3Dstaging"):
+        async with Node.open(queues=QueueSettings(store=store), listen=[], port_mapping="off") as node:
+            if store == url:
+                await node.queues.create("of-production")
+            else:
+                await node.queues.delete("of-production")
+    assert caplog.text.count("One database holds one store") == 1
+
+
+@pytest.mark.parametrize(
+    ("parameters", "named"),
+    [("pool_size=5", "'pool_size'"), ("ssl_cert_reqs=none", "rediss://"), ("password=hu&sh=1", "has a parameter,")],
+)
+def test_an_unknown_parameter_for_redis_is_named_unless_it_may_be_part_of_a_password(parameters, named, run):
+    status, said = run(f"redis://127.0.0.1:1/0?socket_timeout=3&{parameters}", "config", "check")
+    assert status == 2 and named in " ".join(said.split())
+
+
+def test_the_name_of_a_driver_in_an_address_means_nothing(run, tmp_path, monkeypatch):
+    url = "postgresql+psycopg2://127.0.0.1:1/shop"
+    assert open_url(url, "always").location == open_shared(url, "always", "a").location == url.replace("+psycopg2", "")
+    assert open_url("mysql+pymysql://127.0.0.1:1/shop", "always").location == "mysql://127.0.0.1:1/shop"
+    assert RecordedStores(tmp_path, url).opened()["queues_server"] == "postgresql://127.0.0.1:1/shop"
+    monkeypatch.setenv("DEP2P_QUEUES_STANDBY", "true")
+    assert run(url, "config", "check")[0] == 0

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from dep2p.api.sql.connections import POSTGRES, SQLITE
+from dep2p.base.text.database_urls import without_driver
 
 _NO_FILE: Final = re.compile(r"\s*(:memory:)?$|(?!file:)[^/]{2,}://")
 """Nothing, a database that only the relay would see, or a URL."""
@@ -19,13 +20,13 @@ _LIKE_A_FILE: Final = re.compile(r"[^\s;:]+\.(db|sqlite)3?")
 
 def database_at(address: str | Path) -> str:
     """Return SQLITE or POSTGRES. Raises ``ValueError``, without the address, which may hold a password."""
-    text = str(address)
+    text = without_driver(str(address))
     if text.startswith(("postgres://", "postgresql://")):
         return POSTGRES
     is_file = isinstance(address, Path) or _LIKE_A_FILE.fullmatch(text) or os.path.isdir(os.path.dirname(text))
     if _NO_FILE.match(text) or (_LIKE_A_SERVER.search(text) and not is_file):
         raise ValueError(
-            "the outbox's address is not understood: give postgresql://USER@HOST:PORT/NAME, without a driver's name, "
+            "the outbox's address is not understood: give postgresql://USER@HOST:PORT/NAME, "
             "or the path of an SQLite file, such as ./app.db"
         )
     return SQLITE

@@ -15,6 +15,8 @@ from dep2p.storage.server_check import ServerFinding
 from dep2p.storage.shared_store import LEASE_S
 
 _NO_ROOM: Final = (ER.DISK_FULL, ER.RECORD_FILE_FULL, ER.OUTOFMEMORY, ER.LOCK_TABLE_FULL)
+_READ_ONLY_SESSION: Final = 1792
+"""A read-only server has other errors, which end the connection."""
 
 
 class MysqlStore(SqlStore[MysqlConnection]):
@@ -36,6 +38,9 @@ class MysqlStore(SqlStore[MysqlConnection]):
 
     def _is_blocked(self, error: Exception) -> bool:
         return code_of(error) in (ER.LOCK_WAIT_TIMEOUT, ER.LOCK_DEADLOCK)
+
+    def _is_demoted(self, error: Exception) -> bool:
+        return code_of(error) == _READ_ONLY_SESSION
 
     def _is_dropped(self, error: Exception) -> bool:
         return code_of(error) in (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)

@@ -1,13 +1,15 @@
 """Finds the primary among the hosts of a Redis address, and waits for its replicas."""
 
 import logging
-from typing import Final, NamedTuple, cast
+import re
+from typing import Any, Final, NamedTuple, cast
 
 import redis
 from redis.backoff import NoBackoff
 from redis.connection import AbstractConnection
 from redis.retry import Retry
 
+from dep2p.base.text.secret_text import SecretText
 from dep2p.storage.redis.commands import RedisDb
 from dep2p.storage.replication import address_of_each_host, ask_each, without_password
 
@@ -107,3 +109,20 @@ def client_of(url: str, timeout_s: float = _TIMEOUT_S) -> RedisDb:
         redis_connect_func=greet,
     )
     return cast("RedisDb", client)
+
+
+def check_parameters(db: RedisDb, url: str) -> None:
+    """Raises ``ValueError`` for a parameter of the address that the driver does not know. Connects to nothing."""
+    pool = cast(Any, db.connection_pool)
+    try:
+        pool.connection_class(**pool.connection_kwargs)
+    except TypeError as error:
+        found = re.search(r"unexpected keyword argument '(.*?)'", str(error))
+        name = found[1] if found else ""
+        # What follows a password among the parameters may be the rest of it, behind a raw "&".
+        is_shown = name and not SecretText("?" + url.partition("?")[2].partition(f"{name}=")[0]).has_password
+        what = f"the parameter {name[:80]!r}" if is_shown else "a parameter"
+        remedy = (
+            "begin the address with rediss://" if name.startswith("ssl") and url.startswith("redis:") else "remove it"
+        )
+        raise ValueError(f"the address of the store has {what}, which Redis' driver does not know: {remedy}") from None
