@@ -5,13 +5,16 @@ has been encoded, and only if it shows the empty object or list that they leave.
 """
 
 import copy
+import gc
 import sys
 from collections.abc import Callable, Iterable
+from datetime import date, datetime
 from typing import Any, Final, cast
 
 import msgspec
 
-_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None), date, datetime})
+_PLAIN: Final = _SCALARS | {dict, list, tuple}
 
 
 def is_lazy_text(value: object) -> bool:
@@ -51,7 +54,7 @@ def refuse_expired_parts(value: object, body: bytes) -> None:
             unloaded_columns(part)
         return part
 
-    if "sqlalchemy.orm" in sys.modules and b"{}" in body:
+    if "sqlalchemy.orm" in sys.modules and b"{}" in body and not _is_plain(value):
         _converted(value, check, {})
 
 
@@ -60,7 +63,7 @@ def with_form_errors(value: object, body: bytes) -> object:
 
     That class derives from ``list``, but keeps its items elsewhere, so that ``body`` has ``[]`` for it.
     """
-    if (forms := sys.modules.get("django.forms.utils")) is None or b"[]" not in body:
+    if (forms := sys.modules.get("django.forms.utils")) is None or b"[]" not in body or _is_plain(value):
         return value
     return _with_messages(value, forms.ErrorList)
 
@@ -77,6 +80,17 @@ def with_translated_errors(value: object) -> object:
         isinstance(each, (forms.ErrorDict, forms.ErrorList)) for each in dict[object, object].values(fields)
     )
     return _with_messages(fields, forms.ErrorList) if has_errors else fields
+
+
+def _is_plain(value: object) -> bool:
+    """Whether a value that was encoded, and so has no cycle, consists of built-in types.
+
+    The collector lists the contents of a whole level in one call, several times as fast as `_converted` walks them.
+    """
+    level = [value]
+    while level and _PLAIN.issuperset(map(type, level)):
+        level = gc.get_referents(*level)
+    return not level
 
 
 def _with_messages(value: object, error_list: Any) -> object:
