@@ -27,7 +27,8 @@ class Terminal:
 
     def __init__(self, directory: Path) -> None:
         binaries = Path(sys.executable).parent
-        keep = {key: value for key, value in os.environ.items() if not key.startswith("DEP2P_")}
+        # PYSPARK_ would lead a command to the JVM of another test.
+        keep = {key: value for key, value in os.environ.items() if not key.startswith(("DEP2P_", "PYSPARK_"))}
         self._shell = subprocess.Popen(
             ["/bin/bash", "--noprofile", "--norc"],
             cwd=directory,
