@@ -12,7 +12,7 @@ _PAUSE_MAX_S = 20
 """The time that a program may take to start."""
 
 
-def _subscription(draft):
+def subscription_of(draft):
     """Return a reliable publisher and a program that subscribes to it for good. They are new if the plan has none."""
     plan, lasting = draft.plan, draft.lasting_machines()
     pairs = [
@@ -37,7 +37,7 @@ def _keep_sending(draft, sender, from_s, lasts_s, every_s):
 def slower_program(draft):
     """A second program on a subscriber's node is behind, often while it or its node restarts."""
     rng, at_s = draft.rng, draft.moment_s()
-    sender, quick = _subscription(draft)
+    sender, quick = subscription_of(draft)
     slow = draft.reader("program", quick.machine, sender, work_s=0.25)
     draft.alter(slow, only_topic=rng.choice(["", quick.only_topic]))
     draft.send(sender, at_s - 3, count=30)
@@ -55,7 +55,7 @@ def twin_programs(draft):
 def paused_deploy(draft):
     """A subscriber is restarted with a pause, in which the backlog of a site may arrive."""
     rng, at_s = draft.rng, draft.moment_s() + 10
-    sender, reader = _subscription(draft)
+    sender, reader = subscription_of(draft)
     pause_s = rng.choice([1, 8, _PAUSE_MAX_S])
     if rng.random() < 0.6:
         draft.step(at_s - 10, "partition", sender.machine, 10.5)
@@ -67,7 +67,7 @@ def paused_deploy(draft):
 def first_message(draft):
     """A subscriber starts again, and its publishers send at the moment when its subscribe returns."""
     at_s, pause_s = draft.moment_s(), draft.rng.choice([1, _PAUSE_MAX_S, 80])
-    sender, reader = _subscription(draft)
+    sender, reader = subscription_of(draft)
     draft.step(at_s, "deploy", reader, pause_s, amount=1)
     draft.send(sender, at_s + pause_s + 10, count=1)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation import actions, bounds, days, moving_channel, transient, workloads
+from tests.simulation import actions, bounds, days, gateways, moving_channel, transient, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 from tests.simulation.scripts import scripts
@@ -92,6 +92,8 @@ FEATURES = {
     "loop": Feature(workloads.loop, share=0.1),
     "transient": Feature(transient.add_to, share=0.1),
     "first-message": Feature(days.first_message, rules=("seats",), share=0.15),
+    "newcomers": Feature(gateways.newcomers, rules=("seats",), share=0.08),
+    "table-changes": Feature(gateways.table_changes, share=0.6),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),
