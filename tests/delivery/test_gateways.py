@@ -5,6 +5,7 @@ import logging
 import pytest
 import trio
 
+from dep2p import Dep2pError
 from tests.delivery.daemons import Readers, run_at_a_site, send
 from tests.realm.test_member_events import lines_by_function
 
@@ -87,7 +88,9 @@ def test_resuming_and_closing_the_subscriptions_of_one_topic_is_linear(tmp_path)
         assert many < 1.1 * few
 
 
-def test_idle_readers_of_a_capture_leave_room_for_their_members_other_requests(tmp_path):
+def test_idle_readers_of_a_capture_leave_room_for_their_members_other_requests(tmp_path, monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.messaging.admission._HISTORY_JOBS_MAX", 16)
+
     async def story(site):
         hub, home = await site.daemon({"limits.handlers_per_peer_max": "8"}), await site.daemon()
         await home.connect(hub)
@@ -97,11 +100,16 @@ def test_idle_readers_of_a_capture_leave_room_for_their_members_other_requests(t
             async def price(_request):
                 return b"250"
 
+            async def open_readers(numbers):
+                for number in numbers:
+                    await readers.start(gateway.subscribe(f"user.{number}", durable=f"user{number}"))
+
             await shop.queues.of("team").create("events", {"capture": "user.>"})
             await trio.sleep(3)
-            for number in range(12):
-                await readers.start(gateway.subscribe(f"user.{number}", durable=f"user{number}"))
+            await open_readers(range(12))
             await trio.sleep(3)
             assert await gateway.request(hub.host.peer_id, "price", b"tea", timeout_s=5) == b"250"
+            with pytest.raises(Dep2pError, match=r"16 readers of this peer read history .*handlers_per_peer_max"):
+                await open_readers(range(12, 20))
 
     run_at_a_site(story, tmp_path)
