@@ -1,5 +1,7 @@
 """One client with more subscriptions than its link has places for calls, and the bound on all their buffers."""
 
+import asyncio
+import tracemalloc
 from contextlib import AsyncExitStack
 
 import pytest
@@ -8,6 +10,7 @@ import trio
 from dep2p import Limits, Realm
 from dep2p.api.control.errors import DaemonUnreachableError
 from dep2p.client import Client
+from dep2p.client.link.asyncio_shell import AsyncioLink
 from dep2p.client.models import FeedInterrupted
 from dep2p.client.reconnection.outages import DaemonWatch, Outages, ReconnectBounds
 from dep2p.daemon.bounds import ControlBounds
@@ -97,3 +100,15 @@ async def test_a_long_outage_wakes_few_of_a_thousand_feeds_and_all_resume_at_onc
             for _ in range(1_000):
                 nursery.start_soon(feed)
     assert len(wakes) < 4_000
+
+
+def test_a_link_that_has_not_connected_holds_no_read_buffer():
+    async def bytes_of_links(count):
+        tracemalloc.start()
+        try:
+            links = [AsyncioLink(b"", 1.0) for _ in range(count)]
+            return tracemalloc.get_traced_memory()[0] / len(links)
+        finally:
+            tracemalloc.stop()
+
+    assert asyncio.run(bytes_of_links(20)) < 20_000
