@@ -13,14 +13,19 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from dep2p.base.arguments import WrongTypeError
+
 _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None), date, datetime})
 _PLAIN: Final = _SCALARS | {dict, list, tuple}
 
 
-def is_lazy_text(value: object) -> bool:
-    """Whether Django computes the value when it is used, as for ``gettext_lazy``."""
-    functional = sys.modules.get("django.utils.functional")
-    return functional is not None and isinstance(value, functional.Promise)
+def refuse_lazy_text(value: object) -> None:
+    """Raises `WrongTypeError` for what Django computes when it is used, as for ``gettext_lazy``.
+
+    Converted in a blocking client's thread, it would lose the request's language.
+    """
+    if (functional := sys.modules.get("django.utils.functional")) is not None and isinstance(value, functional.Promise):
+        raise WrongTypeError("lazy text cannot be sent; send str(text)")
 
 
 def is_mapped(value: object) -> bool:
