@@ -1,0 +1,136 @@
+"""What both ends of a link say when one refuses the other, and what a node knows while it waits."""
+
+import pytest
+
+from dep2p.protocols.realm.ledger.messages import LedgerEnrol
+from dep2p.protocols.realm.ledger.signer import CERTIFICATE_LIFE_S
+from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
+from tests.protocols.realm.ledger.test_forgeries import answers, claim_of
+from tests.protocols.realm.ledger.test_leaves import Fleet
+from tests.protocols.realm.ledger.test_witnesses import ANN, BOB, CAT, EVE, NEW, invite, isolate, realm
+from tests.protocols.realm.ledger.world import World, peer
+
+ADMIN, MEMBER, NEWCOMER, ANOTHER = range(4)
+
+
+def admin_and_member():
+    world = World(4, is_governed=True)
+    world.act(ADMIN, lambda signer: signer.admit(peer(MEMBER), MemberTerms()))
+    world.connect(MEMBER, ADMIN)
+    world.calm()
+    return world
+
+
+def ticket_of(world, **terms):
+    ticket = world.nodes[ADMIN].signer(world.time(ADMIN)).invite(InviteTerms(**terms))
+    world.act(ADMIN, lambda _: None)
+    world.flush()
+    return ticket
+
+
+def knock(world, node, host, ticket=None):
+    if ticket is not None:
+        world.perform(node, world.nodes[node].present(ticket, world.time(node)))
+    link = world.connect(node, host)
+    world.calm()
+    return link
+
+
+def check_refusal(world, link, reason):
+    """Both ends give the host's reason, and only the guest counts as refused."""
+    guest, host = world.wires[link].ends
+    assert world.nodes[host].refusal(link).startswith(f"this node does not admit {peer(guest)}: {reason}")
+    assert world.nodes[guest].refusal(link).startswith(f"{peer(host)} does not admit this node: {reason}")
+    assert world.nodes[guest].refused_by()[peer(host)].startswith(reason) and world.nodes[guest].is_refused
+    assert not world.nodes[host].refused_by() and not world.nodes[host].is_refused
+    assert world.nodes[host].counts["admission_refused"] == 1
+
+
+def test_a_stranger_is_told_to_ask_for_an_invite():
+    world = admin_and_member()
+    link = knock(world, NEWCOMER, ADMIN)
+    check_refusal(world, link, "it has no certificate; ask an admin for an invite")
+    assert not world.nodes[ADMIN].is_expected(link)
+
+
+@pytest.mark.parametrize("state", ["expired", "used"])
+def test_the_holder_of_an_ended_invite_is_told_how_it_has_ended(state):
+    world = admin_and_member()
+    ticket = ticket_of(world, expires_in_s=600)
+    if state == "expired":
+        world.wait(601)
+    else:
+        assert world.is_admitted(knock(world, ANOTHER, ADMIN, ticket))
+    check_refusal(world, knock(world, NEWCOMER, ADMIN, ticket), f"its invite is {state}")
+    assert world.nodes[ADMIN].counts[f"enrolments_refused_invite_{state}"] == 1
+
+
+def test_a_member_without_its_admin_says_who_can_redeem_an_invite():
+    world = admin_and_member()
+    ticket = ticket_of(world)
+    isolate(world, ADMIN)
+    link = knock(world, NEWCOMER, MEMBER, ticket)
+    check_refusal(world, link, "only an admin's node can redeem its invite")
+    assert world.nodes[MEMBER].counts["enrolments_refused_not_certified"] == 1
+    assert world.nodes[MEMBER].is_expected(link)
+
+
+def test_a_refused_newcomer_gets_in_on_the_same_link_with_a_new_invite():
+    world = admin_and_member()
+    link = knock(world, NEWCOMER, ADMIN)
+    world.perform(NEWCOMER, world.nodes[NEWCOMER].present(ticket_of(world), world.time(NEWCOMER)))
+    assert not world.nodes[NEWCOMER].is_refused
+    world.calm()
+    assert world.is_admitted(link)
+    assert world.nodes[ADMIN].refusal(link) is world.nodes[NEWCOMER].refusal(link) is None
+
+
+def test_an_expired_member_is_told_to_start_an_admin():
+    world = admin_and_member()
+    world.act(ADMIN, lambda signer: signer.admit(peer(ANOTHER), MemberTerms()))
+    world.connect(ANOTHER, ADMIN)
+    link = knock(world, MEMBER, ANOTHER)
+    isolate(world, ADMIN)
+    world.wait(CERTIFICATE_LIFE_S + 1)
+    world.flush()
+    assert "its certificate is not valid now; start an admin's node" in world.nodes[MEMBER].refusal(link)
+
+
+def test_an_admin_redeems_no_ended_invite_that_a_member_passes_on():
+    fleet = Fleet()
+    fleet.act(0, lambda signer: signer.withdraw(claim_of(fleet, 5).signer))
+    fleet.flush()
+    assert answers(fleet, 0, 1, LedgerEnrol(claim_of(fleet, 5).encoded, "")) == []
+    assert not fleet.nodes[0].grant_of(peer(5)) and not fleet.nodes[0].counts["ledger_signing_failed"]
+
+
+def test_a_member_whose_ledger_is_not_compared_is_no_witness():
+    world = realm()
+    isolate(world, BOB)
+    world.restart(BOB)
+    link = world.connect(EVE, BOB)
+    world.flush()
+    for silent in (ANN, CAT):  # their links open, and they send nothing
+        world.perform(BOB, world.nodes[BOB].opened(100 + silent, peer(silent), world.time(BOB)) and [])
+    for _ in range(3):
+        world.wait(10)
+    assert not world.nodes[BOB].admits(link)
+
+
+def test_a_restarted_member_has_its_key_before_it_hears_anybody():
+    world = realm()
+    key = world.nodes[BOB].current_key
+    world.restart(BOB)
+    assert key is not None and world.nodes[BOB].current_key == key
+    assert world.nodes[BOB].awaits_news
+    world.connect(BOB, ANN)
+    assert world.nodes[BOB].awaits_news
+    world.connect(BOB, CAT)
+    world.calm()
+    assert not world.nodes[BOB].awaits_news and not world.nodes[BOB].awaits_clocks
+
+
+def test_a_node_without_its_ledger_takes_nobody_for_an_admin():
+    world = realm()
+    assert world.nodes[NEW].grant_of(peer(EVE)) is None
+    assert world.is_admitted(knock(world, NEW, ANN, invite(world, ANN)))
