@@ -42,7 +42,7 @@ Validator = Callable[[PeerId, RpcMessage], Verdict]
 
 
 class PeerUp(Struct, frozen=True):
-    """A peer that speaks our protocol is connected. Nothing is sent to it before :class:`StreamUp`.
+    """A peer that speaks our protocol is connected. Nothing is sent to it before our stream opens.
 
     ``identity`` is its peer id as multihash bytes; ``outbound`` whether we dialed; ``ips`` its addresses for P6.
     ``tells_role``: it knows hubs and leaves, and begins its stream with its role.
@@ -60,6 +60,16 @@ class PeerDown(Struct, frozen=True):
     """The last connection to a peer is gone."""
 
     peer: PeerId
+
+
+class FirstStreamOpening(Struct, frozen=True):
+    """Our first stream to a member is still opening, while its own has come. What is sent to it waits in its queue.
+
+    :class:`StreamUp`, :class:`StreamDown` or :class:`PeerDown` follows.
+    """
+
+    peer: PeerId
+    protocol: str = ""
 
 
 class StreamUp(Struct, frozen=True):
@@ -202,6 +212,7 @@ class SetBlacklist(Struct, frozen=True):
 Event = (
     PeerUp
     | PeerDown
+    | FirstStreamOpening
     | StreamUp
     | StreamDown
     | StreamAccepted

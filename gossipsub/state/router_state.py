@@ -228,6 +228,7 @@ class RouterState:
         "is_stopping",
         "may_read",
         "mcache",
+        "opening",
         "out",
         "own",
         "params",
@@ -273,6 +274,8 @@ class RouterState:
         self.peers: dict[PeerId, PeerState] = {}
         self.busy: dict[PeerId, PeerState] = {}
         """Peers whose counters are reset at the heartbeat: see the end of `PeerState`."""
+        self.opening: set[PeerId] = set()
+        """The writable peers whose stream is not open yet, and may still fail."""
         self.has_unwanted: bool = False
         """Some peer may have said IDONTWANT; while this is False no peer's list has to be read."""
         self.by_identity: dict[bytes, PeerState] = {}

@@ -7,6 +7,7 @@ import trio
 from dep2p import CaughtUp, Node, Realm
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork
+from dep2p.testing.memory import MemoryConnection
 
 ROUND_TRIP_S = 0.1
 OPENINGS = {"node": Node.open, "client": Client.embedded}
@@ -42,3 +43,19 @@ async def bodies_of(messages, within_s=5):
             if not isinstance(message, CaughtUp):
                 bodies.append(message.body)
     return bodies
+
+
+def delay_streams(monkeypatch, late_s, *, to, error=None):
+    """Let each new stream of pub/sub to a member open late, or fail then."""
+    open_stream = MemoryConnection.open_stream
+
+    async def open_late(connection, protocol, **options):
+        stream = await open_stream(connection, protocol, **options)
+        if "/pubsub/" in protocol and connection.peer == to.peer_id:
+            await trio.sleep(late_s)
+            if error is not None:
+                stream.reset()
+                raise error
+        return stream
+
+    monkeypatch.setattr(MemoryConnection, "open_stream", open_late)
