@@ -81,6 +81,8 @@ class MqttBroker:
         self.needs_new_cover: bool = False
         """Whether the node may follow more names than the clients need."""
         self.rights_of: LoginRights = lambda _token, _client_id="", _owns_id=True: ALL_RIGHTS
+        self.on_withheld: Callable[[MqttSession, Will], None] = lambda _session, _will: None
+        """Called with each retained will that `withhold_will` removes."""
         self.namesakes: Namesakes = Namesakes(lambda login: self.rights_of(login) is not None)
         self.sys_values: dict[str, MqttMessage] = {}
         """The broker's own retained messages, by native name."""
@@ -393,6 +395,7 @@ class MqttBroker:
         will = self.take_will(session)
         if will is not None and will.message.retain:
             self._withheld[self._table.route(will.message.topic).name] = hash(will.message.payload)
+            self.on_withheld(session, will)
 
     def has_withheld_will(self, name: str, payload: bytes) -> bool:
         """Whether such a will is true, since its client is gone, although this site has not published it."""
