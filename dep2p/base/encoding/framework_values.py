@@ -9,6 +9,7 @@ import gc
 import sys
 from collections.abc import Callable, Iterable
 from datetime import date, datetime
+from operator import attrgetter
 from typing import Any, Final, cast
 
 import msgspec
@@ -30,7 +31,11 @@ def refuse_lazy_text(value: object) -> None:
 
 def is_mapped(value: object) -> bool:
     """Whether SQLAlchemy maps the value's class to a table."""
-    return "_sa_class_manager" in type(value).__dict__
+    return _is_mapped_class(type(value))
+
+
+def _is_mapped_class(cls: type) -> bool:
+    return "_sa_class_manager" in cls.__dict__
 
 
 def unloaded_columns(value: Any) -> list[str]:
@@ -41,7 +46,7 @@ def unloaded_columns(value: Any) -> list[str]:
     loaded: dict[str, Any] = value.__dict__
     if (state := loaded.get("_sa_instance_state")) is None or not state.expired_attributes:
         return []
-    absent = set(_field_names(value)).intersection(state.expired_attributes).difference(loaded)
+    absent = set(_field_names(type(cast(object, value)))).intersection(state.expired_attributes).difference(loaded)
     names = [column.key for column in state.mapper.column_attrs if column.key in absent and not column.deferred]
     if names and state.expired:
         raise ValueError(
@@ -59,7 +64,7 @@ def refuse_expired_parts(value: object, body: bytes) -> None:
             unloaded_columns(part)
         return part
 
-    if "sqlalchemy.orm" in sys.modules and b"{}" in body and not _is_plain(value):
+    if "sqlalchemy.orm" in sys.modules and b"{}" in body and _may_contain(value, body, _is_mapped_class):
         _converted(value, check, {})
 
 
@@ -68,9 +73,10 @@ def with_form_errors(value: object, body: bytes) -> object:
 
     That class derives from ``list``, but keeps its items elsewhere, so that ``body`` has ``[]`` for it.
     """
-    if (forms := sys.modules.get("django.forms.utils")) is None or b"[]" not in body or _is_plain(value):
+    if (forms := sys.modules.get("django.forms.utils")) is None or b"[]" not in body:
         return value
-    return _with_messages(value, forms.ErrorList)
+    has_errors = _may_contain(value, body, lambda cls: issubclass(cls, forms.ErrorList))
+    return _with_messages(value, forms.ErrorList) if has_errors else value
 
 
 def with_translated_errors(value: object) -> object:
@@ -87,15 +93,37 @@ def with_translated_errors(value: object) -> object:
     return _with_messages(fields, forms.ErrorList) if has_errors else fields
 
 
-def _is_plain(value: object) -> bool:
-    """Whether a value that was encoded, and so has no cycle, consists of built-in types.
+def _may_contain(value: object, body: bytes, is_wanted: Callable[[type], bool]) -> bool:
+    """Whether a value whose JSON is ``body`` may have a part of a wanted class.
 
-    The collector lists the contents of a whole level in one call, several times as fast as `_converted` walks them.
+    It takes a whole level at a time, in loops of the interpreter's own, many times as fast as `_converted` walks it.
     """
     level = [value]
-    while level and _PLAIN.issuperset(map(type, level)):
-        level = gc.get_referents(*level)
-    return not level
+    parts_left = 2 * len(body)  # only a cycle, or much else that is not written, has more parts than that
+    while level and parts_left >= 0:
+        parts_left -= len(level)
+        kinds = set(map(type, level))
+        if any(map(is_wanted, kinds - _PLAIN)):
+            return True
+        try:
+            level = gc.get_referents(*level) if kinds <= _PLAIN else _next_level(level, kinds)
+        except AttributeError:  # a field without a value
+            return True
+    return bool(level)
+
+
+def _next_level(level: list[object], kinds: set[type]) -> list[object]:
+    """Return all `_parts` of these values. Others may be among them, such as the class of a container."""
+    containers = {kind for kind in kinds if issubclass(kind, dict | list | tuple)}
+    parts = gc.get_referents(*[each for each in level if type(each) in containers])
+    for kind in kinds - containers - _SCALARS:
+        if names := _field_names(kind):
+            objects = [each for each in level if type(each) is kind]
+            if getattr(objects[0], "__dict__", None):  # `getattr` would warn of a model's deprecated field
+                parts += map(vars, objects)
+            else:
+                parts += map(attrgetter(*names), objects)
+    return parts
 
 
 def _with_messages(value: object, error_list: Any) -> object:
@@ -124,15 +152,16 @@ def _parts(value: Any) -> Iterable[tuple[Any, object]]:
         return enumerate(list[object].__iter__(cast(Any, value)))
     if isinstance(value, tuple):
         return enumerate(tuple[object].__iter__(cast(Any, value)))
-    names = _field_names(value)
+    names = _field_names(type(cast(object, value)))
     if names and (stored := getattr(value, "__dict__", None)):  # `getattr` would load an attribute of a mapped object
         return [(name, stored.get(name)) for name in names]
     return [(name, getattr(value, name, None)) for name in names]
 
 
-def _field_names(value: object) -> list[str]:
+def _field_names(cls: Any) -> list[str]:
     """Return the fields that are sent of a model, dataclass, struct or class of attrs."""
-    cls: Any = type(value)
+    if issubclass(cls, type):  # the value is a class, as in a class variable
+        return []
     if hasattr(cls, "__pydantic_serializer__") and hasattr(cls, "model_fields"):
         return [name for name, field in cls.model_fields.items() if not field.exclude]
     if hasattr(cls, "__attrs_attrs__"):
