@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -43,6 +44,44 @@ def test_threads_may_run_the_loop_of_a_client_in_turn(member, client):
             for pool in (first, second):
                 assert pool.submit(loop.run_until_complete, opened.topics()).result() == client.topics()
         loop.run_until_complete(block.__aexit__(None, None, None))
+
+
+@pytest.mark.parametrize("sender", ["buffer", "producer"])
+def test_what_a_fixture_has_opened_in_a_loop_that_rests_sends_in_the_loop_of_a_test(member, sender):
+    program = f"""
+import asyncio
+from dep2p.client import Client as AsyncClient
+
+async def fixture():
+    made = await block.__aenter__()
+    blocks.append(made.queues.producer("{sender}"))
+    return made, await blocks[0].__aenter__() if "{sender}" == "producer" else None
+
+async def test():
+    if producer:
+        await producer.publish(1)
+    else:
+        await made.publish_buffered("{sender}", 1)
+        await made.flush()
+
+client.queues.create("{sender}")
+with client.subscribe("{sender}", keep_seat=False) as messages:
+    block, blocks, loop = AsyncClient.open(data_dir=sys.argv[1]), [], asyncio.new_event_loop()
+    made, producer = loop.run_until_complete(fixture())
+    asyncio.run(test())
+    print(int((client.queues.peek("{sender}")[0] if producer else next(messages)).body), flush=True)
+os._exit(0)
+"""
+    assert run(program, member.directory)[0] == "1\n"
+
+
+def test_a_mock_of_getpid_is_no_fork(client):
+    jobs = client.queues.create("mocked")
+    with jobs.consume("workers") as messages:
+        with patch("os.getpid", return_value=1):
+            jobs.publish(b"job")
+        next(messages).finish(durable=True)
+    assert client.queues.peek("mocked") == []
 
 
 @pytest.mark.parametrize("call", ["publish", "publish_buffered"])
