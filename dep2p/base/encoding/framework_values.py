@@ -114,7 +114,7 @@ def _may_contain(value: object, body: bytes, is_wanted: Callable[[type], bool]) 
 
 def _next_level(level: list[object], kinds: set[type]) -> list[object]:
     """Return all `_parts` of these values. Others may be among them, such as the class of a container."""
-    containers = {kind for kind in kinds if issubclass(kind, dict | list | tuple)}
+    containers: set[type] = {kind for kind in kinds if issubclass(kind, dict | list | tuple)}
     parts = gc.get_referents(*[each for each in level if type(each) in containers])
     for kind in kinds - containers - _SCALARS:
         if names := _field_names(kind):
