@@ -152,3 +152,24 @@ def test_a_deploy_to_a_new_directory_reports_only_the_messages_that_one_browser_
     caplog.set_level(logging.INFO, "dep2p.delivery")
     run_at_a_site(story, tmp_path)
     assert sum(each.args[0] for each in caplog.records if "are dropped" in each.msg) == 5
+
+
+@pytest.mark.parametrize("reader", ["worker", "another member"])
+def test_after_a_reboot_a_script_that_has_come_and_gone_holds_up_no_receipt(tmp_path, reader):
+    async def story(site):
+        home, peer = await site.pair()
+        async with home.client() as script, Readers() as readers:
+            await readers.start(script.subscribe("news"))
+            await trio.sleep(10)
+            await home.stop()
+        await home.start()
+        await peer.connect(home)
+        async with home.client() as script, script.subscribe("news"):
+            await trio.sleep(1)
+        await trio.sleep(10)
+        async with home.client() as here, peer.client() as author, Readers() as readers:
+            await readers.start(here.subscribe("news", group="g") if reader == "worker" else author.subscribe("news"))
+            with trio.fail_after(1):
+                await send(author, b"1")
+
+    run_at_a_site(story, tmp_path)
