@@ -107,6 +107,12 @@ def test_ordinary_back_pressure_is_a_finding_only_when_it_lasts():
     assert findings([{name: count} for count in (0, 500, 900, 901)]) == ["delays"]
 
 
+def test_a_fleet_of_devices_that_reconnects_at_once_is_no_finding():
+    name = "mqtt_early_filters_dropped"
+    assert findings([{name: count} for count in (0, 7_880, 7_880, 7_880)]) == []
+    assert findings([{name: count} for count in (0, 1, 2, 3)]) == ["drops"]
+
+
 def test_one_message_that_expires_in_a_queue_is_a_finding():
     assert findings([{"queue_expired": count} for count in (0, 1)]) == ["drops"]
 
