@@ -203,8 +203,9 @@ async def test_a_client_that_keeps_subscribing_does_not_fall_behind(autojump_clo
             await trio.sleep(0.1)
             await program.send(packet(0xA2, b"\0\7\0" + string(f"reply/{number}")))
             await trio.sleep(0.1)
-        await program.send(packet(0xC0))
-        assert await program.read(13, wait_s=2)
+            if number == 30:
+                await program.send(packet(0xC0))
+        assert await program.read(13, wait_s=0.01)  # it has come while the client was still subscribing
         assert len(await program.payloads()) == 40
 
 
