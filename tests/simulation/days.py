@@ -72,6 +72,15 @@ def first_message(draft):
     draft.send(sender, at_s + pause_s + 10, count=1)
 
 
+def asking_device(draft):
+    """A new device subscribes and asks at once, and a client of another site answers."""
+    source, target = draft.machines(2)
+    sender = draft.sender("mqtt1", source, draft.channel(), asks_at_once=True)
+    at_s = draft.moment_s()
+    draft.step(0, "late", draft.reader("mqtt1", target, sender, asks_at_once=True), round(at_s, 3))
+    draft.send(sender, at_s + 20, count=1)
+
+
 def overlapping_deploy(draft):
     """The new process of a busy durable handler or worker starts before the old one ends."""
     source, store = draft.machines(2)

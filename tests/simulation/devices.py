@@ -16,6 +16,8 @@ _RECEIVE_MAXIMUM = b"\x21" + WINDOW.to_bytes(2)
 _RETAINED_QOS_1_WILL = 0x28
 _UNNOTICED_S = 2.0
 _DUP, _FAILURE = 0x08, 0x80
+_OWN_FILTER, _PLUGS, _LAST_PLUG = b"\0\1", b"\0\2", b"\0\3"
+"""The packet ids of SUBSCRIBE."""
 
 
 class MqttUser(User):
@@ -31,6 +33,10 @@ class MqttUser(User):
     @property
     def _no_properties(self):
         return b"\0" if self.actor.mqtt_version == 5 else b""
+
+    def _subscribe(self, packet_id, texts):
+        filters = b"".join(string(each) + bytes([self._qos]) for each in texts)
+        self._write(packet(SUBSCRIBE << 4 | 2, packet_id + self._no_properties + filters))
 
     async def _greet(self):
         """Connect as a client, and return whether the broker has its session."""
@@ -175,7 +181,7 @@ class MqttReader(MqttUser):
         self._unreleased.clear()
         own = f"data/{self.actor.channel}/+"
         text = {"shared": f"$share/{self.actor.channel}/{own}", "mqtt-spy": "#"}.get(self.actor.kind, own)
-        self._write(packet(SUBSCRIBE << 4 | 2, b"\0\1" + self._no_properties + string(text) + bytes([self._qos])))
+        self._subscribe(_OWN_FILTER, [text])
 
     async def _take(self, first, body):
         kind = first >> 4
@@ -195,3 +201,53 @@ class MqttReader(MqttUser):
                 self._unreleased.add(got.packet_id)
             if got.qos:
                 self._write(packet((PUBACK if got.qos == 1 else PUBREC) << 4, got.packet_id))
+
+
+class MqttResponder(MqttSender):
+    """Sends a message for each request. Its device counts as subscribed from then on, even without SUBACK."""
+
+    def __init__(self, users, *arguments):
+        super().__init__(*arguments)
+        self._users = users
+
+    def _begin(self, nursery, has_session):
+        self._subscribe(_OWN_FILTER, [f"ask/{self.actor.channel}"])
+        super()._begin(nursery, has_session)
+
+    async def _take(self, first, body):
+        if first >> 4 == PUBLISH:
+            self._users[self._raw.parse(first, body).payload.decode()].note_heard()
+            self.send(1, 0)
+        else:
+            await super()._take(first, body)
+
+
+class AskingDevice(MqttReader):
+    """Subscribes and asks at once, as in paho's ``on_connect``. Its site has so many filters that updates list them."""
+
+    _is_asking = False
+
+    def _begin(self, nursery, has_session):
+        if has_session and self._is_subscribed:
+            super()._begin(nursery, has_session)
+        else:
+            self._is_subscribed = self._is_asking = False
+            self._subscribe(_PLUGS, [f"data/plug-{number}/#" for number in range(13)])
+
+    def note_heard(self):
+        if self._is_asking:
+            self._is_asking, self._is_subscribed = False, True
+            self._subscribed()
+
+    async def _take(self, first, body):
+        if first >> 4 != SUBACK:
+            await super()._take(first, body)
+        elif body[:2] == _PLUGS:
+            await trio.sleep(7)
+            self._subscribe(_LAST_PLUG, ["data/last-plug/#"])  # the next update waits for the answer to this one
+            await trio.sleep(0.02)
+            self._is_asking = True
+            super()._begin(None, has_session=False)
+            self._write(self._raw.publish_packet(f"ask/{self.actor.channel}", self.actor.name.encode()))
+        elif body[:2] == _OWN_FILTER:
+            self.note_heard()

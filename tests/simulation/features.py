@@ -94,6 +94,7 @@ FEATURES = {
     "first-message": Feature(days.first_message, rules=("seats",), share=0.15),
     "newcomers": Feature(gateways.newcomers, rules=("seats",), share=0.08),
     "table-changes": Feature(gateways.table_changes, share=0.6),
+    "asking-device": Feature(days.asking_device, share=0.05),
     # These three change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),
