@@ -118,8 +118,13 @@ async def test_a_copy_leaves_its_name_only_to_a_copy_that_may_administer_it(auto
         first, later = sorted(nodes, key=lambda node: node.peer_id)
         certify(first, f"subscribe,queue-host,{rights}", at=[later])
         await claim_together(nodes, {"capture": "a"})
-        await trio.sleep(30)
-        assert [each.claim for each in await later.queues.hosts() if each.is_here] == [claim]
+        await trio.sleep(1)
+        for each in nodes:  # or a copy that has left the name would claim it again at its next review
+            del each.services().queue_names._owners.other_owner
+        await trio.sleep(20)
+        for _ in range(3):
+            await trio.sleep(5)
+            assert [each.claim for each in await later.queues.hosts() if each.is_here] == [claim]
 
 
 @pytest.mark.parametrize("rights", ["queue-host", "queue-administer", "queue-host,queue-administer"])
