@@ -82,7 +82,7 @@ class Changes:
     async def _retire(self, step):
         async def forget(client):
             with contextlib.suppress(PeerNotFoundError):
-                await client.forget_member(self._fleet.peers[step.machine])
+                await _forget_once_disconnected(client, self._fleet.peers[step.machine])
             await client.outbox.drop(peer=self._fleet.peers[step.machine])  # a forgotten member may still return
 
         await self._destroy(step.machine)
@@ -173,3 +173,15 @@ class Changes:
             await trio.sleep(step.lasts_s)
             old.exit(math.inf)
         return was_reading
+
+
+async def _forget_once_disconnected(client, peer):
+    """A machine that has lost its power counts as connected until its keepalives fail, and cannot be forgotten."""
+    for _ in range(_TRIES):
+        try:
+            return await client.forget_member(peer)
+        except ValueError as error:
+            if "is connected" not in str(error):
+                raise
+        await trio.sleep(_PAUSE_S)
+    return await client.forget_member(peer)
