@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dep2p import Node
+from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.mqtt.headers import filters_of, with_filters
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
 from dep2p.protocols.mqtt.site import early_name_bytes
@@ -121,6 +122,14 @@ async def test_filters_that_no_update_lists_take_memory_for_a_few_seconds(autoju
         await trio.sleep(6)
         assert not broker.dispatch.table.route(b"reply/3999").sites
         assert free_bytes(home) == before
+
+
+async def test_the_finding_names_the_bound_of_filters_that_no_memory_lifts(autojump_clock):
+    async with open_sites(2, memory_bytes_max=1 << 40, backlog_bytes_max=1 << 30) as (barn, home):
+        broker, names = home.server.site.broker, [f"reply.{number}" for number in range(5_000)]
+        broker.federation.take_early_names(barn.node.peer_id, names, home.server.site.clock())
+        taken = len(names) - broker.space.counts["early_filters_dropped"]
+        assert f"fixed bound of {taken:,} " in shown_as("mqtt_early_filters_dropped").todo
 
 
 async def test_filters_get_a_site_nothing_that_it_may_not_read(autojump_clock, monkeypatch):
