@@ -10,7 +10,7 @@ FLUSH_MARK: Final = "flush"
 """In the handshake of a member that answers the round trips of pub/sub."""
 CHANGES_MARK: Final = "changes"
 """In the handshake of a member that takes a table of readers as a change of the one before."""
-HANDSHAKE_MARKS: Final = (FLUSH_MARK, CHANGES_MARK)
+HANDSHAKE_MARKS: Final = ("zstd", FLUSH_MARK, CHANGES_MARK)
 """Only neighbours need these. Records leave them out, since every release refuses a record with over 16 features."""
 INTERMITTENT_MARK: Final = "intermittent"
 """In the record of a member that comes and goes, so that its absence is no problem."""

@@ -8,6 +8,7 @@ from dep2p.protocols.realm.keys import RealmKeys
 from dep2p.protocols.realm.marks import CROWDED_MARK, HUB_MARK
 from dep2p.protocols.realm.member_record import (
     LIFE_MS,
+    RECORD_FEATURES_MAX,
     SEQ_MAX,
     SKEW_MS,
     MemberRecord,
@@ -119,11 +120,13 @@ class OwnRecord:
 
     def issue(self, state: State, now: float, now_ms: int) -> SealedRecord:
         """Make the next record."""
-        features = (*self.features, HUB_MARK) if self.is_relay else self.features
-        features += (CROWDED_MARK,) * self.is_crowded
+        features = self.features
         if self._clones is not None:
             self._clones.expire(now)
             features += self._clones.features()
+        # These only rank hubs, so they give way when a node with a clone has nearly every other mark.
+        ranking = (HUB_MARK,) * self.is_relay + (CROWDED_MARK,) * self.is_crowded
+        features += ranking[: RECORD_FEATURES_MAX - len(features)]
         record = MemberRecord(
             peer=self.peer,
             addrs=self._addrs if state == "active" else (),
