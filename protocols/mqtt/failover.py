@@ -52,6 +52,8 @@ class Failover:
         self._left_s = -math.inf
         self._is_stored = False
         self.on_moved: Callable[[MqttSession, float], None] = lambda _session, _at_s: None
+        self.on_connected_elsewhere: Callable[[str], None] = lambda _client_id: None
+        """Called with each client id that one of the `peers` reports, whatever its login."""
         self.peers: Collection[str] = ()
         """The sites that have the same logins. At any other, the same name may be another device."""
 
@@ -94,6 +96,8 @@ class Failover:
         for client_id, stamped in update.clients.items():
             if is_trusted:
                 self._note_place(site, scope, client_id, stamped)
+            if site.peer in self.peers:
+                self.on_connected_elsewhere(client_id)
             shares_users = ends_users and scope == self.scope
             if site.peer in self.peers or (shares_users and _is_user(stamped[0])):
                 self._end_older(client_id, *stamped, now)

@@ -7,14 +7,16 @@ from collections.abc import Callable
 from typing import Final
 
 import trio
+from cachetools import FIFOCache
 from msgspec import Struct
 
-from dep2p.daemon.tokens import IssuedToken
+from dep2p.daemon.tokens import TOKENS_MAX, IssuedToken
 from dep2p.history.retained.service import RetainedValues
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import will_message
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.session import MqttSession
+from dep2p.protocols.rights.right_set import uses_own_name
 
 _RENEWAL_S: Final = 60.0
 
@@ -31,6 +33,7 @@ class _LapsedWill(Struct, frozen=True):
     will: Will
     client_id: str
     token: IssuedToken
+    connected_at_s: float
     status: _Status | None
     due_at_s: float
 
@@ -45,14 +48,25 @@ class LapsedWills:
         self._waiting: dict[str, _LapsedWill] = {}
         self._returned: set[str] = set()
         """The client ids that have connected since the last `review`. A device may be back for only a moment."""
+        self._new_tokens = FIFOCache[str, float](TOKENS_MAX)
+        """By rights, when a client without a will last logged in with a token that had not been used before."""
         self.unrevoked: Callable[[str], IssuedToken | None] = lambda _name: None
         """See `TokenTable.unrevoked`."""
         broker.on_withheld = self._note
+        broker.failover.on_connected_elsewhere = self.note_connected
 
     def note_connected(self, client_id: str) -> None:
         """Cancel the will of a client that has returned."""
         if self._waiting:
             self._returned.add(client_id)
+
+    def note_login(self, session: MqttSession, token: IssuedToken) -> None:
+        """Note a client that may be a device under a new id: only its new token's rights connect it to its old will.
+
+        A client with a will shows by its topic which device it is, and so does a token whose rights depend on its name.
+        """
+        if token.used_at_s is None and session.record.will is None and not uses_own_name(token.rights.to_wire()):
+            self._new_tokens[str(token.rights)] = session.record.connected_at_s
 
     def _note(self, session: MqttSession, will: Will) -> None:
         token, name = self.unrevoked(session.record.token), self._dispatch.table.route(will.message.topic).name
@@ -63,7 +77,8 @@ class LapsedWills:
             # The will of a client that had left already is withheld only after its delay.
             delay_s = 0 if session.outlet is None else min(will.delay_s, session.record.expiry_s)
             due_at_s = trio.current_time() + max(_RENEWAL_S, delay_s)
-            self._waiting[name] = _LapsedWill(will, session.client_id, token, status, due_at_s)
+            connected_at_s = session.record.connected_at_s
+            self._waiting[name] = _LapsedWill(will, session.client_id, token, connected_at_s, status, due_at_s)
             self._returned.discard(session.client_id)
 
     def _status_of(self, name: str) -> _Status | None:
@@ -81,7 +96,8 @@ class LapsedWills:
         watched = self._topics_of_live_wills()
         for name, lapsed in list(self._waiting.items()):
             is_back = lapsed.client_id in returned or lapsed.will.message.topic in watched
-            if is_back or self.unrevoked(lapsed.token.name) is not lapsed.token:
+            may_be_back = self._new_tokens.get(str(lapsed.token.rights), 0.0) > lapsed.connected_at_s
+            if is_back or may_be_back or self.unrevoked(lapsed.token.name) is not lapsed.token:
                 del self._waiting[name]
             elif trio.current_time() >= lapsed.due_at_s:
                 del self._waiting[name]

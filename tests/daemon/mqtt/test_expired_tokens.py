@@ -5,6 +5,7 @@ import trio
 
 from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import RightSet
+from tests.daemon.mqtt.test_failover import open_pair
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet
 
 RETAINED, NOT_RETAINED = 0x28, 0x08
@@ -83,6 +84,57 @@ async def test_a_device_that_returns_only_for_a_moment_stays_online(autojump_clo
         await (await pump_at(site, "second", None, status=b"")).send(packet(0xE0))
         await trio.sleep(100)
         assert await status_at(site) == [b"online"]
+
+
+async def connect_without_will(site, token, client_id, right="publish:pump.>"):
+    _, secret = await site.tokens.create(token, RightSet([right]))
+    return await site.connect(client_id, password=secret)
+
+
+@pytest.mark.parametrize("stays", [False, True])
+@pytest.mark.parametrize("after_s", [-200, 3])
+async def test_a_device_that_goes_on_under_another_id_without_a_will_stays_online(
+    autojump_clock, tokens, after_s, stays
+):
+    async with open_sites(tokens=tokens) as (site,):
+        await pump_at(site, "first", 300)
+        await trio.sleep(300 + after_s)
+        pump = await connect_without_will(site, "second", "pump-2")
+        if not stays:
+            await pump.send(packet(0xE0))
+        await trio.sleep(300)
+        assert await status_at(site) == [b"online"]
+
+
+async def test_a_device_that_fails_over_without_a_will_stays_online(autojump_clock, tokens):
+    async with open_pair(tokens=tokens) as sites:
+        await pump_at(sites[0], "first", 30)
+        await trio.sleep(33)
+        await connect_without_will(sites[1], "second", "pump")
+        await trio.sleep(100)
+        assert [await status_at(each) for each in sites] == [[b"online"]] * 2
+
+
+@pytest.mark.parametrize("right", ["publish:pump.>", "publish:{name}.>"])
+async def test_other_clients_do_not_keep_a_device_online(autojump_clock, tokens, right):
+    async with open_sites(tokens=tokens) as (site,):
+        secrets = {
+            name: (await tokens.create(name, RightSet([right]), 30 if name == "pump" else None))[1]
+            for name in ("known", "pump", "valve")
+        }
+        await site.connect("known", password=secrets["known"])
+        pump = await site.connect(
+            "pump", password=secrets["pump"], will=("pump/status", "offline"), will_flags=RETAINED
+        )
+        await pump.publish("pump/status", b"online", 1, retain=True)
+        await trio.sleep(33)
+        await site.connect("known", password=secrets["known"])
+        valve_will = "valve/status" if "{name}" in right else "pump/valve"
+        await site.connect("valve", password=secrets["valve"], will=(valve_will, "offline"))
+        await connect_without_will(site, "backend", "backend", "publish")
+        await connect_without_will(site, "meter", "meter", "publish:{name}.>")
+        await trio.sleep(100)
+        assert await status_at(site) == [b"offline"]
 
 
 async def test_a_later_value_is_not_replaced(autojump_clock, tokens):
