@@ -141,6 +141,7 @@ class ParcelUploads:
         """Wait while the holder delivers a lane's messages, until the lane is empty or needs its own link.
 
         The lane needs that link if there is no holder, or if the holder refuses the lane, fails or makes no progress.
+        It also does once it is no longer routed through the holder, and the holder has delivered its part.
         """
         state = self.state(lane)
         state.progress_s = trio.current_time()
@@ -153,6 +154,8 @@ class ParcelUploads:
                 state.stalled_s = now
                 break
             if not is_held:
+                if not self._choice.needs_holder(lane):
+                    break  # its route has changed meanwhile, so no upload would take the rest
                 state.progress_s = now
                 self.offer(lane)  # the message before it may have been one that the holder does not take
             with trio.move_on_at(stall_s if is_held else now + _RETRY_S):
