@@ -160,6 +160,7 @@ def test_after_ctrl_c_a_client_serves_new_handlers(member, client):
                 assert client.request(client.peer_id(), "cell", b"") == version.encode()
                 process.send_signal(signal.SIGINT)
             assert process.wait(60) == 0
+            assert process.stderr.read().count("serve() waits again") == 1
         finally:
             process.kill()
 
