@@ -79,6 +79,21 @@ def with_form_errors(value: object, body: bytes) -> object:
     return _with_messages(value, forms.ErrorList) if has_errors else value
 
 
+def may_be_incomplete(values: list[object], bodies: list[bytes]) -> bool:
+    """Whether any value of a batch needs `unloaded_columns`, `refuse_expired_parts` or `with_form_errors`."""
+    has_orm, forms = "sqlalchemy.orm" in sys.modules, sys.modules.get("django.forms.utils")
+    if not has_orm and forms is None:
+        return False
+    if any(map(_is_mapped_class, set(map(type, values)))):
+        return True
+    joined = b"".join(bodies)
+    if has_orm and b"{}" in joined and _may_contain(values, joined, _is_mapped_class):
+        return True
+    if forms is None or b"[]" not in joined:
+        return False
+    return _may_contain(values, joined, lambda cls: issubclass(cls, forms.ErrorList))
+
+
 def with_translated_errors(value: object) -> object:
     """Do as `with_form_errors` before a value leaves the thread that knows the request's language.
 
