@@ -136,6 +136,43 @@ print(len(client.queues.peek("forked", count=9)))
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"x"] * 20
 
 
+@needs_fork
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
+def test_a_signal_handler_may_call_the_client_while_a_child_forgets_its_parent(member, fork):
+    """A finalizer can run at the same places. Each child gets its signal at another call of that code."""
+    program = f"""
+import ctypes, itertools
+from dep2p.sync import forks
+client.queues.create(name := "{fork[:2]}")
+client.publish("forks", b"", on_no_peers="ok")  # opens the direct link
+parent, signalled = os.getpid(), []
+
+def use_client(*_signal):
+    client.publish("forks", b"", on_no_peers="ok")
+    client.queues.publish(name, b"")
+
+def trace(frame, _event, _argument):
+    if os.getpid() not in (parent, forks._pid) and next(calls) == place:
+        signal.alarm(30)
+        signalled.append(place)
+        signal.raise_signal(signal.SIGUSR1)
+
+signal.signal(signal.SIGUSR1, use_client)
+for place in itertools.count():
+    calls = itertools.count()
+    sys.settrace(lambda frame, *rest: "/dep2p/sync/" in frame.f_code.co_filename and trace(frame, *rest) or None)
+    if not (child := {fork}()):
+        use_client()
+        os._exit(0 if signalled else 1)
+    sys.settrace(None)
+    if status := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
+        break
+use_client()
+print(status, place > 3, len(client.queues.peek(name, count=100)) - 2 * place)
+"""
+    assert run(program, member.directory) == ("1 True 2\n", "", 0)
+
+
 CELLS = """
 for version in ("first", "second"):
     client.on_request("cell", replace=True)(lambda request, version=version: version.encode())
