@@ -48,6 +48,26 @@ def test_it_publishes_reports_a_refused_row_and_exits_when_another_relay_takes_o
         assert [each.body for each in client.queues.peek("jobs")] == [b"1"]
 
 
+def test_the_end_of_a_stall_is_an_event_and_no_problem(data_dir, tmp_path):
+    path = tmp_path / "app.db"
+    command = [sys.executable, "-m", "dep2p", "--data-dir", data_dir, "--json", "queue", "relay", path]
+    with closing(sqlite3.connect(path)) as db:
+        with db:
+            create_outbox(db)
+            publish_in(db, "stalled", b"1")
+            db.execute("CREATE TRIGGER stall BEFORE DELETE ON dep2p_outbox BEGIN SELECT RAISE(FAIL, 'no'); END")
+        with Client(data_dir=data_dir) as client:
+            client.queues.create("stalled")
+        with ForkedPopen(command, stdout=subprocess.PIPE) as relay:
+            try:
+                assert json.loads(relay.stdout.readline())["event"] == "relaying"
+                assert "the outbox is stalled" in json.loads(relay.stdout.readline())["reason"]
+                db.execute("DROP TRIGGER stall")
+                assert json.loads(relay.stdout.readline()) == {"event": "recovered"}
+            finally:
+                relay.kill()
+
+
 @pytest.mark.long_except("words0-D1001", "words2-D5301")
 @pytest.mark.parametrize(
     ("words", "code"),
