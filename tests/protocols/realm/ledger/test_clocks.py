@@ -5,11 +5,13 @@ import pytest
 from dep2p.errors import GovernanceError
 from dep2p.protocols.realm.ledger.admission import CATCH_UP_S
 from dep2p.protocols.realm.ledger.clocks import clock_disagreement
+from dep2p.protocols.realm.ledger.entries import MemberCertificate
+from dep2p.protocols.realm.ledger.messages import LedgerClock, LedgerEntries, LedgerName
 from dep2p.protocols.realm.ledger.signer import LedgerSigner
 from dep2p.protocols.realm.ledger.state import ENVELOPES_MAX
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
-from tests.protocols.realm.ledger.world import AUTHORITY, WALL_MS, World, peer
+from tests.protocols.realm.ledger.world import AUTHORITY, WALL_MS, World, identity, peer
 
 DAY_MS = 86_400_000
 WRONG_MS = {"1970": -WALL_MS, "behind": -30 * DAY_MS, "ahead": 4_000 * DAY_MS}
@@ -155,3 +157,52 @@ def test_a_certificate_from_a_fast_clock_is_valid_at_once():
 )
 def test_only_a_larger_group_outvotes_a_clock_that_a_peer_confirms(offsets, disagrees):
     assert bool(clock_disagreement({peer(n): each * DAY_MS for n, each in enumerate(offsets)}, DAY_MS)) == disagrees
+
+
+def test_an_admin_asks_again_before_it_gives_up_over_a_clock_that_has_been_set():
+    world, _ = realm(2)
+    world.skews_ms[1] = 30 * DAY_MS
+    world.calm()
+    world.skews_ms[1] = 0  # the member's node has not noticed yet
+    admin = world.nodes[0]
+    assert admin.clock_doubt(world.time(0))
+    world.perform(0, admin.check_clock(world.time(0)))
+    assert admin.awaits_clocks
+    world.flush()
+    assert not admin.awaits_clocks and not admin.clock_doubt(world.time(0))
+
+
+def test_a_jump_that_one_message_reveals_is_checked_with_all_members():
+    world, links = realm(3)
+    world.skews_ms[0] = 3_600_000
+    world.perform(0, world.nodes[0].received(links[0], LedgerName(""), world.time(0)))
+    for node, link in enumerate(links, 1):
+        assert any(isinstance(each, LedgerClock) for each in world.wires[link].waiting[node])
+
+
+def test_a_planned_renewal_waits_for_the_members_answers_after_a_jump():
+    world, _ = realm(3)
+    admin = world.nodes[0]
+    world.wait(86_400)
+    before, due_at = admin.ledger.summary, admin.next_deadline(world.time(0))
+    world.skews_ms[0] = 5 * DAY_MS
+    world.wait(due_at - world.now)
+    world.calm()
+    assert admin.ledger.summary == before
+
+
+def test_a_member_knows_when_no_admin_has_renewed_for_two_days():
+    world, (link,) = realm(2)
+    world.cut(link)
+    assert not world.nodes[1].is_stale(world.time(1))
+    world.wait(2 * 86_400 + 60)
+    assert world.nodes[1].is_stale(world.time(1))
+
+
+def test_an_admin_renews_an_old_certificate_that_it_has_only_just_heard_of():
+    world, (link,) = realm(2)
+    ends_ms = world.time(0).now_ms + DAY_MS // 2
+    entry = world.entry(MemberCertificate(peer(9), 1, world.nodes[0].grant_of(peer(1)), 0, ends_ms), identity(0))
+    world.perform(0, world.nodes[0].received(link, LedgerEntries((entry.encoded,)), world.time(0)))
+    world.calm()
+    assert end_ms(world, 9) > ends_ms + 13 * DAY_MS

@@ -2,24 +2,44 @@
 
 import pytest
 
-from dep2p.protocols.realm.ledger.admission import ENROL_TIMEOUT_S
-from dep2p.protocols.realm.ledger.effects import LedgerChanged, LinkBroken
-from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate
+from dep2p.protocols.realm.ledger import admission
+from dep2p.protocols.realm.ledger.admission import CATCH_UP_S, ENROL_TIMEOUT_S
+from dep2p.protocols.realm.ledger.effects import LedgerChanged, LinkBroken, SendLedger
+from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate, decode_entry
 from dep2p.protocols.realm.ledger.messages import LedgerDone, LedgerEnrol, LedgerEntries
 from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT, LedgerSigner
 from dep2p.protocols.realm.ledger.terms import MemberTerms
+from dep2p.protocols.rights.roles import Role
 from tests.protocols.realm.ledger.test_forgeries import with_wrong_signature
-from tests.protocols.realm.ledger.test_refusals import ADMIN, MEMBER, NEWCOMER, admin_and_member, knock, ticket_of
+from tests.protocols.realm.ledger.test_refusals import (
+    ADMIN,
+    ANOTHER,
+    MEMBER,
+    NEWCOMER,
+    admin_and_member,
+    knock,
+    ticket_of,
+)
 from tests.protocols.realm.ledger.test_witnesses import isolate
 from tests.protocols.realm.ledger.world import AUTHORITY, peer
 
 
 def changes_at(world, node):
-    """Return a list that gets the `is_own` of each change of that node's ledger from now on."""
-    changes, perform = [], world.perform
+    """Return a list that gets the `is_own` of each change of that node's ledger from now on.
+
+    The node fails if it sends an entry before it has asked to store all that it has signed.
+    """
+    changes, perform, ledger = [], world.perform, world.nodes[node].ledger
+    stored = set(ledger.entries)
 
     def watching(at, effects):
-        changes.extend(each.is_own for each in effects if at == node and isinstance(each, LedgerChanged))
+        for each in effects if at == node else ():
+            if isinstance(each, LedgerChanged):
+                changes.append(each.is_own)
+                stored.update(ledger.entries if each.is_own else ())
+            elif isinstance(each, SendLedger) and isinstance(each.message, LedgerEntries):
+                sent = map(decode_entry, each.message.entries)
+                assert {entry.id for entry in sent if entry.signer == peer(node)} <= stored
         perform(at, effects)
 
     world.perform = watching
@@ -40,6 +60,47 @@ def test_what_a_node_signs_is_stored_before_any_peer_sees_it(deed):
     else:
         knock(world, NEWCOMER, host, ticket)
     assert any(changes)
+
+
+def test_an_epoch_and_its_later_envelopes_are_each_stored_first(monkeypatch):
+    monkeypatch.setattr(admission, "SEALED_INLINE_MAX", 1)
+    world = admin_and_member()
+    changes = changes_at(world, ADMIN)
+    world.wait(2 * 86_400)
+    world.calm()
+    assert changes.count(True) == 2
+
+
+def named_bearer():
+    """Return a realm with a second admin, whose member has let in a bearer while neither admin was up."""
+    world = admin_and_member()
+    world.act(ADMIN, lambda signer: signer.admit(peer(ANOTHER), MemberTerms(role=Role.ADMIN), authority=AUTHORITY))
+    ticket = ticket_of(world, is_bearer=True)
+    world.perform(NEWCOMER, world.nodes[NEWCOMER].present(ticket, world.time(NEWCOMER), "new"))
+    knock(world, NEWCOMER, MEMBER)
+    assert peer(NEWCOMER) in world.nodes[ADMIN].ledger.certificates
+    return world
+
+
+def test_an_admin_gives_a_bearer_its_name_when_they_meet_and_stores_that_first():
+    world = named_bearer()
+    assert not world.nodes[MEMBER].counts["ledger_signing_failed"]
+    changes = changes_at(world, ADMIN)
+    knock(world, NEWCOMER, ADMIN)
+    assert world.nodes[MEMBER].roster.name_of(peer(NEWCOMER)) == "new" and any(changes)
+
+
+def test_an_admin_that_was_away_names_nobody_before_it_has_its_witnesses():
+    world = named_bearer()
+    world.restart(ADMIN)
+    isolate(world, NEWCOMER)
+    world.connect(NEWCOMER, ADMIN)
+    for _ in range(3):
+        world.flush()
+        world.wait(CATCH_UP_S)
+    assert not world.nodes[ADMIN].roster.name_of(peer(NEWCOMER))
+    world.calm()
+    assert world.nodes[ADMIN].roster.name_of(peer(NEWCOMER)) == "new"
 
 
 def test_what_others_have_signed_need_not_be_stored_first():
@@ -71,8 +132,7 @@ def test_a_member_passes_a_claim_to_a_silent_admin_once_and_keeps_the_newcomer_w
     world.perform(NEWCOMER, world.nodes[NEWCOMER].present(ticket_of(world), world.time(NEWCOMER)))
     link = world.connect(NEWCOMER, MEMBER)
     for _ in range(3):
-        while busy := [each for each in world.busy() if each[0] == link]:
-            world.deliver(*busy[0])
+        world.flush(link)
         world.wait(ENROL_TIMEOUT_S / 4)
     assert sum(isinstance(each, LedgerEnrol) for each in world.wires[to_admin].waiting[ADMIN]) == 1
     assert world.nodes[MEMBER].refusal(link) is None
@@ -101,3 +161,12 @@ def test_a_restart_begins_no_grace_for_a_replaced_key():
     assert len(world.nodes[MEMBER].keyring.member_keys(world.now)) > 1
     world.restart(MEMBER)
     assert len(world.nodes[MEMBER].keyring.member_keys(world.now)) == 1
+
+
+def test_a_member_asks_for_an_admin_only_for_a_claim_that_it_cannot_answer():
+    for is_bearer in (False, True):
+        world = admin_and_member()
+        ticket = ticket_of(world, is_bearer=is_bearer)
+        isolate(world, ADMIN)
+        knock(world, NEWCOMER, MEMBER, ticket)
+        assert world.nodes[MEMBER].needs_admin != is_bearer

@@ -11,6 +11,7 @@ from dep2p.protocols.realm.ledger.messages import (
     LEDGER_PAYLOAD_BYTES_MAX,
     LedgerFetch,
     LedgerHave,
+    LedgerNeed,
     decode_ledger,
     encode_ledger,
 )
@@ -270,7 +271,8 @@ def test_a_leaf_does_not_seal_in_the_epoch_of_a_second_source_that_has_missed_a_
     assert fleet.nodes[3].current_key is None
 
 
-def test_a_leaf_brings_its_epoch_to_a_hub_that_it_lists_only_after_the_first_exchange():
+@pytest.mark.parametrize("round_trips", [1, 2, 3])
+def test_a_leaf_brings_its_epoch_to_a_hub_that_it_lists_only_after_the_first_exchange(round_trips):
     fleet = Fleet()
     fleet.join(3, 1)
     fleet.calm()
@@ -278,9 +280,10 @@ def test_a_leaf_brings_its_epoch_to_a_hub_that_it_lists_only_after_the_first_exc
     fleet.act(0, lambda signer: signer.rotate())
     fleet.flush()
     link = fleet.connect(3, 2)
-    for end in (2, 3) * 3:
+    for end in (2, 3) * round_trips:
         while fleet.wires[link].waiting[end]:
             fleet.deliver(link, end)
+    fleet.flush(*(each for each in fleet.wires if each != link))
     fleet.calm()
     assert fleet.is_admitted(link) and fleet.has_key(2)
 
@@ -343,3 +346,51 @@ def test_a_removal_counts_before_the_envelopes_of_a_large_realm_are_signed():
     fleet.perform(0, [each for each in effects if isinstance(each, SealEnvelopes)])
     fleet.flush()
     assert admin.ledger.current_epoch() in fleet.nodes[1].ledger.envelopes
+
+
+def test_a_member_joins_after_a_leaf_that_waited_for_its_name_has_gone():
+    fleet = Fleet()
+    link = fleet.join(3, 1)
+    fleet.want(3, "n4")
+    fleet.cut(link)
+    assert fleet.is_admitted(fleet.join(4, 1))
+
+
+def test_a_leaf_may_ask_for_a_name_while_its_hub_is_fetching_from_it():
+    fleet = Fleet()
+    fleet.restart(2)
+    fleet.act(0, lambda signer: signer.rotate())
+    fleet.join(3, 1)
+    fleet.want(3, peer(2))
+    link = fleet.connect(3, 2)
+    waiting = fleet.wires[link].waiting
+    while not (waiting[2] and isinstance(waiting[2][-1], LedgerNeed)):
+        fleet.deliver(*fleet.busy()[-1])
+    fleet.nodes[3].leaf.want(["n1"])
+    fleet.wait(0.0)
+    fleet.calm()
+    assert fleet.is_admitted(link) and fleet.has_key(2)
+
+
+def test_a_leaf_without_a_hub_wakes_to_admit_a_caller_that_it_lists():
+    fleet = Fleet()
+    fleet.join(3, 1)
+    fleet.restart(3)
+    link, opened_at = fleet.meet(1, 3), fleet.now
+    assert not fleet.nodes[3].admits(link)
+    fleet.wake(3)
+    assert fleet.nodes[3].admits(link) and fleet.now == opened_at + leaf.HUB_WAIT_S
+
+
+def test_envelopes_are_fetched_from_another_neighbour_as_soon_as_the_first_has_gone():
+    fleet = Fleet(absent=40)
+    fleet.meet(1, 2)
+    fleet.act(0, lambda signer: signer.rotate())
+    (link,) = (link for link, wire in fleet.wires.items() if wire.ends == (2, 0))
+    while fleet.wires[link].waiting[2]:
+        fleet.deliver(link, 2)
+    fleet.cut(link)
+    for _ in range(3):
+        fleet.flush()
+        fleet.wait(news.QUIET_S)
+    assert fleet.nodes[2].ledger.summary == fleet.nodes[0].ledger.summary

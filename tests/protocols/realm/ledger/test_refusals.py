@@ -134,3 +134,75 @@ def test_a_node_without_its_ledger_takes_nobody_for_an_admin():
     world = realm()
     assert world.nodes[NEW].grant_of(peer(EVE)) is None
     assert world.is_admitted(knock(world, NEW, ANN, invite(world, ANN)))
+
+
+def test_the_holder_of_a_second_ended_invite_is_refused_again():
+    world = admin_and_member()
+    first, second = (ticket_of(world, expires_in_s=600) for _ in range(2))
+    world.wait(601)
+    link = knock(world, NEWCOMER, ADMIN, first)
+    world.perform(NEWCOMER, world.nodes[NEWCOMER].present(second, world.time(NEWCOMER)))
+    world.flush()
+    assert "its invite is expired" in world.nodes[NEWCOMER].refusal(link)
+
+
+def test_a_removed_node_tells_its_callers_so():
+    world = admin_and_member()
+    world.act(ADMIN, lambda signer: signer.admit(peer(ANOTHER), MemberTerms()))
+    link = knock(world, ANOTHER, MEMBER)
+    world.connect(ANOTHER, ADMIN)
+    world.calm()
+    world.cut(max(world.wires))
+    world.act(ADMIN, lambda signer: signer.remove([peer(MEMBER)], ""))
+    world.flush(min(world.wires))
+    assert "the node that it contacted was removed" in world.nodes[MEMBER].refusal(link)
+
+
+def test_a_leaf_without_a_hub_sends_an_unknown_caller_to_one():
+    fleet = Fleet()
+    for link in (fleet.join(3, 1), fleet.join(4, 2)):
+        fleet.cut(link)
+    link = knock(fleet, 4, 3)
+    assert "is a leaf, and has no hub that lists it; connect to a hub" in fleet.nodes[3].refusal(link)
+
+
+def test_an_admin_with_a_wrong_clock_says_why_it_redeems_no_invite():
+    world = admin_and_member()
+    ticket = ticket_of(world)
+    world.skews_ms[ADMIN] = -5 * 86_400_000
+    world.calm()
+    link = knock(world, NEWCOMER, ADMIN, ticket)
+    assert "has a clock that disagrees with other members'" in world.nodes[NEWCOMER].refusal(link)
+    assert world.nodes[ADMIN].counts["ledger_signing_failed"]
+
+
+def test_an_admin_redeems_a_refused_claim_as_soon_as_it_hears_of_the_invite():
+    world = realm()
+    ticket = world.nodes[ANN].signer(world.time(ANN)).invite(InviteTerms())
+    world.act(ANN, lambda _: None)
+    world.perform(NEW, world.nodes[NEW].present(ticket, world.time(NEW)))
+    link = world.connect(NEW, CAT)
+    world.flush(link)
+    assert "its invite is not known there" in world.nodes[NEW].refusal(link)
+    world.flush(*(each for each in world.wires if each != link))
+    assert world.nodes[CAT].grant_of(peer(NEW))
+
+
+def test_an_admin_takes_no_claim_that_a_stranger_passes_on():
+    fleet = Fleet()
+    answers(fleet, 0, 6, LedgerEnrol(claim_of(fleet, 5).encoded, ""))
+    assert not fleet.nodes[0].grant_of(peer(5))
+
+
+def test_a_closed_link_is_neither_refused_nor_expected():
+    world = admin_and_member()
+    link = knock(world, NEWCOMER, ADMIN)
+    world.cut(link)
+    assert world.nodes[ADMIN].refusal(link) is None and not world.nodes[ADMIN].is_expected(link)
+
+
+def test_the_holder_of_an_invite_to_an_open_realm_takes_nobody_for_an_admin():
+    fleet = Fleet(is_governed=False)
+    assert fleet.nodes[5].grant_of(peer(8))
+    fleet.nodes[5].present(fleet.ticket, fleet.time(5))
+    assert fleet.nodes[5].grant_of(peer(8)) is None

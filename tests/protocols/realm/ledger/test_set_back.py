@@ -2,6 +2,7 @@
 
 import pytest
 
+from dep2p.protocols.realm.ledger.messages import LedgerDone
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
 from dep2p.realm.ledger.report import ledger_problems
@@ -110,3 +111,24 @@ def test_a_member_by_an_ended_invite_is_named_until_an_admin_decides(change, sta
     assert f"already {state}" in problem and f"realm remove {peer(7)}" in problem
     fleet.act(0, decide)
     assert not ledger_problems(fleet.nodes[0], peer(0), fleet.time(0).now_ms)
+
+
+def test_a_loss_is_noted_although_the_leaf_goes_before_the_end_of_its_answer():
+    fleet = set_back(remove_two)
+    link = fleet.connect(3, 0)
+    waiting = fleet.wires[link].waiting
+    while not (waiting[0] and isinstance(waiting[0][0], LedgerDone)):
+        fleet.deliver(*fleet.busy()[-1])
+    assert not fleet.nodes[0].has_lost_changes
+    fleet.cut(link)
+    assert fleet.nodes[0].has_lost_changes
+
+
+def test_a_restored_admin_does_not_redeem_an_unused_invite_of_its_backup_unwitnessed():
+    world = World(3, is_governed=True)
+    world.act(0, lambda signer: signer.admit(peer(1), MemberTerms()))
+    ticket = world.nodes[0].signer(world.time(0)).invite(InviteTerms())
+    world.restart(0)
+    world.nodes[0].mark_outdated()
+    world.perform(2, world.nodes[2].present(ticket, world.time(2)))
+    assert not is_admitted_soon(world, world.connect(2, 0)) and not world.nodes[0].grant_of(peer(2))

@@ -2,11 +2,19 @@
 
 import pytest
 
+from dep2p.protocols.realm.ledger.admission import CATCH_UP_S
 from dep2p.protocols.realm.ledger.effects import SendLedger
-from dep2p.protocols.realm.ledger.messages import LedgerChallenge, LedgerVoucher, LedgerWantVoucher
+from dep2p.protocols.realm.ledger.messages import (
+    WITHHELD,
+    LedgerChallenge,
+    LedgerHave,
+    LedgerSummary,
+    LedgerVoucher,
+    LedgerWantVoucher,
+)
 from dep2p.protocols.realm.ledger.signer import InviteTicket
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
-from dep2p.protocols.realm.ledger.witnesses import INTERRUPTION_S, WitnessRule, vouched_bytes
+from dep2p.protocols.realm.ledger.witnesses import CHALLENGE_INTERVAL_S, INTERRUPTION_S, WitnessRule, vouched_bytes
 from dep2p.protocols.rights.roles import Role
 from tests.protocols.realm.ledger.world import AUTHORITY, World, identity, peer
 
@@ -163,3 +171,82 @@ def test_a_link_to_a_stranger_does_not_spare_a_node_the_wait_for_witnesses() -> 
     world.calm()
     isolate(world, EVE)
     assert not is_let_in(world, EVE) and world.nodes[BOB].waiting_for_witnesses() == [peer(EVE)]
+
+
+def challenges_to(world: World, link: int, node: int) -> int:
+    return sum(isinstance(each, LedgerChallenge) for each in world.wires[link].waiting[node])
+
+
+def test_a_waiting_node_wakes_to_challenge_its_peer_again() -> None:
+    world = realm()
+    remove_eve_unheard(world)
+    link = world.connect(EVE, BOB)
+    world.flush()
+    assert not world.nodes[BOB].waiting_for_witnesses(), "it is still catching up"
+    started = world.now
+    for _ in range(4):
+        world.wake(BOB)
+    assert challenges_to(world, link, EVE) >= 3 and world.now - started <= CATCH_UP_S + 3 * CHALLENGE_INTERVAL_S
+
+
+def test_a_node_vouches_for_nobody_before_it_has_compared_the_ledgers() -> None:
+    world = realm()
+    effects = world.nodes[CAT].received(world.connect(EVE, CAT), LedgerWantVoucher(bytes(16)), world.time(CAT))
+    assert not any(isinstance(each, SendLedger) and isinstance(each.message, LedgerVoucher) for each in effects)
+
+
+def test_a_repeated_voucher_is_passed_on_once() -> None:
+    world = realm()
+    (from_bob, from_eve, _), core = list(world.wires)[:3], world.nodes[ANN]
+    core.received(from_bob, LedgerChallenge(bytes(16)), world.time(ANN))
+    voucher = LedgerVoucher(bytes(16), peer(EVE), bytes(64))
+    effects = [each for _ in range(3) for each in core.received(from_eve, voucher, world.time(ANN))]
+    assert effects.count(SendLedger(from_bob, voucher)) == 1
+
+
+def test_repeated_challenges_reach_other_neighbours_than_the_silent_ones(monkeypatch) -> None:
+    monkeypatch.setattr("dep2p.protocols.realm.ledger.admission.ASKED_MAX", 1)
+    world, asked = realm(), set()
+    for _ in range(20):
+        world.wait(CHALLENGE_INTERVAL_S)
+        effects = world.nodes[ANN].received(min(world.wires), LedgerChallenge(bytes(16)), world.time(ANN))
+        asked |= {each.link for each in effects if isinstance(each, SendLedger)}
+    assert len(asked) == 2
+
+
+@pytest.mark.parametrize("summary", [bytes(32), WITHHELD], ids=["sends no entries", "withholds its ledger"])
+def test_members_that_do_not_compare_end_neither_wait(summary: bytes) -> None:
+    world = realm()
+    world.restart(BOB)
+    core = world.nodes[BOB]
+    for node in (ANN, CAT, EVE):
+        link = world.connect(node, BOB)
+        effects = core.received(link, LedgerSummary(summary), world.time(BOB))
+        sent = {type(each.message) for each in effects if isinstance(each, SendLedger)}
+        assert (LedgerHave in sent) == (summary != WITHHELD)
+    assert not core.waiting_for_witnesses(), "it is still catching up"
+    world.wait(CATCH_UP_S)
+    assert len(core.waiting_for_witnesses()) == 3
+
+
+def test_the_last_witness_frees_all_waiting_peers_at_once() -> None:
+    world = realm()
+    world.restart(BOB)
+    isolate(world, CAT)
+    first, second = world.connect(CAT, BOB), world.connect(ANN, BOB)
+    world.flush(first)
+    world.wait(CATCH_UP_S)
+    assert not world.nodes[BOB].admits(first)
+    world.flush(second)
+    assert world.nodes[BOB].admits(first)
+
+
+def test_only_the_first_link_after_a_suspend_waits() -> None:
+    world = realm()
+    world.skews_ms = [3_600_000] * 5
+    world.connect(CAT, BOB)
+    world.connect(CAT, EVE)
+    world.calm()
+    link = world.connect(CAT, BOB)
+    world.flush()
+    assert world.is_admitted(link)

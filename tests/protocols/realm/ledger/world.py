@@ -115,9 +115,10 @@ class World:
     def busy(self) -> list[tuple[int, int]]:
         return [(link, end) for link, wire in self.wires.items() for end in wire.ends if wire.waiting[end]]
 
-    def flush(self) -> None:
+    def flush(self, *links: int) -> None:
+        """Deliver all messages, or only those of these links."""
         for _ in range(200):
-            busy = self.busy()
+            busy = [(link, end) for link, end in self.busy() if link in links or not links]
             if not busy:
                 return
             for link, end in busy:
@@ -131,6 +132,10 @@ class World:
             self.perform(node, core.settle(self.time(node)))
             core.check_expiry(self.time(node))
             assert core.next_deadline(self.time(node)) > self.now, "a shell would spin"
+
+    def wake(self, node: int) -> None:
+        """Wait until the node's next deadline, as its shell does."""
+        self.wait(self.nodes[node].next_deadline(self.time(node)) - self.now)
 
     def calm(self) -> None:
         """Deliver all messages for 30 s."""
