@@ -201,8 +201,11 @@ def test_a_member_knows_when_no_admin_has_renewed_for_two_days():
 
 def test_an_admin_renews_an_old_certificate_that_it_has_only_just_heard_of():
     world, (link,) = realm(2)
+    world.act(0, lambda signer: signer.invite(InviteTerms()))
+    world.calm()
+    ((key, (_, invitation)),) = world.nodes[0].ledger.invitations.items()
     ends_ms = world.time(0).now_ms + DAY_MS // 2
-    entry = world.entry(MemberCertificate(peer(9), 1, world.nodes[0].grant_of(peer(1)), 0, ends_ms), identity(0))
+    entry = world.entry(MemberCertificate(peer(9), 1, invitation.grant, 0, ends_ms, invite=key), identity(0))
     world.perform(0, world.nodes[0].received(link, LedgerEntries((entry.encoded,)), world.time(0)))
     world.calm()
     assert end_ms(world, 9) > ends_ms + 13 * DAY_MS
