@@ -72,7 +72,7 @@ def test_an_epoch_and_its_later_envelopes_are_each_stored_first(monkeypatch):
 
 
 def named_bearer():
-    """Return a realm with a second admin, whose member has let in a bearer while neither admin was up."""
+    """Return a realm with a second admin, and a bearer that a member has let in without its name."""
     world = admin_and_member()
     world.act(ADMIN, lambda signer: signer.admit(peer(ANOTHER), MemberTerms(role=Role.ADMIN), authority=AUTHORITY))
     ticket = ticket_of(world, is_bearer=True)
@@ -170,3 +170,28 @@ def test_a_member_asks_for_an_admin_only_for_a_claim_that_it_cannot_answer():
         isolate(world, ADMIN)
         knock(world, NEWCOMER, MEMBER, ticket)
         assert world.nodes[MEMBER].needs_admin != is_bearer
+
+
+def test_a_member_passes_a_claim_on_again_if_the_admin_stays_silent():
+    world = admin_and_member()
+    (to_admin,) = world.wires
+    world.perform(NEWCOMER, world.nodes[NEWCOMER].present(ticket_of(world), world.time(NEWCOMER)))
+    world.flush(world.connect(NEWCOMER, MEMBER))
+    world.wait(2 * ENROL_TIMEOUT_S)
+    assert sum(isinstance(each, LedgerEnrol) for each in world.wires[to_admin].waiting[ADMIN]) == 2
+
+
+def test_an_admin_that_was_away_certifies_no_bearer_before_it_has_its_witnesses():
+    world = admin_and_member()
+    world.act(ADMIN, lambda signer: signer.admit(peer(ANOTHER), MemberTerms(role=Role.ADMIN), authority=AUTHORITY))
+    ticket = ticket_of(world, is_bearer=True)
+    world.restart(ADMIN)
+    knock(world, NEWCOMER, MEMBER, ticket)
+    world.calm()
+    world.connect(MEMBER, ADMIN)
+    for _ in range(3):
+        world.flush()
+        world.wait(CATCH_UP_S)
+    assert world.nodes[ADMIN].grant_of(peer(NEWCOMER)) and peer(NEWCOMER) not in world.nodes[ADMIN].ledger.certificates
+    world.calm()
+    assert peer(NEWCOMER) in world.nodes[ADMIN].ledger.certificates

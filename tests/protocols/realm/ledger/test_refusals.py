@@ -2,6 +2,7 @@
 
 import pytest
 
+from dep2p.errors import GovernanceError
 from dep2p.protocols.realm.ledger.messages import LedgerEnrol
 from dep2p.protocols.realm.ledger.signer import CERTIFICATE_LIFE_S
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
@@ -61,7 +62,9 @@ def test_the_holder_of_an_ended_invite_is_told_how_it_has_ended(state):
         world.wait(601)
     else:
         assert world.is_admitted(knock(world, ANOTHER, ADMIN, ticket))
-    check_refusal(world, knock(world, NEWCOMER, ADMIN, ticket), f"its invite is {state}")
+    link = knock(world, NEWCOMER, ADMIN, ticket)
+    check_refusal(world, link, f"its invite is {state}")
+    assert not world.nodes[ADMIN].is_expected(link)
     assert world.nodes[ADMIN].counts[f"enrolments_refused_invite_{state}"] == 1
 
 
@@ -206,3 +209,21 @@ def test_the_holder_of_an_invite_to_an_open_realm_takes_nobody_for_an_admin():
     assert fleet.nodes[5].grant_of(peer(8))
     fleet.nodes[5].present(fleet.ticket, fleet.time(5))
     assert fleet.nodes[5].grant_of(peer(8)) is None
+
+
+def test_a_node_wakes_to_refuse_a_member_in_the_second_in_which_it_expires():
+    world = admin_and_member()
+    (link,) = world.wires
+    core = world.nodes[MEMBER]
+    ends_ms = core.roster.listed[peer(MEMBER)].not_after_ms
+    for _ in range(5):  # the admin's renewals are never delivered
+        if core.admits(link):
+            world.wake(MEMBER)
+    assert not core.admits(link) and 0 <= world.time(MEMBER).now_ms - ends_ms < 1_000
+
+
+def test_a_member_on_a_leaf_is_told_where_to_sign():
+    fleet = Fleet()
+    fleet.join(3, 1)
+    with pytest.raises(GovernanceError, match="use an admin's node"):
+        fleet.nodes[3].signer(fleet.time(3))

@@ -132,3 +132,17 @@ def test_a_restored_admin_does_not_redeem_an_unused_invite_of_its_backup_unwitne
     world.nodes[0].mark_outdated()
     world.perform(2, world.nodes[2].present(ticket, world.time(2)))
     assert not is_admitted_soon(world, world.connect(2, 0)) and not world.nodes[0].grant_of(peer(2))
+
+
+def test_an_admin_that_was_only_away_takes_the_removal_of_another_admin_for_no_loss():
+    fleet = Fleet()
+    fleet.act(0, lambda signer: signer.admit(peer(1), MemberTerms(role=Role.ADMIN), authority=AUTHORITY))
+    for leaf in (3, 4):
+        fleet.join(leaf, 1)
+    fleet.calm()
+    fleet.restart(0)
+    fleet.act(1, lambda signer: signer.remove([peer(4)], ""))
+    fleet.calm()
+    fleet.meet(3, 0)
+    fleet.calm()
+    assert fleet.nodes[0].counts["ledger_entry_added"] and not fleet.nodes[0].has_lost_changes
