@@ -48,7 +48,7 @@ def test_it_publishes_reports_a_refused_row_and_exits_when_another_relay_takes_o
         assert [each.body for each in client.queues.peek("jobs")] == [b"1"]
 
 
-def test_the_end_of_a_stall_is_an_event_and_no_problem(data_dir, tmp_path):
+def test_a_script_may_take_each_event_after_the_first_for_a_problem(data_dir, tmp_path):
     path = tmp_path / "app.db"
     command = [sys.executable, "-m", "dep2p", "--data-dir", data_dir, "--json", "queue", "relay", path]
     with closing(sqlite3.connect(path)) as db:
@@ -63,7 +63,10 @@ def test_the_end_of_a_stall_is_an_event_and_no_problem(data_dir, tmp_path):
                 assert json.loads(relay.stdout.readline())["event"] == "relaying"
                 assert "the outbox is stalled" in json.loads(relay.stdout.readline())["reason"]
                 db.execute("DROP TRIGGER stall")
-                assert json.loads(relay.stdout.readline()) == {"event": "recovered"}
+                for queue in ("missing", "absent"):  # the stall has surely ended before the second
+                    with db:
+                        publish_in(db, queue, b"2")
+                    assert f"{queue!r} refuses message" in json.loads(relay.stdout.readline())["reason"]
             finally:
                 relay.kill()
 
