@@ -31,7 +31,7 @@ class UncommittedRows:
     def before_teardown(self) -> None:
         """Note the sessions that still have changes, flushed or not."""
         for session, has_written in self.has_changes.copy().items():
-            is_changed = has_written or session.new or session.deleted or session.identity_map.check_modified()
+            is_changed = has_written or session.new or session.deleted or any(map(session.is_modified, session.dirty))
             if is_changed and session.in_transaction():
                 self.has_changes[session] = True
                 self._changed.append(session)
@@ -64,9 +64,14 @@ def _on_transaction(session: Any, transaction: Any) -> None:
 
 
 def _on_connection(session: Any, transaction: Any, connection: Any) -> None:
-    if (rows := _OF_THIS_CALL.get()) is not None and transaction.parent is None:
+    if (rows := _OF_THIS_CALL.get()) is not None and transaction.parent is None and not _autocommits(connection):
         rows.sessions[connection] = session
         _listen(connection, "after_cursor_execute", _on_statement)
+
+
+def _autocommits(connection: Any) -> bool:
+    """SQLAlchemy has no public way to tell. Without this method, such a connection's writes get a needless warning."""
+    return bool(getattr(connection, "_is_autocommit_isolation", bool)())
 
 
 def _on_statement(connection: Any, _cursor: Any, statement: str, *_details: Any) -> None:
