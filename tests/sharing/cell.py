@@ -23,6 +23,7 @@ NAME = "shared"
 """Of the topic, queue, stream or session."""
 SECOND_READER = "two tasks or threads"
 """Words of the warning."""
+STILL_READS = "still reads a stream"
 _STEP_S = 0.1
 _LIMIT_S = 200
 _VIRTUAL_PATIENCE_S, _REAL_PATIENCE_S = 8, 60

@@ -10,7 +10,7 @@ import itertools
 import pytest
 
 from tests.sharing import columns, rows
-from tests.sharing.cell import SECOND_READER, ConfirmedEarlyError, LostError
+from tests.sharing.cell import SECOND_READER, STILL_READS, ConfirmedEarlyError, LostError
 
 VIRTUAL = ("node", "embedded", "asyncio", "blocking")
 UNDER_ASYNCIO = ("asyncio", "guest")
@@ -99,6 +99,8 @@ def test_a_cell_is_right_or_warns_once(play, warned, opening, row, column):
     except AssertionError as error:
         is_limit = isinstance(error, ConfirmedEarlyError) and confirms_early(opening, row, column)
         is_reported = may_warn and warned(SECOND_READER) and not isinstance(error, LostError)
-        if not (is_limit or is_reported):
+        # Programs cancel such a reader later, and an error would fail their task group first.
+        outlasts = row is rows.accepted_stream and column is columns.closed_while_one_waits and warned(STILL_READS)
+        if not (is_limit or is_reported or outlasts):
             raise
     assert len(warned(SECOND_READER)) <= may_warn
