@@ -1,15 +1,19 @@
-"""Notices changes that a handler leaves in a session of SQLAlchemy, and that a teardown discards."""
+"""Notices changes that a handler leaves in a session of SQLAlchemy, and that a teardown discards.
+
+It never imports SQLAlchemy. It listens to events, since nothing lists the sessions of a context.
+"""
 
 import re
 import sys
+import threading
 from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from dep2p.sync.transaction_starts import watch_transactions
-
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE|MERGE)\b", re.IGNORECASE)
 _OF_THIS_CALL: Final[ContextVar["UncommittedRows | None"]] = ContextVar("dep2p.sync.uncommitted_rows", default=None)
+_listening: Final = threading.Lock()
+"""Taken for good by the call that adds the listener of all sessions."""
 
 
 class UncommittedRows:
@@ -22,12 +26,7 @@ class UncommittedRows:
         """The session that has used each connection last."""
         self._changed: list[Any] = []
         _OF_THIS_CALL.set(self)
-        watch_transactions(self._on_transaction)
-
-    def _on_transaction(self, session: Any, _transaction: Any) -> None:
-        self.has_changes[session] = False
-        _listen(session, "after_begin", _on_connection)
-        _listen(session, "after_commit", _on_commit)
+        _listen_to_sessions()
 
     def before_teardown(self) -> None:
         """Note the sessions that still have changes, flushed or not."""
@@ -42,9 +41,26 @@ class UncommittedRows:
         return any(self.has_changes.get(session) and not session.in_transaction() for session in self._changed)
 
 
+def _listen_to_sessions() -> None:
+    """Listen to all sessions for one event only, which apps seldom use.
+
+    A thread that is in an app's own listener raises when that event gets another one, and so its commit would fail.
+    """
+    sessions = getattr(sys.modules.get("sqlalchemy.orm"), "Session", None)
+    if hasattr(sessions, "in_nested_transaction") and _listening.acquire(blocking=False):  # since SQLAlchemy 1.4
+        _listen(sessions, "after_transaction_create", _on_transaction)
+
+
 def _listen(target: object, event: str, listener: object) -> None:
     """SQLAlchemy adds the same function to an instance only once, so a connection that is kept collects nothing."""
     sys.modules["sqlalchemy.event"].listen(target, event, listener)
+
+
+def _on_transaction(session: Any, transaction: Any) -> None:
+    if (rows := _OF_THIS_CALL.get()) is not None and transaction.parent is None:
+        rows.has_changes[session] = False
+        _listen(session, "after_begin", _on_connection)
+        _listen(session, "after_commit", _on_commit)
 
 
 def _on_connection(session: Any, transaction: Any, connection: Any) -> None:
