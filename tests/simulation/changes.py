@@ -21,6 +21,8 @@ class Changes:
     def __init__(self, world, history, fleet):
         self._world, self._plan, self._fleet = world, history.plan, fleet
         self._note, self._faults = history.note, history.faults
+        self._forgetting = trio.Lock()
+        """Two such steps at once would each wait for the machine that the other keeps off."""
         self.by_kind = {
             "install": self._install,
             "removal": self._remove,
@@ -105,13 +107,14 @@ class Changes:
                 if advice := re.search(r"rm-channel (\S+) (\S+) --realm REALM --peer (\w+)", each.todo):
                     await client.queues.at(advice[3]).delete_channel(advice[1], advice[2])
 
-        await self._world.stop_node(step.machine, kill=True)
-        await trio.sleep(step.lasts_s)
-        for number in self._plan.members:
-            if number != step.machine:
-                await self._insist(number, forget)
-        await trio.sleep(step.lasts_s)
-        await self._world.start_node(step.machine)
+        async with self._forgetting:
+            await self._world.stop_node(step.machine, kill=True)
+            await trio.sleep(step.lasts_s)
+            for number in self._plan.members:
+                if number != step.machine:
+                    await self._insist(number, forget)
+            await trio.sleep(step.lasts_s)
+            await self._world.start_node(step.machine)
         for _ in range(3):
             await trio.sleep(2 * step.lasts_s)
             await self._insist(step.machine, delete_outdated_channels)
