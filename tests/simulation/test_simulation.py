@@ -55,7 +55,7 @@ def test_an_unfixed_plan_has_only_the_breach_that_it_is_named_after(path):
     assert breaches, "it passes now: move it to pinned/long"
     gravest = [each for each in breaches if each.is_blocking] or breaches
     kinds = {each.kind.partition(":")[0].replace(" ", "-") for each in gravest}
-    assert all(map(path.stem.startswith, kinds)), breaches
+    assert path.stem.startswith("-and-".join(sorted(kinds))), breaches
     pytest.xfail(breaches[0].text)
 
 
