@@ -17,7 +17,7 @@ _listening: Final = threading.Lock()
 
 
 class UncommittedRows:
-    """Watches the sessions of one call. Create it in a copy of the context variables that ends with the call."""
+    """Watches the sessions of one call."""
 
     def __init__(self) -> None:
         self.has_changes: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
@@ -25,8 +25,11 @@ class UncommittedRows:
         self.sessions: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
         """The session that has used each connection last."""
         self._changed: list[Any] = []
-        _OF_THIS_CALL.set(self)
         _listen_to_sessions()
+
+    def watch(self) -> None:
+        """Call it in each copy of the context variables that the call uses, such as that of ``asyncio.run``."""
+        _OF_THIS_CALL.set(self)
 
     def before_teardown(self) -> None:
         """Note the sessions that still have changes, flushed or not."""
