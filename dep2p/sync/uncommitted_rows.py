@@ -24,6 +24,7 @@ class UncommittedRows:
         """For each session whose transaction this call has begun and not committed."""
         self.sessions: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
         """The session that has used each connection last."""
+        self.has_committed: bool = False
         self._changed: list[Any] = []
         _listen_to_sessions()
 
@@ -87,3 +88,4 @@ def _on_statement(connection: Any, _cursor: Any, statement: str, *_details: Any)
 def _on_commit(session: Any) -> None:
     if (rows := _OF_THIS_CALL.get()) is not None and not session.in_nested_transaction():
         rows.has_changes.pop(session, None)
+        rows.has_committed = True
