@@ -137,6 +137,28 @@ print(len(client.queues.peek("forked", count=9)))
 
 
 @needs_fork
+def test_a_buffered_publish_may_be_the_first_call_after_a_fork_in_c(member):
+    program = """
+import ctypes
+with client.subscribe("buffered") as messages:
+    client.publish_buffered("buffered", b"parent")
+    client.flush()
+    if not (child := ctypes.PyDLL(None).fork()):
+        signal.alarm(60)
+        client.publish_buffered("buffered", b"child")
+        client.flush()
+        os._exit(0)
+    os.waitpid(child, 0)
+    client.publish("buffered", b"end")
+    for message in messages:
+        if message.body == b"end":
+            break
+        print(message.body.decode())
+"""
+    assert run(program, member.directory) == ("parent\nchild\n", "", 0)
+
+
+@needs_fork
 @pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
 def test_a_signal_handler_may_call_the_client_while_a_child_forgets_its_parent(member, fork):
     """A finalizer can run at the same places. Each child gets its signal at another call of that code."""
