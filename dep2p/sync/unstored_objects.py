@@ -16,7 +16,7 @@ _awaiting_commit: Final[WeakSet[Any]] = WeakSet()
 
 def watch_unstored_objects(session: Any) -> None:
     """They may be left to a later commit of the program, so only their loss gets a warning."""
-    if session is None or session in _awaiting_commit or not session.identity_map.check_modified():
+    if session is None or session in _awaiting_commit or not _has_changes(session):
         return
     listen = sys.modules["sqlalchemy.event"].listen
     listen(session, "after_commit", _on_programs_commit)
@@ -24,6 +24,14 @@ def watch_unstored_objects(session: Any) -> None:
     _awaiting_commit.add(session)
     if not session.identity_map.check_modified():  # another thread has committed meanwhile
         _awaiting_commit.discard(session)
+
+
+def _has_changes(session: Any) -> bool:
+    """An object is also dirty when it was given the value that it had."""
+    try:
+        return any(map(session.is_modified, session.dirty))
+    except (RuntimeError, KeyError):  # the program's thread is using the session, and the handler must not fail
+        return False
 
 
 def _on_programs_commit(session: Any) -> None:
