@@ -3,6 +3,7 @@
 import base64
 import json
 import random
+import re
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -153,6 +154,23 @@ def exchange(served: Served, pieces: list[bytes]) -> bytes:
         return received
 
 
+def faults_of_the_daemon(data: bytes, answer: bytes) -> set[int]:
+    """The 5xx statuses of an answer, without those that HTTP prescribes for the request."""
+    statuses = {int(status) for status in re.findall(rb"HTTP/1\.1 (5\d\d)", answer)}
+    statuses.discard(501)  # a transfer encoding that nobody knows
+    if re.search(rb" HTTP/[02-9]\.\d\r?\n", data):
+        statuses.discard(505)  # another major version
+    return statuses
+
+
+def test_a_505_is_a_fault_only_for_a_version_that_the_daemon_speaks() -> None:
+    request = b"GET /healthz HTTP/0.1\r\nhost: x\r\n\r\n"
+    with serving() as served:
+        answer = served.raw(request, half_close=True)
+    assert faults_of_the_daemon(request, answer) == set()
+    assert faults_of_the_daemon(request.replace(b"0.1", b"1.1"), answer) == {505}
+
+
 def test_any_bytes_end_in_an_answer_or_a_close(fuzz_rounds: FuzzRounds) -> None:
     with serving() as served:
         for rng in fuzz_rounds():
@@ -169,8 +187,7 @@ def test_any_bytes_end_in_an_answer_or_a_close(fuzz_rounds: FuzzRounds) -> None:
             data = bytes(raw)
             pieces = [data] if rng.random() < 0.7 else [data[i : i + 1] for i in range(len(data))]
             answer = exchange(served, pieces)
-            # 501 is HTTP's own answer to a transfer encoding that nobody knows.
-            assert b"HTTP/1.1 5" not in answer.replace(b"HTTP/1.1 501", b""), (data, answer)
+            assert not faults_of_the_daemon(data, answer), (data, answer)
         served.wait_until(lambda: served.server.connection_count == 0, "no connection is left behind")
         started_s = time.monotonic()
         assert served.http.get("/healthz").status_code == 200
