@@ -1,4 +1,4 @@
-"""How long each fuzz target runs: DEP2P_FUZZ_S seconds, 0.3 by default."""
+"""Each fuzz target runs for DEP2P_FUZZ_S seconds, 0.3 by default. Its name and `DEP2P_TEST_SEED` decide its rounds."""
 
 import os
 import random
@@ -7,14 +7,16 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.seeding import seed_of
+
 FuzzRounds = Callable[[], Iterator[random.Random]]
 
 
 @pytest.fixture
-def fuzz_rounds() -> Iterator[FuzzRounds]:
+def fuzz_rounds(request: pytest.FixtureRequest) -> Iterator[FuzzRounds]:
     """Random sources, one a round, until the time is over. A failure's report names the seed of its round."""
     seconds = float(os.environ.get("DEP2P_FUZZ_S", "0.3"))
-    seed = random.SystemRandom().getrandbits(48)
+    seed = seed_of(request.node.nodeid)
 
     def rounds() -> Iterator[random.Random]:
         nonlocal seed

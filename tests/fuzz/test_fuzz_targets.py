@@ -8,6 +8,7 @@ import pytest
 
 from tests.fuzz.engine import CORPUS, FINDINGS, FuzzFindingError, fuzz, load, replay, save
 from tests.fuzz.targets import TARGETS
+from tests.seeding import seed_of
 
 
 @pytest.mark.parametrize("name", list(TARGETS))
@@ -20,10 +21,9 @@ def test_each_kept_input_and_each_earlier_finding_is_stood(name: str) -> None:
 @pytest.mark.parametrize("name", list(TARGETS))
 @pytest.mark.long
 def test_no_input_ends_in_an_error_that_is_not_promised(name: str) -> None:
-    seed = random.SystemRandom().getrandbits(48)
     seconds = float(os.environ.get("DEP2P_FUZZ_S", "2"))
     try:
-        report = fuzz(name, TARGETS[name], seconds, random.Random(seed))
+        report = fuzz(name, TARGETS[name], seconds, random.Random(seed_of(name)))
     except FuzzFindingError as finding:
         if os.environ.get("DEP2P_FUZZ_KEEP"):
             save(FINDINGS, name, [*load(FINDINGS, name), finding.data])
