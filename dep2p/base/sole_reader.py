@@ -41,7 +41,9 @@ class SoleReader:
         """Return whether another reader waits."""
         self._own_loop.check()
         is_second = self._waiting > 0 and not (self._latest is not None and self._latest.cancelling())
-        if is_second and not (self._has_warned or _IS_REPORTED.get()):
+        if _IS_REPORTED.get():  # also for a first reader: the thread that it has overtaken may come second
+            self._has_warned = True
+        if is_second and not self._has_warned:
             self._has_warned = True
             warn_of_second_reader(self._what)
         if hasattr(loop := self._own_loop.loop, "create_task"):
