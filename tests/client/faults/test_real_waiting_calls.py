@@ -238,7 +238,9 @@ def test_calls_fail_in_time_and_readers_go_on(scene, fault):
     calls = {name: scene.begin(name, call) for name, call in waiting[:early]}
     scene.fail(fault)
     calls |= {name: scene.begin(name, call) for name, call in waiting[early:] + scene.shuffled(scene.quick)}
-    readers = {reader: program.start(reader, SILENCE_MAX_S + 1) for reader in scene.readers}
+    *feeds, pushes = scene.readers
+    readers = {reader: program.start(reader, SILENCE_MAX_S + 1) for reader in feeds}
+    readers[pushes] = scene.begin("session.receive", pushes, SILENCE_MAX_S + 1)  # it polls, so its time starts now
 
     errors = {}
     if fault == "restart":  # only a producer waits for its daemon to return
