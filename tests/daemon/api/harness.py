@@ -4,6 +4,7 @@ import contextlib
 import socket
 import tempfile
 import threading
+import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import TypeVar
 
 import httpx
 import trio
+import trio.testing
 
 from dep2p.config.loader import Config, load_config
 from dep2p.daemon.api.app import ControlApp
@@ -50,16 +52,20 @@ class Served:
 
     def wait_until(self, condition: Callable[[], bool], what: str) -> None:
         """Wait until it is so in the API's thread, for 5 s at most."""
+        deadline = time.monotonic() + 5
+        while not self.do(condition):
+            assert time.monotonic() < deadline, f"not so within 5 s: {what}"
+            time.sleep(0.005)
 
-        async def wait() -> None:
-            with trio.fail_after(5):
-                while not condition():  # noqa: ASYNC110 - the conditions have no event to wait for
-                    await trio.sleep(0.005)
-
+    @contextmanager
+    def time_stopped(self) -> Generator[None, None, None]:
+        """Stop the API's clock, for the steps of a test that must come before one of its timeouts."""
+        clock = self.do(trio.lowlevel.current_clock)
+        self.do(setattr, clock, "rate", 0)
         try:
-            self.call(wait)
-        except trio.TooSlowError:
-            raise AssertionError(f"not so within 5 s: {what}") from None
+            yield
+        finally:
+            self.do(setattr, clock, "rate", 1)
 
     def raw(self, data: bytes, *, timeout_s: float = 5.0, half_close: bool = False) -> bytes:
         """Send bytes on a new connection and return all that comes until the server closes it."""
@@ -114,7 +120,7 @@ def serving(
 
         def thread() -> None:
             try:
-                trio.run(run)
+                trio.run(run, clock=trio.testing.MockClock(rate=1))
             except BaseException as error:
                 failed.append(error)
             finally:

@@ -218,12 +218,14 @@ def test_a_program_that_serves_and_goes_away_ends_its_sessions(pair: Pair) -> No
 def test_a_session_whose_program_does_not_come_is_left_for_its_token() -> None:
     with serving(ControlBounds(stream_unattached_timeout_s=0.1)) as served, pair_behind(served) as pair:
         served.do(lambda: pair.other.sessions.serve("feed", count))
-        opened = pair.post("", 201, peer=pair.other.peer_id, name="feed")
-        given = pair.post(f"/{opened['id']}/take", items_max=2)
+        with served.time_stopped():
+            opened = pair.post("", 201, peer=pair.other.peer_id, name="feed")
+            given = pair.post(f"/{opened['id']}/take", items_max=2)
         served.wait_until(lambda: not pair.ours.sessions.opened(), "the session is left")
-        assert [each.is_attached for each in pair.other.sessions.served()] == [False]
-        again = pair.post("", 201, peer=pair.other.peer_id, name="feed", token=opened["token"])
-        taken = pair.post(f"/{again['id']}/take", items_max=2)
+        served.wait_until(lambda: [each.is_attached for each in pair.other.sessions.served()] == [False], "it is kept")
+        with served.time_stopped():
+            again = pair.post("", 201, peer=pair.other.peer_id, name="feed", token=opened["token"])
+            taken = pair.post(f"/{again['id']}/take", items_max=2)
         assert [push["seq"] for push in taken["pushes"]] == [push["seq"] for push in given["pushes"]] == [1, 2]
 
 

@@ -324,11 +324,12 @@ def test_readers_that_cannot_be_served_get_a_proper_answer(served: Served) -> No
 def test_a_topic_that_no_one_reads_any_more_is_left_after_a_grace() -> None:
     with serving(ControlBounds(topic_idle_timeout_s=0.5)) as served:
         pubsub = served.node.pubsub()
-        for _ in range(3):
-            with lines(served, "GET", MESSAGES):
-                pass
         table = served.control.topics
-        served.wait_until(lambda: table.parked_count == pubsub.handles["chat"] == 1, "one handle is kept for all")
+        with served.time_stopped():
+            for _ in range(3):
+                with lines(served, "GET", MESSAGES):
+                    pass
+            served.wait_until(lambda: table.parked_count == pubsub.handles["chat"] == 1, "one handle is kept for all")
         served.wait_until(lambda: not pubsub.handles["chat"], "it is left")
         assert table.parked_count == 0
 

@@ -62,9 +62,11 @@ def test_a_head_byte_by_byte_is_cut_off() -> None:
 
 def test_silent_and_idle_connections_are_closed() -> None:
     with serving(ControlBounds(head_timeout_s=0.2, keep_alive_timeout_s=0.2)) as served:
-        with connected(served) as silent, connected(served) as idle:
+        with served.time_stopped():
+            silent, idle = connected(served), connected(served)
             idle.sendall(GET)
-            answer = b""
+            answer = idle.recv(65_536)
+        with silent, idle:
             while piece := idle.recv(65_536):
                 answer += piece
             assert answer.startswith(b"HTTP/1.1 200")
