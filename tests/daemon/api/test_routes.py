@@ -345,15 +345,16 @@ def test_draining_finishes_work_and_takes_no_new(served: Served) -> None:
     asking.start()
     served.call(served.node.hanging.wait)
     draining = threading.Thread(target=post, args=("/v1/drain", {}))
-    draining.start()
-    served.wait_until(lambda: served.control.lifecycle.state == "draining", "draining")
-    assert served.http.get("/readyz").json() == {"ready": False, "reasons": ["the daemon is draining"]}
-    assert served.http.get("/healthz").status_code == 200
-    problem(served.http.post("/v1/requests", json={"peer": ANN, "name": "x", **DATA}), 503, "D3006")
-    problem(served.http.post("/v1/replies", json={"name": "x"}), 503, "D3006")
-    problem(served.http.get("/v1/streams?accept=x"), 503, "D3006")
-    served.do(served.node.let_go.set)
-    asking.join(5)
+    with served.time_stopped():
+        draining.start()
+        served.wait_until(lambda: served.control.lifecycle.state == "draining", "draining")
+        assert served.http.get("/readyz").json() == {"ready": False, "reasons": ["the daemon is draining"]}
+        assert served.http.get("/healthz").status_code == 200
+        problem(served.http.post("/v1/requests", json={"peer": ANN, "name": "x", **DATA}), 503, "D3006")
+        problem(served.http.post("/v1/replies", json={"name": "x"}), 503, "D3006")
+        problem(served.http.get("/v1/streams?accept=x"), 503, "D3006")
+        served.do(served.node.let_go.set)
+        asking.join(5)
     draining.join(5)
     assert results["/v1/requests"].status_code == 200
     assert results["/v1/drain"].json() == {"state": "draining", "in_flight": 0}
