@@ -71,8 +71,8 @@ def test_requeue_and_touch_and_timeout(client: Client, daemon: NsqDaemon) -> Non
     taker.do("requeue", id=first["id"], delay_ms=300)
     second = taker.message()
     assert (second["id"], second["attempts"]) == (first["id"], 2)
-    for _ in range(3):
-        assert taker.nothing(seconds=1.0)  # twice as long as the timeout: touching keeps it
+    for _ in range(30):
+        assert taker.nothing(seconds=0.1)  # in all, twice as long as the timeout: touching keeps it
         taker.do("touch", id=second["id"])
     third = taker.message(5)
     assert (third["id"], third["attempts"]) == (first["id"], 3)

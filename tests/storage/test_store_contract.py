@@ -174,7 +174,8 @@ def test_large_trims_take_several_commits_and_are_seen_at_once(stores: Stores) -
         if store.tidy_in_s() != 0.0:
             break
         store.tidy()
-    assert store.tidy_in_s() != 0.0
+    else:  # a second look could find the renewal of the lease due
+        pytest.fail("the trim does not end")
     assert store.load_partition(1).messages == 400
     store.commit(StoreBatch(partitions_removed=[1]))
     assert store.load_partition(1).messages == store.load_partition(1).last_seq == 0

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, islice
 
@@ -175,6 +176,8 @@ def test_the_error_of_a_buffered_publish_is_raised_once(data_dir):
     with pytest.raises(NoPeersSubscribedError):
         for _ in count():
             client.publish_buffered("unread", b"")
+    with suppress(NoPeersSubscribedError):  # of the messages that were on their way during that error
+        client.flush()
     client.publish_buffered("unread", b"")
     with pytest.raises(NoPeersSubscribedError):
         client.close()
