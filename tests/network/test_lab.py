@@ -6,6 +6,7 @@ import socket
 import subprocess
 import time
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -181,16 +182,20 @@ def test_a_partition_parts_groups_until_it_is_healed(lab: Lab) -> None:
         assert [each.recv(100) for each in (a, a, b, b, c, c)] == [b"healed"] * 6
 
 
-def test_frames_can_overtake_others(lab: Lab) -> None:
+def test_frames_can_overtake_others(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b = two_hosts(lab)
     with a.socket("192.0.2.1") as one, b.socket("192.0.2.2") as two:
         sent(one, two)
+        now_s = time.monotonic()
+        monkeypatch.setattr("bench.network.wire.time", SimpleNamespace(monotonic=lambda: now_s))
         a.weather.reordering, a.weather.reordering_s = 1.0, 0.3
         one.sendto(b"first", two.getsockname())
         lab.wire.settle()
         a.weather.reordering = 0.0
         one.sendto(b"second", two.getsockname())
-        assert [two.recv(100), two.recv(100)] == [b"second", b"first"]
+        assert two.recv(100) == b"second"
+        now_s += a.weather.reordering_s
+        assert two.recv(100) == b"first"
 
 
 def test_frames_are_lost_in_bursts(lab: Lab) -> None:

@@ -4,6 +4,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -97,12 +98,33 @@ def test_the_next_one_has_it_at_once_when_the_owner_closes_in_good_order(nodes: 
     second.close()
 
 
-def test_an_owner_that_renews_keeps_it_and_one_that_does_not_is_replaced_and_refused(nodes: Nodes) -> None:
-    a, b = nodes("a"), nodes("b")
+@pytest.fixture
+def skip_time(server, monkeypatch):
+    """Let seconds pass for the lease of a node's schema, here and on the server."""
+
+    def skip(node, seconds):
+        skipped.append(seconds)
+        with psycopg.connect(server.url, autocommit=True) as db:
+            db.execute(
+                f"update {node._schema.name}.owner set renewed_at = renewed_at - interval '{seconds} s'".encode()
+            )
+
+    skipped = []
+    clocks = SimpleNamespace(
+        monotonic=lambda: time.monotonic() + sum(skipped),
+        clock_gettime=lambda clock: time.clock_gettime(clock) + sum(skipped),
+    )
+    monkeypatch.setattr("dep2p.base.system.clocks.time", clocks)
+    return skip
+
+
+def test_an_owner_that_renews_keeps_it_and_one_that_does_not_is_replaced_and_refused(nodes: Nodes, skip_time) -> None:
+    lease_s = 3_600.0
+    a, b = nodes("a", lease_s=lease_s), nodes("b", lease_s=lease_s)
     first = _take(a)
     seen = b.look()
     for _ in range(12):  # two leases, with nothing to write
-        time.sleep(LEASE_S / 6)
+        skip_time(a, lease_s / 6)
         if first.tidy_in_s() == 0.0:
             first.tidy()
         assert not b.look().is_free
@@ -110,7 +132,8 @@ def test_an_owner_that_renews_keeps_it_and_one_that_does_not_is_replaced_and_ref
     with pytest.raises(NotOwnerError):
         b.store(seen).open()  # not while its owner renews
     first.commit(_batch(1))
-    _wait_until_free(b)
+    while not b.look().is_free:
+        skip_time(a, lease_s / 30)
     assert not first.is_held()  # it knows before anybody else does
     second = _take(b)
     second.commit(_batch(2))
