@@ -4,13 +4,13 @@ the types of the blocking client."""
 import sys
 from pathlib import Path
 
-from generators import homes
+from generators import public_modules
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
 
 
 def main() -> None:
-    homes.TABLE.write_text(homes.table(), "utf-8")
+    public_modules.TABLE.write_text(public_modules.table(), "utf-8")
     # These import dep2p, which reads that table.
     from generators import api_reference, commands, metrics, routes, settings, sync_stub
 

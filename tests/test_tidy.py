@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from generators import homes
+from generators import public_modules
 from tests.syntax import imports_of, statements_in, tree_of
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -219,4 +219,4 @@ def test_a_class_name_stands_for_one_class() -> None:
 
 
 def test_the_table_of_public_names_is_up_to_date() -> None:
-    assert homes.TABLE.read_text("utf-8") == homes.table(), "run `make generate`"
+    assert public_modules.TABLE.read_text("utf-8") == public_modules.table(), "run `make generate`"

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import Generic, Literal, Protocol, TypeVar
 
 from dep2p.base.arguments import checked_by_subclasses
-from dep2p.base.slips import warn_of_text_flags
+from dep2p.base.mistake_warnings import warn_of_text_flags
 from dep2p.protocols.sessions.wire import Push
 
 Place = Literal["before", "after"]

@@ -2,7 +2,7 @@
 
 import os
 
-from dep2p.base.slips import warn_once
+from dep2p.base.mistake_warnings import warn_once
 from dep2p.client.reconnection.outages import ReconnectBounds
 from dep2p.client.transport import MakeLink, Transport, link_of_this_loop
 from dep2p.config.target import DaemonTarget, TargetArguments, find_daemon

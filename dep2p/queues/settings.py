@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from dep2p.base.slips import warn_of_text_flags
+from dep2p.base.mistake_warnings import warn_of_text_flags
 from dep2p.base.text.secret_text import SecretText
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.queues.access import Access, Who

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from dep2p.base.slips import warn_of_text_flags
+from dep2p.base.mistake_warnings import warn_of_text_flags
 
 ROLL_BYTES_MIN: Final = 4_096
 

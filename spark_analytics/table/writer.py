@@ -20,11 +20,11 @@ from dep2p.spark_analytics.engines.compact import sync
 from dep2p.spark_analytics.engines.interface import AnalysisEngine, FileStream, WriteBatch
 from dep2p.spark_analytics.engines.merge import survey_files
 from dep2p.spark_analytics.engines.pieces import FilePiece, write_pieces
+from dep2p.spark_analytics.file_offsets import OffsetLedger, open_ledger
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.decode import local_path
 from dep2p.spark_analytics.ingest.silver import layout, silver_files
 from dep2p.spark_analytics.kernels.stages import survey_path
-from dep2p.spark_analytics.ledger import OffsetLedger, open_ledger
 from dep2p.spark_analytics.metrics.analysis import RunningSurvey
 from dep2p.spark_analytics.table import migration
 from dep2p.spark_analytics.table.compaction import compact_batch, due_splits

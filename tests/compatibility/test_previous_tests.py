@@ -18,6 +18,11 @@ VERSION = list(COMMITS)[-1]
 RELEASE = Path(__file__).with_name("releases") / VERSION
 LINES = [line.partition(" # ")[0].strip() for line in (RELEASE / "tests.txt").read_text().splitlines()]
 FOLDERS = sorted({line.split("/")[1] for line in LINES})
+MOVED_MODULES = {
+    "dep2p.base.slips": "dep2p.base.mistake_warnings",
+    "dep2p.host.resources.ledger": "dep2p.host.resources.host_scopes",
+}
+"""Internal modules that the release's tests import, and where they are now."""
 
 
 @pytest.fixture(scope="module")
@@ -30,6 +35,11 @@ def old_tests(tree_of, tmp_path_factory):
     # These parts of the harness patch or imitate internals, so they must match the source that runs.
     for name in ("jumping_clock.py", "daemon/api/fake_node.py", "daemon/api/fake_pubsub.py", "messaging/nodes.py"):
         shutil.copy(Path(__file__).parents[1] / name, folder / "tests" / name)
+    for path in (folder / "tests").rglob("*.py"):
+        text = path.read_text("utf-8")
+        for old, new in MOVED_MODULES.items():
+            text = text.replace(old, new)
+        path.write_text(text, "utf-8")
     return folder
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dep2p.base.loading.homes import HOMES
+from dep2p.base.loading.public_modules import PUBLIC_MODULES
 
 ROOT = Path(__file__).resolve().parents[2]
 SYSTEM_MODULES = set("asyncio errno fcntl grp mmap os pwd resource select signal socket sys termios time".split())
@@ -33,7 +33,7 @@ def test_no_module_of_the_client_loads_one_that_its_wheel_lacks():
 
 def test_the_public_names_of_the_client_load_only_libraries_that_it_declares():
     client = modules(source_tree.client_files())
-    waiting = [name for package in ("dep2p", "dep2p.client") for name in HOMES[package]]
+    waiting = [name for package in ("dep2p", "dep2p.client") for name in PUBLIC_MODULES[package]]
     loaded = set()
     while waiting:
         name = waiting.pop()

@@ -5,7 +5,7 @@ import sqlite3
 
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.pieces import whole_files, write_pieces
-from dep2p.spark_analytics.ledger import OffsetLedger, open_ledger
+from dep2p.spark_analytics.file_offsets import OffsetLedger, open_ledger
 from dep2p.spark_analytics.table import files
 from dep2p.spark_analytics.table.delta import DeltaPublisher
 from dep2p.spark_analytics.table.writer import open_table

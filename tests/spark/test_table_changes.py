@@ -20,8 +20,8 @@ from dep2p.spark_analytics import dataframes, follow
 from dep2p.spark_analytics.api import analyze, why
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.pieces import local_sizes, whole_files, write_pieces
+from dep2p.spark_analytics.file_offsets import OffsetLedger
 from dep2p.spark_analytics.job import ReportOptions
-from dep2p.spark_analytics.ledger import OffsetLedger
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table import compaction, files, readers
 from dep2p.traces.files import trace_files

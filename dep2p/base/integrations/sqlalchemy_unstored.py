@@ -8,7 +8,7 @@ import sys
 from typing import Any, Final
 from weakref import WeakSet
 
-from dep2p.base.slips import warn_once
+from dep2p.base.mistake_warnings import warn_once
 
 _awaiting_commit: Final[WeakSet[Any]] = WeakSet()
 """The program's sessions with changes that the commit of an extra session has missed."""

@@ -10,7 +10,7 @@ from dep2p.host.addresses import ADDR_BYTES_MAX, Address, parse_address
 from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.counters import Counters
 from dep2p.host.interface import Connection, HostEvent, PeerDisconnected
-from dep2p.host.resources.ledger import address_block
+from dep2p.host.resources.host_scopes import address_block
 from dep2p.protocols.addresses.dialable import dial_target, is_websocket
 from dep2p.protocols.reachability.model import NatKind
 from dep2p.protocols.reachability.observed import Observation, ObservedAddresses, ObservedTransport, PortUse

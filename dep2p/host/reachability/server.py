@@ -18,7 +18,7 @@ from dep2p.host.reachability.interface import (
     read_dial_message,
     send_dial_message,
 )
-from dep2p.host.resources.ledger import address_block
+from dep2p.host.resources.host_scopes import address_block
 from dep2p.protocols.addresses.dialable import dial_target
 from dep2p.protocols.reachability.messages import (
     DIAL_REQUEST,

@@ -7,7 +7,7 @@ bytes that came early. So a peer that sent 3 KB of single bytes, each at the end
 from dataclasses import dataclass
 
 from dep2p.errors import ProtocolError
-from dep2p.host.resources.ledger import ConnectionResources
+from dep2p.host.resources.host_scopes import ConnectionResources
 
 WINDOW_UNPROVEN_BYTES = 524_288
 """The most bytes in flight from an unproven peer: half of `memory_bytes_per_unproven_connection_max` by default."""

@@ -16,7 +16,7 @@ from libp2p.stream_muxer.exceptions import MuxedStreamEOF
 from dep2p.base.concurrency.stall import run_while_moving
 from dep2p.errors import LocalProtocolError, StreamClosedError
 from dep2p.host.interface import Connection, EndCallback, MuxedConnection, ReceiveCallback
-from dep2p.host.resources.ledger import STREAM_BYTES
+from dep2p.host.resources.host_scopes import STREAM_BYTES
 from dep2p.host.resources.scopes import Account
 from dep2p.protocols.timing.stall import LEFT_BYTES_MIN
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Generic, Never, Protocol, TypeVar
 
 from dep2p.errors import LocalProtocolError, ProtocolError, StreamClosedError
-from dep2p.host.resources.ledger import STREAM_BYTES, ConnectionResources, circuit_window_bytes, unbounded
+from dep2p.host.resources.host_scopes import STREAM_BYTES, ConnectionResources, circuit_window_bytes, unbounded
 from dep2p.host.resources.scopes import Account
 from dep2p.host.yamux.frames import (
     ACK,

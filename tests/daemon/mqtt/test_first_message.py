@@ -2,7 +2,7 @@
 
 import pytest
 
-from dep2p.base.slips import warn_once
+from dep2p.base.mistake_warnings import warn_once
 from tests.daemon.mqtt.world import Site, packet, string
 from tests.pubsub.members import LooseMembers
 

@@ -4,7 +4,7 @@ import pytest
 
 from dep2p.base.limits import Limits
 from dep2p.host.resources import capacity
-from dep2p.host.resources.ledger import Ledger
+from dep2p.host.resources.host_scopes import Ledger
 from dep2p.protocols.relay.bounds import RelayRequester
 from dep2p.protocols.relay.circuits import Circuit, Circuits
 from dep2p.protocols.relay.reservations import ReservationGranted, Reservations

@@ -3,7 +3,7 @@
 import pytest
 
 from dep2p.base.limits import Limits
-from dep2p.host.resources.ledger import ConnectionResources, Ledger
+from dep2p.host.resources.host_scopes import ConnectionResources, Ledger
 from dep2p.host.resources.receiving import (
     CRYPTO_BYTES_MAX,
     RANGES_MAX,

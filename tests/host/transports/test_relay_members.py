@@ -10,7 +10,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage
 from dep2p import Identity, Limits, Realm, StreamClosedError
 from dep2p.base.encoding.length_prefixed import read_length_prefixed
 from dep2p.host.resources.capacity import circuit_bounds
-from dep2p.host.resources.ledger import CIRCUIT_BYTES_MAX, CIRCUITS_BYTES_MAX, MEMBER_CIRCUIT_BYTES_MAX, Ledger
+from dep2p.host.resources.host_scopes import CIRCUIT_BYTES_MAX, CIRCUITS_BYTES_MAX, MEMBER_CIRCUIT_BYTES_MAX, Ledger
 from dep2p.host.transports.relay.messages import HOP, STOP, read_hop_status, send_message
 from dep2p.host.transports.relay.server import CIRCUIT_FIRST_S, CIRCUIT_IDLE_S
 from dep2p.protocols.relay.bounds import CircuitBounds

@@ -5,7 +5,7 @@ from typing import Any
 
 import trio
 
-from dep2p.host.resources.ledger import unbounded
+from dep2p.host.resources.host_scopes import unbounded
 from dep2p.host.upstream.byte_stream import MuxedByteStream
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from dep2p.base.limits import Limits
 from dep2p.errors import ProtocolError
-from dep2p.host.resources.ledger import STREAM_BYTES, ConnectionResources, Ledger
+from dep2p.host.resources.host_scopes import STREAM_BYTES, ConnectionResources, Ledger
 from dep2p.host.resources.scopes import Account
 from dep2p.host.yamux.frames import ACK, DATA, FIN, PING, RST, SYN, WINDOW_INITIAL_BYTES, WINDOW_UPDATE, encode_header
 from dep2p.host.yamux.session import SYN_FRAMES

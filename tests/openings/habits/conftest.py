@@ -5,7 +5,7 @@ import logging
 import pytest
 import trio
 
-from dep2p.base.slips import warn_once
+from dep2p.base.mistake_warnings import warn_once
 from dep2p.testing import run_seeded
 from tests.openings.virtual_world import virtual_world
 from tests.seeding import seed_of

@@ -13,7 +13,7 @@ from aioquic.quic.retry import QuicRetryTokenHandler
 
 from dep2p.host.addresses import socket_address
 from dep2p.host.resources.control_allowance import ControlRate
-from dep2p.host.resources.ledger import address_block
+from dep2p.host.resources.host_scopes import address_block
 
 DATAGRAM_BYTES_MIN = 1_200
 """A client pads the datagram of its Initial packet to this size (RFC 9000 section 14.1)."""

@@ -36,7 +36,7 @@ from libp2p.transport.quic.utils import create_server_config_from_base, custom_q
 from multiaddr import Multiaddr
 
 from dep2p.errors import StreamClosedError
-from dep2p.host.resources.ledger import circuit_window_bytes
+from dep2p.host.resources.host_scopes import circuit_window_bytes
 from dep2p.host.resources.receiving import Held
 from dep2p.host.resources.scopes import Account
 from dep2p.host.transports.quic.certificate import without_expiry

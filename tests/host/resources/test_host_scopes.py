@@ -3,7 +3,7 @@
 import pytest
 
 from dep2p.base.limits import Limits
-from dep2p.host.resources.ledger import (
+from dep2p.host.resources.host_scopes import (
     CIRCUIT_BYTES_MAX,
     CIRCUIT_UNSENT_BYTES,
     CIRCUITS_BYTES_MAX,
