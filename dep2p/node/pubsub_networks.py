@@ -147,10 +147,10 @@ class PubSubs:
             self._trace_file.add(pubsub.traces)
         return pubsub
 
-    def block_in_public(self, peer: PeerId, blocked: bool) -> None:
-        """Take no messages of an author on the public network, or take them again."""
+    def block_in_public(self, peer: PeerId, since_s: float | None) -> None:
+        """Take no messages of a blocked author on the public network. With None for the time, take them again."""
         for public in self.public:
-            public.block(peer, blocked)
+            public.block(peer, since_s is not None)
 
     def of_public(self) -> PubSub:
         """The pub/sub of the public network. Raises NotInRealmError when the node has none."""

@@ -72,7 +72,8 @@ class MemberRights:
         """Rises with each change, so that a hot path can keep an answer."""
         self.resolve: Callable[[str], PeerId] = PeerId
         """Turns a member's name into its peer id, and leaves an id as it is. Raises PeerNotFoundError."""
-        self._blocked: set[PeerId] = set()
+        self._blocked: dict[PeerId, float] = {}
+        """The Unix time at which this node blocked each peer."""
         self._listeners: dict[object, Callable[[], None]] = {}
 
     def of(self, peer: PeerId) -> RightSet | None:
@@ -82,6 +83,10 @@ class MemberRights:
     def is_shut_out(self, peer: PeerId) -> bool:
         """Return whether the peer is removed or blocked, so that waiting for its certificate is of no use."""
         return peer in self._blocked or self.source.is_removed(peer)
+
+    def was_blocked(self, peer: PeerId, at_s: float) -> bool:
+        """Return whether this node blocks the peer, and did so already at a Unix time."""
+        return peer in self._blocked and self._blocked[peer] <= at_s
 
     def removal(self, peer: PeerId) -> str | None:
         """Return why this node will never reach the peer again: an admin has removed one of the two. Else None."""
@@ -126,12 +131,12 @@ class MemberRights:
         if self.lacks(self.own, kind, name):
             raise AccessDeniedError(denial_text("this node", kind, name))
 
-    def set_blocked(self, peer: PeerId, blocked: bool) -> None:
-        """Take all rights from a peer at this node, or give them back."""
-        if blocked:
-            self._blocked.add(peer)
+    def set_blocked(self, peer: PeerId, since_s: float | None) -> None:
+        """Take all rights from a peer at this node, as of a Unix time. None gives them back."""
+        if since_s is None:
+            self._blocked.pop(peer, None)
         else:
-            self._blocked.discard(peer)
+            self._blocked[peer] = since_s
         self.changed()
 
     def subscribe(self, on_change: Callable[[], None]) -> Callable[[], None]:

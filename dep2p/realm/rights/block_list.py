@@ -39,7 +39,7 @@ class BlockList:
         path = None if data_dir is None else data_dir / "blocked.json"
         self._file = None if path is None else JsonListFile(path, BLOCKED, BlockedPeer, lambda entry: entry.peer)
         self._blocked: dict[PeerId, BlockedPeer] = {}
-        self._watchers: list[Callable[[PeerId, bool], None]] = []
+        self._watchers: list[Callable[[PeerId, float | None], None]] = []
         self._writing = trio.Lock()
 
     async def add(self, peer: str, *, reason: str = "") -> BlockedPeer:
@@ -55,8 +55,10 @@ class BlockList:
             raise ValueError(f"a reason must be one line of at most {REASON_LENGTH_MAX} characters")
         if peer not in self._blocked and len(self._blocked) >= BLOCKED_MAX:
             raise ValueError(f"{BLOCKED_MAX} peers are blocked, the most allowed: unblock some")
-        entry = self._blocked[peer] = BlockedPeer(peer=peer, reason=reason, blocked_at_s=round(time.time(), 3))
-        self._apply(peer, blocked=True)
+        # A later time would let in, from history, what the peer has published since the first block.
+        since_s = self._blocked[peer].blocked_at_s if peer in self._blocked else round(time.time(), 3)
+        entry = self._blocked[peer] = BlockedPeer(peer=peer, reason=reason, blocked_at_s=since_s)
+        self._apply(peer, since_s)
         _logger.info("blocked %s: %s", peer, reason or "no reason was given")
         await self._store()
         return entry
@@ -66,7 +68,7 @@ class BlockList:
         peer = self._resolve(peer)
         was_blocked = self._blocked.pop(peer, None) is not None
         if was_blocked:
-            self._apply(peer, blocked=False)
+            self._apply(peer, None)
             _logger.info("unblocked %s", peer)
         await self._store()  # also when nothing changed: this call may repeat one whose write failed
         return was_blocked
@@ -82,7 +84,7 @@ class BlockList:
         try:
             for entry in self._file.read():
                 self._blocked[parse_peer_id(entry.peer)] = entry
-                self._apply(entry.peer, blocked=True)
+                self._apply(entry.peer, entry.blocked_at_s)
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.DecodeError) as error:
@@ -92,20 +94,23 @@ class BlockList:
 
     @unchecked
     @contextmanager
-    def watched(self, set_blocked: Callable[[PeerId, bool], None]) -> Generator[None, None, None]:
-        """Report the blocked peers to a part of the node, and each change while the block of code runs."""
-        for peer in self._blocked:
-            set_blocked(peer, True)
+    def watched(self, set_blocked: Callable[[PeerId, float | None], None]) -> Generator[None, None, None]:
+        """Report the blocked peers to a part of the node, and each change while the block of code runs.
+
+        ``set_blocked`` gets the Unix time of a peer's block, or None when the block ends.
+        """
+        for peer, entry in self._blocked.items():
+            set_blocked(peer, entry.blocked_at_s)
         self._watchers.append(set_blocked)
         try:
             yield
         finally:
             self._watchers.remove(set_blocked)
 
-    def _apply(self, peer: PeerId, *, blocked: bool) -> None:
-        self._host.set_blocked(peer, blocked=blocked)
+    def _apply(self, peer: PeerId, since_s: float | None) -> None:
+        self._host.set_blocked(peer, blocked=since_s is not None)
         for set_blocked in self._watchers:
-            set_blocked(peer, blocked)
+            set_blocked(peer, since_s)
 
     async def _store(self) -> None:
         if self._file is None:
