@@ -1,0 +1,44 @@
+"""Members count a node's records across its restarts, and drop those above their rate. So the node keeps its pace."""
+
+import pytest
+import trio
+
+from dep2p import Node, Realm
+from dep2p.messaging.offered_services import offered_service
+from dep2p.testing import MemoryNetwork
+
+
+async def answer(_request):
+    return b"ok"
+
+
+async def offer_six(node, run):
+    """Offer services in turn, as a daemon does for its programs. Return the functions that end them."""
+    ends = []
+    for name in (f"v{run}.service{number}" for number in range(6)):
+        await trio.sleep(0.1)
+        service = offered_service(name, {"group": "shop"})
+        ends.append(node.handle(None, lambda each, n=name, s=service: each.on_request(n, answer, service=s)))
+    return ends
+
+
+@pytest.mark.parametrize("restarts", [1, 2])
+async def test_the_services_of_a_node_that_has_just_restarted_are_found_within_seconds(autojump_clock, restarts):
+    def restarted():
+        return Node.open(realm, host=network.host(identity), identity=identity, bootstrap=caller.listen_addrs())
+
+    network, realm = MemoryNetwork(latency_s=0.005), Realm.generate("shop")
+    host, identity = network.host(), network.host().identity
+    network.remove(identity.peer_id)
+    async with Node.open(realm, host=host, identity=host.identity) as caller:
+        for run in range(restarts):
+            async with restarted() as node:
+                ends = await offer_six(node, run)
+                await trio.sleep(0 if run else 60)
+                for end in ends:
+                    end()
+                    await trio.sleep(0.1)
+            await trio.sleep(1)
+        async with restarted() as node:
+            await offer_six(node, restarts)
+            assert await caller.request_any(f"v{restarts}.service5", b"", timeout_s=6) == b"ok"
