@@ -29,6 +29,7 @@ ROWS = {
         "Its handler raises": "a_handler_that_raises_fails_the_receipt",
     },
     "delivery/test_gateways.py": {"Its connection to the daemon breaks": "a_subscriber_whose_connection_broke"},
+    "simulation/test_slow_readers.py": {"takes no message for ten minutes": "receipts_stop_waiting_for_a_subscriber"},
     "messaging/test_request_limits.py": {"[Ask]": "an_idempotent_request_is_tried_again_and_another_is_not"},
     "pubsub/test_subscriptions.py": {"reads too slowly": "a_full_buffer_drops_the_oldest"},
     "delivery/test_transient_readers.py": {

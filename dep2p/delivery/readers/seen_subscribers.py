@@ -38,6 +38,11 @@ class SeenSubscriber(Struct, array_like=True):
     """The Unix time at which the member went offline; 0 while it is online."""
 
 
+def mqtt_sites_of(membership: Membership) -> list[PeerId]:
+    """Return the members that have an MQTT listener, also those that are down."""
+    return membership.announced(SITE_KIND).get(">", [])
+
+
 class SeenSubscribers:
     """Saves pub/sub's view of the subscribers with the outbox. Call `restore`, and then `run`."""
 
@@ -75,7 +80,7 @@ class SeenSubscribers:
     @property
     def sites(self) -> list[PeerId]:
         """The members that have an MQTT listener."""
-        return self._membership.announced(SITE_KIND).get(">", [])
+        return mqtt_sites_of(self._membership)
 
     def _unix_s(self, now: float) -> float:
         return self._context.clock.unix_us(now) / 1e6
