@@ -100,7 +100,7 @@ class Changes:
 
         async def forget(client):
             with contextlib.suppress(PeerNotFoundError):
-                await client.forget_member(self._fleet.peers[step.machine])
+                await _forget_once_disconnected(client, self._fleet.peers[step.machine])
 
         async def delete_outdated_channels(client):
             for each in (await client.admin.monitor()).attention:

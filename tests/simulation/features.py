@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple
 
-from tests.simulation import actions, bounds, days, gateways, moving_channel, transient, workloads
+from tests.simulation import actions, bounds, days, gateways, moving_channel, slow_days, transient, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
 from tests.simulation.scripts import scripts
@@ -99,6 +99,7 @@ FEATURES = {
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),
     "calm-day": Feature(days.calm_day, share=0.08),
+    "slow-day": Feature(slow_days.slow_day, rules=("seats",), share=0.04),
 }
 NAMES = (*FEATURES, *RULES)
 PASSED = tuple(each for each in NAMES if each not in NOT_PASSED)

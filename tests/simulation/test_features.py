@@ -3,9 +3,11 @@
 import pytest
 
 from tests.effort import examples
+from tests.simulation import slow_days
 from tests.simulation.bounds import DECIDING, PACING, names_in, value_of
 from tests.simulation.contract import breaches_of
 from tests.simulation.days import reboot_plan
+from tests.simulation.draft import Draft
 from tests.simulation.features import FEATURES, NAMES, NOT_PASSED, PASSED, featured_plan_of
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.plan_files import read_plan, write_plan
@@ -13,6 +15,8 @@ from tests.simulation.virtual import simulate
 
 IN_MAKE_TEST = {"restore", "replace", "move-capture", "groups", "bridge"}
 """A seed costs seconds, so `make test-long` has those of the other features."""
+SLOW_DAY_SEED = 6
+"""Its slow subscriber has a quick neighbour, so only its own node keeps the backlog."""
 
 
 def cases():
@@ -34,6 +38,14 @@ def test_a_feature_keeps_the_contract(name, seed):
 @pytest.mark.parametrize("seed", range(40))
 def test_a_reboot_beside_a_program_that_is_behind_has_no_blocking_breach(seed):
     assert [each for each in breaches_of(simulate(reboot_plan(seed))) if each.is_blocking] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", slow_days.KINDS)
+def test_a_steady_reader_of_each_kind_gets_a_backlog_of_hours(kind):
+    draft = Draft(Plan(SLOW_DAY_SEED, hubs=2, options=("seats",)))
+    slow_days.slow_day(draft, kind)
+    assert breaches_of(simulate(draft.plan)) == []
 
 
 def test_seeds_draw_every_feature_that_is_allowed_and_no_other():

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tomllib
 from unittest.mock import patch
 
 import pytest
@@ -57,6 +58,14 @@ def test_an_unfixed_plan_has_only_the_breach_that_it_is_named_after(path):
     kinds = {each.kind.partition(":")[0].replace(" ", "-") for each in gravest}
     assert path.stem.startswith("-and-".join(sorted(kinds))), breaches
     pytest.xfail(breaches[0].text)
+
+
+def test_the_manual_states_the_limit_of_each_unfixed_plan():
+    limits = tomllib.loads((PINNED / "unfixed/limits.toml").read_text("utf-8"))
+    assert sorted(limits) == sorted(each.stem for each in PINNED.glob("unfixed/*.json"))
+    for name, limit in limits.items():
+        page = (PINNED.parents[2] / limit["page"]).read_text("utf-8")
+        assert limit["words"] in " ".join(page.split()), name
 
 
 @pytest.mark.long
