@@ -257,3 +257,26 @@ def test_a_machine_without_a_network_is_told_so_and_nothing_else(uplink, announc
 
 def test_a_realm_of_one_local_network_needs_no_internet() -> None:
     assert "offline" not in kinds(advise(report(member(BOB), unreached_hub(HOME)), "local"))
+
+
+def hub_at(addr: str, says: str = "public", *, serves: bool = True) -> MemberPath:
+    hub = replace(member(ANN), addr=addr, announces=(PUBLIC,))
+    return replace(hub, words=replace(words(says), serves_as_relay=serves))
+
+
+@pytest.mark.parametrize(("says", "serves"), [("public", True), ("unknown", False)])
+def test_a_healthy_hub_in_the_same_home_is_not_blamed(says: str, serves: bool) -> None:
+    friend = replace(member(BOB), path="relayed", relay=ANN)
+    (said,) = advise(report(hub_at("/ip4/192.168.1.2/tcp/4001", says, serves=serves), friend))
+    assert (said.kind, said.level) == ("no_reservation", "ok")
+    assert "local network" in said.text and 'relay = "client"' in said.todo
+
+
+def test_a_hub_that_should_have_given_a_reservation_is_still_named() -> None:
+    home, client = "/ip4/192.168.1.2/tcp/4001", NetworkSummary(reachability="private", relay="client")
+    for each in (
+        report(hub_at(home, serves=False)),
+        report(hub_at(home), network=client),
+        report(hub_at("/ip4/203.0.113.1/tcp/4001")),
+    ):
+        assert kinds(advise(each)) == ["no_reservation"]
