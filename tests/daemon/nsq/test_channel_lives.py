@@ -1,0 +1,132 @@
+"""When channels and their messages end, compared with nsqd."""
+
+import pytest
+import trio.testing
+
+from dep2p.errors import StoreError
+from dep2p.storage.memory import MemoryStore
+from tests.daemon.nsq.test_http import bodies, serving
+from tests.daemon.nsq.world import nsq_world
+
+OK = (200, "")
+TOPIC = "t#ephemeral"
+
+
+async def with_backlog(http, *channels):
+    assert await http.post("/topic/create?topic=t") == OK
+    for channel in channels:
+        assert await http.post(f"/channel/create?topic=t&channel={channel}") == OK
+    await http.post("/mpub?topic=t", b"one\ntwo")
+
+
+async def received(world, topic="t", channel="c"):
+    client, found = await world.client(), []
+    await client.subscribe(topic, channel, ready=10)
+    with trio.move_on_after(20):
+        while True:
+            found.append((await client.message()).body)
+    return found
+
+
+async def leave(*clients):
+    for client in clients:
+        await client.stream.aclose()
+    await trio.testing.wait_all_tasks_blocked()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_deleting_the_last_channel_drops_what_waits_is_in_flight_or_deferred(autojump_clock, restarts):
+    store = MemoryStore()
+    async with serving(store=store) as http:
+        await with_backlog(http, "c")
+        await http.post("/pub?topic=t&defer=5000", b"deferred")
+        worker = await http.world.client()
+        await worker.subscribe()
+        await worker.message()
+        assert await http.post("/channel/delete?topic=t&channel=c") == OK
+        await http.post("/pub?topic=t", b"later")
+        if not restarts:
+            assert await received(http.world) == [b"later"]
+            return
+    async with nsq_world(store=store) as world:
+        assert await received(world) == [b"later"]
+
+
+async def test_a_deletion_that_fails_keeps_the_channel_and_its_backlog(autojump_clock, monkeypatch):
+    store = MemoryStore()
+    commit = store.commit
+
+    def refusing_deletions(batch, *arguments, **options):
+        if batch.channels_removed:
+            raise StoreError("the disk is full")
+        return commit(batch, *arguments, **options)
+
+    async with serving(store=store) as http:
+        await with_backlog(http, "c")
+        with monkeypatch.context() as patch:
+            patch.setattr(store, "commit", refusing_deletions)
+            assert await http.post("/channel/delete?topic=t&channel=c") != OK
+        assert await received(http.world) == [b"one", b"two"]
+
+
+async def test_deleting_one_of_two_channels_leaves_the_other_its_backlog(autojump_clock):
+    async with serving() as http:
+        await with_backlog(http, "c", "other")
+        assert await http.post("/channel/delete?topic=t&channel=other") == OK
+        assert await received(http.world) == [b"one", b"two"]
+
+
+async def test_the_only_channel_of_a_paused_topic_can_be_replaced(autojump_clock):
+    async with serving() as http:
+        await with_backlog(http, "old")
+        for path in ("topic/pause?", "channel/delete?channel=old&", "channel/create?channel=c&", "topic/unpause?"):
+            assert await http.post(f"/{path}topic=t") == OK
+        assert await received(http.world) == [b"one", b"two"]
+
+
+async def test_deleting_the_last_channel_leaves_the_history_of_a_queue_with_retention(autojump_clock):
+    async with serving(retention_s=3_600.0) as http:
+        await with_backlog(http, "c")
+        assert await http.post("/channel/delete?topic=t&channel=c") == OK
+        assert await bodies(http.world) == [b"one", b"two"]
+
+
+async def test_a_native_deletion_keeps_the_backlog_for_the_next_channel(autojump_clock):
+    async with serving() as http:
+        await with_backlog(http, "c")
+        await http.world.engine.delete_channel("", "t", "c")
+        assert await received(http.world) == [b"one", b"two"]
+
+
+@pytest.mark.parametrize(("channels", "before"), [("a", [b"before"]), ("ab", [b"before"]), ("ab", [])])
+async def test_an_ephemeral_topic_keeps_its_named_channels_while_their_workers_restart(
+    autojump_clock, channels, before
+):
+    async with nsq_world() as world:
+        producer, workers = await world.client(), [await world.client() for _ in channels]
+        for worker, channel in zip(workers, channels, strict=True):
+            await worker.subscribe(TOPIC, channel, ready=0)
+        for body in before:
+            assert await producer.ask(f"PUB {TOPIC}", body) == "OK"
+        await leave(*workers)
+        assert await producer.ask(f"PUB {TOPIC}", b"meanwhile") == "OK"
+        for channel in channels:
+            assert await received(world, TOPIC, channel) == [*before, b"meanwhile"]
+
+
+async def test_a_used_reply_topic_goes_whatever_its_channel_is_called(autojump_clock):
+    async with nsq_world() as world:
+        asker = await world.client()
+        await asker.subscribe(TOPIC, "asker")
+        assert await (await world.client()).ask(f"PUB {TOPIC}", b"reply") == "OK"
+        await asker.finish(await asker.message())
+        await leave(asker)
+        assert world.engine.queue_names("") == []
+
+
+async def test_an_ephemeral_queue_goes_with_its_last_native_consumer(autojump_clock):
+    async with nsq_world() as world:
+        await world.engine.create_queue("", TOPIC)
+        for consumer in [await world.engine.subscribe("", TOPIC, channel) for channel in "ab"]:
+            await consumer.aclose()
+        assert world.engine.queue_names("") == []
