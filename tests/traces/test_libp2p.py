@@ -334,6 +334,18 @@ def test_old_tracers_name_topic_and_sender_only_in_the_rpc(tmp_path: Path) -> No
     assert (events[-1]["kind"], events[-1]["topic"], events[-1]["peer"]) == ("deliver", "news", OTHER)
 
 
+@pytest.mark.parametrize("names_topic", [True, False])
+def test_a_reject_of_an_own_message_is_a_publish_that_failed(tmp_path: Path, names_topic: bool) -> None:
+    traces = (PublishMessage(MESSAGE), RejectedMessage(MESSAGE, OWN, "validation ignored"))
+    published, rejected = map(json.loads, json_lines(traces))
+    if not names_topic:
+        del rejected["rejectMessage"]["topic"]
+    (tmp_path / "own").write_text(json.dumps([published, rejected]))
+    event = imported(tmp_path / "own", tmp_path / "out")[0][-1]
+    assert (event["kind"], event["topic"], event["reason"]) == ("discard", "news", "not accepted")
+    assert event["consumer"] == "the validator (validation ignored)"
+
+
 def test_a_node_that_joins_again_has_crashed_and_started_anew(tmp_path: Path) -> None:
     run = [json.loads(line) for line in json_lines((AddPeer(OTHER, "p"), JoinTopic("news"), PublishMessage(MESSAGE)))]
     later = [{**item, "timestamp": item["timestamp"] + 5 * 10**9} for item in run]
