@@ -24,7 +24,7 @@ from dep2p.spark_analytics.engines.compact import WRITTEN_DDL, finisher, foreign
 from dep2p.spark_analytics.engines.interface import FileStream, WriteBatch
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.pieces import PIECE_DDL, read_pieces
-from dep2p.spark_analytics.engines.spark_input import RawFiles, TraceSource
+from dep2p.spark_analytics.engines.spark_input import RawFiles, TraceSource, task_slots
 from dep2p.spark_analytics.engines.staging import staged
 from dep2p.spark_analytics.ingest import dates, decode, keys, screen
 from dep2p.spark_analytics.ingest.decode import decoder, local_path
@@ -118,7 +118,7 @@ class SparkEngine:
             and all(os.path.exists(survey_path(path)) for path in paths)
         ):
             return LocalEngine().run(silver, work)  # a job would only carry the stored tables here
-        slots = int(self.session.conf.get("spark.sql.shuffle.partitions"))
+        slots = task_slots(self.session)
         partitions = max(work.partitions, min(len(splits), slots))
         if local:
             tasks = min(len(splits), 4 * slots)

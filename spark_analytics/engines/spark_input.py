@@ -23,6 +23,14 @@ _Stage = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 _TASK_BYTES: Final = 32 << 20
 """A worker holds the columns of one split: 2.3 million events."""
 _S3A_SETTINGS: Final = ("endpoint", "access.key", "aws.credentials.provider")
+_AUTO_SLOTS: Final = 200
+"""Spark's own default for ``spark.sql.shuffle.partitions``."""
+
+
+def task_slots(session: SparkSession) -> int:
+    """Return how many tasks a session is set up for: its shuffle partitions, which on Databricks may be ``auto``."""
+    partitions = str(session.conf.get("spark.sql.shuffle.partitions")).strip()
+    return int(partitions) if partitions.isdecimal() else _AUTO_SLOTS
 
 
 class RawFiles(NamedTuple):
@@ -90,7 +98,7 @@ class TraceSource:
         return RawFiles(rows.repartition(count) if count > 1 else rows, fetcher([], stores, is_retried=True))
 
     def _tasks(self, pieces: Sequence[FilePiece]) -> list[list[FilePiece]]:
-        return tasks_of(pieces, int(self._session.conf.get("spark.sql.shuffle.partitions")), _TASK_BYTES)
+        return tasks_of(pieces, task_slots(self._session), _TASK_BYTES)
 
     def _stores(self) -> dict[str, Callable[[str], bytes]]:
         return {

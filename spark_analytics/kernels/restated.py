@@ -22,7 +22,7 @@ def is_restated(rows: pa.Table) -> np.ndarray:
 
 
 def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.Table, stretches: pa.Table) -> Tables:
-    """Return ``restated``, ``readers``, ``workers``, ``heartbeats`` and ``stalls`` from the events of each part.
+    """Return ``restated``, ``readers``, ``workers``, ``history_readers``, ``heartbeats`` and ``stalls``.
 
     ``restated`` has the ``depths`` event that opens each needed restatement, and the ``add_peer``, ``join`` and
     ``graft`` changes that it stands for. ``readers`` has the starts and ends of subscriptions as ``join`` and
@@ -47,22 +47,24 @@ def survey_restated(split: SilverSplit, node: pa.Table, mesh: pa.Table, app: pa.
     lists = meshes["peers"].combine_chunks()
     grafts = with_columns(meshes.take(pc.list_parent_indices(lists)), peer_id=keys_of(lists.flatten()).fill_null(0))
     changes = (needed(openers), needed(mesh), _as_kind(meshes, "join"), _as_kind(grafts, "graft"))
-    readers = _readers(split if len(of_kinds(app, "reader")) else split.emptied())
+    with_readers = split if len(of_kinds(app, "reader")) else split.emptied()
+    every_reader = of_kinds(with_readers.read("app", f"{_CHANGE} reason consumer state side name"), "reader")
+    readers = _live_readers(every_reader)
     readers = pa.concat_tables([readers.filter(~is_restated(readers)), needed(readers)])
     workers = readers.filter(readers["name"].is_valid())
     workers = with_columns(workers, group=keys_of(workers["name"].combine_chunks()))
     return {
         "workers": grouped(workers, "node_id run peer_id group"),
         "readers": grouped(with_columns(readers, is_restated=is_restated(readers)), f"{_CHANGE} is_restated"),
+        "history_readers": grouped(where(every_reader, among(every_reader, "side", ["history"])), "topic_id realm_id"),
         "restated": grouped(pa.concat_tables(rows.select(_CHANGE.split()) for rows in changes), _CHANGE),
         "heartbeats": grouped(beats, "node_id run", idle_seq=("max", idle_seq)),
         "stalls": lowest(stalls, STALLS_MAX, per="node_id"),
     }
 
 
-def _readers(split: SilverSplit) -> pa.Table:
+def _live_readers(rows: pa.Table) -> pa.Table:
     """No live message is due at a reader of history. The broker's own subscriptions stand for its MQTT clients."""
-    rows = of_kinds(split.read("app", f"{_CHANGE} reason consumer state side name"), "reader")
     rows = where(rows, among(rows, "state", ["open", "closed"]) & ~among(rows, "side", ["history", "retained", "mqtt"]))
     kinds = np.where(among(rows, "state", ["open"]), KIND_CODES["join"], KIND_CODES["leave"]).astype(np.int8)
     return with_columns(rows, k=kinds, peer_id=keys_of(rows["consumer"].combine_chunks()).fill_null(0))

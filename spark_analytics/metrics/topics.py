@@ -74,6 +74,18 @@ def catalogue(
     )
 
 
+def topics_read_by(
+    readers: pd.DataFrame, published: pd.DataFrame, realms: pd.DataFrame, names: dict[int, str]
+) -> set[str]:
+    """Return the names of the topics that these readers have named, or have matched with a pattern."""
+    if not len(readers):
+        return set()
+    names = dict(names)  # `catalogue` adds to it
+    topics = catalogue(published, readers, realms, names)
+    is_read = topics.routes["route_id"].isin(topics.keyed(readers)["topic_id"])
+    return {names[key] for key in topics.routes.loc[is_read, "topic_id"].tolist()}
+
+
 def _keyed(rows: pd.DataFrame, shared: list[int]) -> pd.DataFrame:
     return rows.assign(topic_id=topic_keys(rows["topic_id"].to_numpy(), rows["realm_id"].to_numpy(), shared))
 

@@ -98,7 +98,12 @@ def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> s
     if any(item.kind == "unacknowledged" for item in findings):
         head = f"Reliable messages are not being acknowledged. {head}"
     alarms = [item for item in findings if item.level != "note"]
-    rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}." if alarms else "No finding."
+    if alarms:
+        rest = f"{len(alarms):,} finding{'s' * (len(alarms) > 1)}, first: {alarms[0].text}."
+    elif findings:
+        rest = f"No warning, and {len(findings):,} note{'s' * (len(findings) > 1)} below."
+    else:
+        rest = "No finding."
     level = f" is-{alarms[0].level}" if alarms else ""
     return f'<p class="answer{level}"><b>{escape(head)}</b> {escape(rest)}</p>'
 

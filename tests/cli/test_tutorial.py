@@ -116,4 +116,5 @@ def test_the_tutorial_runs_as_written(tmp_path: Path) -> None:
 @pytest.mark.timeout(600)
 def test_the_python_tutorial_runs_as_written(tmp_path: Path) -> None:
     assert follow("python.md", tmp_path) > 10
-    assert "Made with Spark" in (tmp_path / "report/report.html").read_text()
+    page = (tmp_path / "report/report.html").read_text()
+    assert "Made with Spark" in page and "durable reader" in page and "No finding" not in page

@@ -196,6 +196,37 @@ def test_a_partition_has_its_sides_and_begins_with_its_first_loss(tmp_path):
     assert found.evidence["sides"] == [["d", "e"], ["a", "b", "c"]] and "(d, e | a, b, c)" in found.text
 
 
+@pytest.mark.parametrize("unrelated_loss_s", [None, 238])
+def test_a_partition_in_a_long_trace_ends_with_its_last_loss(tmp_path, unrelated_loss_s):
+    trace = Trace("abcd", end_s=2_700)
+    for node in "abcd":
+        trace.add(schema.JoinEvent, node, 0, "t")
+    for link in ("ab", "bc", "cd"):
+        for node, peer in (link, link[::-1]):
+            trace.add(schema.GraftEvent, node, 0, peer, "t")
+    for node, peer in ("bc", "cb"):
+        trace.add(schema.RemovePeerEvent, node, 190, peer)
+        trace.add(schema.GraftEvent, node, 229, peer, "t")
+    for at_s in range(100, 300, 2):
+        trace.add(schema.PublishEvent, "a", at_s, b"%d" % at_s, "t")
+        for node in "b" if 182 <= at_s < 229 else "bc" if at_s == unrelated_loss_s else "bcd":
+            trace.add(schema.DeliverEvent, node, at_s + 0.01, b"%d" % at_s, "t", "a")
+    (found,) = trace.findings(tmp_path, "partition")
+    assert trace.report.analysis.bucket_us == 30_000_000
+    assert (found.at_us, found.evidence["seconds"]) == (START_US + 182_000_000, 46)
+
+
+def test_a_durable_reader_is_named_as_the_reason_why_delivery_is_unknown(tmp_path):
+    trace = Trace("ab", end_s=30)
+    trace.add(schema.ReaderEvent, "b", 1, "orders.>", "#1 audit", "open", side="history")
+    for topic in ("orders.placed", "unread"):
+        trace.publish("a", topic, "", "")
+    found = {each.subject: each.text for each in trace.findings(tmp_path, "delivery-unknown")}
+    assert "durable reader" in found["orders.placed"] and "traces of a publisher" not in found["orders.placed"]
+    assert "traces of a publisher" in found["unread"]
+    assert "No warning, and 2 notes below." in trace.report.html()
+
+
 # Faults among whole nodes
 
 
