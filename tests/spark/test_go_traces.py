@@ -1,6 +1,6 @@
 """The report on traces of real go-libp2p nodes counts what their programs received.
 
-``go/traces`` is a recording of four nodes with go-libp2p-pubsub v0.17.0, since neither p2pd nor kubo has a tracer.
+The traces are a recording of four nodes with go-libp2p-pubsub v0.17.0, since neither p2pd nor kubo has a tracer.
 Nodes 1 to 3 subscribe. Nodes 0 to 2 publish in turn, and the validator of each refuses one of its own messages.
 ``programs.json`` has what the programs counted.
 """
@@ -15,7 +15,7 @@ from dep2p.traces.libp2p import import_files
 
 pytestmark = pytest.mark.interop
 
-RECORDING = Path(__file__).parent / "go" / "traces"
+RECORDING = Path(__file__).parents[1] / "interop" / "go" / "traces"
 
 
 def test_the_report_counts_what_the_programs_received(tmp_path):
