@@ -38,7 +38,7 @@ def main(folder):
         (folder / "counted").rename(folder / "objects")
         os._exit(0)
 
-    collector.STEP_S, collector.SURVIVORS_STEPS = 0.01, 20
+    collector.STEP_S, collector.SURVIVORS_S = 0.01, 0.2
     collector._GROWTH, collector._ALL_ROUNDS = math.inf, 1_000_000
     gc.callbacks.append(on_collection)
     signal.signal(signal.SIGUSR2, count_objects)
