@@ -1,4 +1,4 @@
-"""footprint/…: CPU time of the start of a daemon and of commands, and the memory of a daemon and of a client."""
+"""footprint/…: CPU time of the start of a daemon and commands, the memory of a daemon and a client, and idle costs."""
 
 import os
 import resource
@@ -12,6 +12,7 @@ from bench.apps import client_memory
 from bench.harness.compare import FULL, TINY, Run
 from bench.harness.environment import process_cpu_s, process_rss_kb
 from bench.harness.report import Result, Sample
+from bench.idle import idle_costs
 from bench.messaging.daemon import ready_daemon
 from dep2p.client import Client
 from dep2p.realm.credentials import Realm
@@ -52,6 +53,7 @@ async def footprint(run: Run) -> list[Result]:
         Result("footprint/idle", "MB", "with a queue", idle, with_queues),
         Result("footprint/client", "MB", "asyncio alone", with_client, bare),
         *await _burst(run),
+        *await idle_costs(run),
     ]
 
 

@@ -25,6 +25,8 @@ from bench.harness.environment import describe
 from bench.harness.processes import WorkerError
 from bench.harness.report import Report, Result
 from bench.hub.long_jobs import job_costs
+from bench.idle import idle_costs
+from bench.log.answer import answer
 from bench.log.backlog import backlog
 from bench.log.benchmark import log_rates
 from bench.log.fleet import fleet
@@ -50,6 +52,8 @@ class _Part(NamedTuple):
 
 _PARTS: Final = {
     "log": _Part(log_rates, runs=6),
+    "answer": _Part(answer, runs=2),
+    "idle": _Part(idle_costs, runs=1),
     "subscribers": _Part(subscribers, runs=4),
     "fleet": _Part(fleet, runs=4),
     "mqtt": _Part(partial(mqtt_rates, name="sites", brokers=2, levels=[1]), runs=4),

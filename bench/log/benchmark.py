@@ -20,6 +20,7 @@ from bench.harness.compare import Pair, Run, alternate, ours_and_theirs
 from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
 from bench.harness.servers import missing, nats_can_sync
+from bench.log.answer import answer
 from bench.log.backlog import backlog
 from bench.log.fleet import fleet
 from bench.log.stage import WORKER, create_capture, reached
@@ -38,7 +39,7 @@ async def log(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
-    return [*await log_rates(run), *await subscribers(run), *await fleet(run), *await backlog(run)]
+    return [*await log_rates(run), *await answer(run), *await subscribers(run), *await fleet(run), *await backlog(run)]
 
 
 async def log_rates(run: Run) -> list[Result]:

@@ -35,7 +35,7 @@ NAMES = {
     "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
     | {f"log/captured/{tasks}/synced" for tasks in (1, 64)}
     | {"log/subscriber/64", "log/subscriber/ten"}
-    | {"log/fleet/64", "log/mqtt-captured", "log/backlog-memory", "log/backlog-start", "log/lost"},
+    | {"log/answer", "log/fleet/64", "log/mqtt-captured", "log/backlog-memory", "log/backlog-start", "log/lost"},
     "hub": {f"hub/{each}" for each in ("readings", "written", "stored", "growth", "copy", "replay", "busy-receipt")}
     | {f"hub/busy-receipt/{each}" for each in ("copy", "replay", "rebuild")}
     | {f"hub/growth/{each}" for each in ("start", "memory", "rare")},
@@ -53,7 +53,8 @@ NAMES = {
     "footprint": {
         f"footprint/{each}"
         for each in ("daemon", "status", "command", "version", "idle", "client", "burst", "burst/after")
-    },
+    }
+    | {f"footprint/idle/{who}/{what}" for who in ("alone", "members") for what in ("cpu", "wake-ups-per-s")},
     "growth": {f"growth/{each}/10" for each in ("table/join", "table/idle-hour", "table/expiry", "topic", "hub/join")}
     | {f"growth/{each}/10" for each in ("hub/idle", "live/join", "live/spread", "live/idle", "live/leave")},
     "realm": {
