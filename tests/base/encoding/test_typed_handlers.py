@@ -91,11 +91,47 @@ async def test_text_is_json_where_the_return_annotation_allows_more():
     assert await request_handler(optional)(REQUEST) == b'"null"'
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
-def test_a_lazy_annotation_may_name_a_class_that_only_the_type_checker_imports():
-    names = {}
-    exec(compile("async def handler(request: Request): ...", "program", "exec", dont_inherit=True), names)
-    assert request_handler(names["handler"]) is names["handler"]
+needs_lazy_annotations = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
+
+
+def lazily_annotated(program, **names):
+    """Return the handler of a program that lacks this file's import from __future__."""
+    exec(compile(program, "program", "exec", dont_inherit=True), names)
+    return names["handler"]
+
+
+@needs_lazy_annotations
+@pytest.mark.parametrize("annotation", ["Request", "Request[bytes]", "Request | None"])
+def test_a_lazy_annotation_may_name_a_class_that_only_the_type_checker_imports(annotation, caplog):
+    handler = lazily_annotated(f"async def handler(request: {annotation}): ...")
+    assert request_handler(handler) is handler
+    assert not caplog.records
+
+
+@needs_lazy_annotations
+async def test_a_lazy_annotation_that_fails_leaves_the_others_their_names_of_the_class_body():
+    program = """
+class Shop:
+    Order = Item
+    async def price(self, order: Order) -> Sequence[int]:
+        return [order.price]
+handler = Shop().price
+"""
+    assert await request_handler(lazily_annotated(program, Item=Item))(REQUEST) == b"[3]"
+
+
+@needs_lazy_annotations
+@pytest.mark.parametrize("result", ["Sequence[int]", "sys.only_in_stubs", "int[str]"])
+async def test_a_handler_gets_its_typed_body_whichever_error_another_lazy_annotation_raises(result):
+    program = f"async def handler(item: Item) -> {result}: return [item.price]"
+    assert await request_handler(lazily_annotated(program, Item=Item, sys=sys))(REQUEST) == b"[3]"
+
+
+@needs_lazy_annotations
+def test_a_lazy_annotation_of_the_body_that_fails_is_reported_as_it_was_written():
+    handler = lazily_annotated("async def handler(request: Request[Decimal]): ...", Request=Request)
+    with pytest.raises(TypeError, match=r"annotation 'Request\[Decimal\]' .* not under TYPE_CHECKING"):
+        request_handler(handler)
 
 
 def test_an_annotation_that_cannot_be_used_is_reported_at_registration(caplog):
