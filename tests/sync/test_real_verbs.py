@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import queue
 import sqlite3
 import subprocess
@@ -82,7 +83,7 @@ def test_a_handler_may_call_its_client_and_fail(client, me, caplog):
         return client.request(me, "inner", request.body)
 
     client.handlers_ready()
-    assert outer.__name__ == "outer" and not asyncio.iscoroutinefunction(outer)
+    assert outer.__name__ == "outer" and not inspect.iscoroutinefunction(outer)
     with pytest.raises(HandlerError, match="refused"):
         client.request(me, "outer", b"refuse")
     with pytest.raises(HandlerError, match="the handler failed"):
