@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs a release in each way that pip offers, outside this checkout, and uses each: `make release-check`.
-# Needs the package index. The node and the client are tried on each Python of PYTHONS, such as "python3.11 python3.14".
+# Needs the package index. The node and the client are tried on each Python of PYTHONS, such as "python3.11 python3.15".
 set -euo pipefail
 checkout=$(realpath "$(dirname "$0")/..")
 dist=$(realpath "${1:-dist}")

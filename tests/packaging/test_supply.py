@@ -25,13 +25,17 @@ def test_each_locked_package_has_its_hashes() -> None:
 def test_the_lock_of_a_node_is_the_part_of_the_whole_lock_that_a_node_needs() -> None:
     node = sbom.locked("packaging/node.lock")
     assert node == {name: pin for name, pin in sbom.locked().items() if name in node}, "run `make lock`"
-    assert node.keys() - {"colorama"} == sbom.dependencies().keys() - {"dep2p"}, "run `make lock`"
+    entries = re.findall(r"(?m)^(\w.*) \\$", (ROOT / "packaging/node.lock").read_text())
+    here = {each.name for each in map(Requirement, entries) if each.marker is None or each.marker.evaluate()}
+    assert here == sbom.dependencies().keys() - {"dep2p"}, "run `make lock`"
 
 
 def test_the_lock_of_spark_has_its_extra_with_hashes_and_moves_no_other_pin() -> None:
     spark, whole = sbom.locked("packaging/spark.lock"), sbom.locked()
     extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["spark"]
-    assert all(spark[each.name][0] in each.specifier for each in map(Requirement, extra)), "run `make lock`"
+    pins = re.findall(r"(?m)^([\w.-]+)==([^\s;]+)", (ROOT / "packaging/spark.lock").read_text())
+    for each in map(Requirement, extra):  # a package may have a pin for each range of Python
+        assert any(name == each.name and version in each.specifier for name, version in pins), "run `make lock`"
     assert all(digests for _version, digests in spark.values())
     assert all(spark[name][0] == whole[name][0] for name in spark.keys() & whole.keys()), "run `make lock`"
 
@@ -43,7 +47,7 @@ def test_the_bill_of_materials_names_what_is_installed_as_it_is_locked() -> None
     components = {each["name"]: each for each in bill["components"]}
     assert {"libp2p", "trio", "cryptography", "h11"} <= set(components)
     assert not {"pytest", "ruff", "hypothesis", "mypy", "dep2p"} & set(components)
-    assert not {"coincurve", "fastecdsa", "grpcio", "miniupnpc"} & set(components)
+    assert not {"coincurve", "fastecdsa", "grpcio", "lru-dict", "miniupnpc"} & set(components)
     lock = (ROOT / "requirements.lock").read_text().lower()
     for name, component in components.items():
         assert re.search(rf"^{re.escape(name)}(\[[^]]*\])?=={re.escape(component['version'])}\s", lock, re.MULTILINE), (
