@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self, TypeGuard
 
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_text
+from dep2p.base.files.presence import exists, is_dir
 
 _LESS_IS_BETTER: Final = (
     *(
@@ -65,8 +66,8 @@ class Change:
 
 def load_summary(place: Path) -> Json:
     """Read the figures of a report directory, or of a ``summary.json``. Raises ``OSError``, ``ValueError``."""
-    path = place / "summary.json" if place.is_dir() else place
-    if not path.exists():
+    path = place / "summary.json" if is_dir(place) else place
+    if not exists(path):
         raise FileNotFoundError(f"no report in {place}: {path.name} is missing (create one with `dep2p trace analyze`)")
     try:
         value: Json = json.loads(read_text(path, STATE_FILE_BYTES_MAX))
@@ -79,7 +80,7 @@ def load_summary(place: Path) -> Json:
 
 def load_summaries(place: Path) -> list[Json]:
     """Read one report, or all reports in the directories of a directory. Raises as `load_summary` does."""
-    several = [] if (place / "summary.json").exists() else sorted(place.glob("*/summary.json"))
+    several = [] if exists(place / "summary.json") else sorted(place.glob("*/summary.json"))
     return [load_summary(path) for path in several or [place]]
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 from typing import Final
 
+from dep2p.base.files.presence import exists, is_dir
 from dep2p.spark_analytics.engines.compact import foreign_in
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.findings.attacks import suspects
@@ -91,8 +92,8 @@ def is_small(places: Sequence[str]) -> bool:
     if not all(is_local(place) for place in places):
         return False
     with contextlib.suppress(FileNotFoundError):  # `check_places` says so
-        paths = (path for place in {*map(Path, places)} for path in (files_below(place) if place.is_dir() else [place]))
-        sizes = (path.stat().st_size for path in paths if path.name[0] not in "._" and path.exists())
+        paths = (path for place in {*map(Path, places)} for path in (files_below(place) if is_dir(place) else [place]))
+        sizes = (path.stat().st_size for path in paths if path.name[0] not in "._" and exists(path))
         return all(total <= SMALL_BYTES_MAX for total in itertools.accumulate(sizes))  # lists no more than it must
     return True
 

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from dep2p.base.files.presence import exists
 from dep2p.base.loading.distributions import HAS_NODE
 from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.render import table
@@ -68,10 +69,10 @@ def config_path(run: Invocation) -> None:
     config = run.config()
     path = config.file or config.data_dir / "config.toml"
     if run.json:
-        run.emit({"path": str(path), "exists": path.exists()})
+        run.emit({"path": str(path), "exists": exists(path)})
     else:
         run.print(str(path))
-        if not path.exists():
+        if not exists(path):
             run.say("it does not exist; create it with: dep2p config example > " + str(path))
 
 

@@ -14,6 +14,7 @@ import typer
 
 from dep2p.api.control.errors import code_of
 from dep2p.base.concurrency.exception_groups import unwrap_single
+from dep2p.base.files.presence import exists, is_file
 from dep2p.base.system.process import end_group
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -381,9 +382,9 @@ def _from_file(trace: TracebackType | None, path: str) -> TracebackType | None:
 def _load(path: Path, function_name: str) -> Callable[..., object]:
     from importlib.util import module_from_spec, spec_from_file_location
 
-    spec = spec_from_file_location(path.stem, path) if path.is_file() else None
+    spec = spec_from_file_location(path.stem, path) if is_file(path) else None
     if spec is None or spec.loader is None:
-        if not path.exists():
+        if not exists(path):
             raise CliError(f"cannot load {path}: no such file", "D6006", exit_code=EXIT_NOT_FOUND)
         raise CliError(f"cannot load {path}: it is not a Python file", "D6006")
     module = module_from_spec(spec)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import trio
 
+from dep2p.base.files.presence import exists, is_dir
 from dep2p.base.seams import time
 from dep2p.base.system.permissions import is_own
 from dep2p.base.system.process import user_id
@@ -82,12 +83,12 @@ def store_warnings(config: Config) -> list[str]:
 
 def _check_files(config: Config) -> None:
     data_dir = config.data_dir
-    if data_dir.exists() and (user_id() != "0" or is_own(data_dir.stat())):  # root may check a service's settings
+    if exists(data_dir) and (user_id() != "0" or is_own(data_dir.stat())):  # root may check a service's settings
         check_data_dir(data_dir)
     _require_writable("[node] data_dir", config.lock_file)
     require_restored(data_dir)
     check_recorded_node(config)
-    if config.key_file.exists():
+    if exists(config.key_file):
         Identity.load(config.key_file)
     else:
         _require_writable("[node] key_file", config.key_file)
@@ -98,19 +99,19 @@ def _check_files(config: Config) -> None:
         _require_writable("[trace] dir", config.trace_dir / "file")
     written = {"[log] file": config.log.file, "[pubsub] trace_json": config.pubsub.trace_json}
     if config.control.tcp or config.control.tls or config.control.over_realm:
-        if config.token_file.exists():
+        if exists(config.token_file):
             read_token(config.token_file, allows_open=config.control.token_file == "auto")  # start-up fixes its mode
         else:
             written["[control] token_file"] = str(config.token_file)
     for setting, path in ((setting, Path(text).expanduser()) for setting, text in written.items() if text):
-        if not path.parent.exists() and not data_dir.is_relative_to(path.absolute().parent):
+        if not exists(path.parent) and not data_dir.is_relative_to(path.absolute().parent):
             raise ConfigError(f"{setting}: cannot open {path}: its folder is missing")
         _require_writable(setting, path)
 
 
 def _require_writable(setting: str, file: Path) -> None:
     nearest = next((each for each in (file, *file.parents) if os.path.exists(each)), file)
-    if nearest.is_dir() == (nearest == file):
+    if is_dir(nearest) == (nearest == file):
         raise ConfigError(f"{setting}: {nearest} is {'a' if nearest == file else 'not a'} directory")
     if not os.access(nearest, os.W_OK):
         raise ConfigError(f"{setting}: this user cannot write to {nearest}")

@@ -3,6 +3,7 @@
 import logging
 from pathlib import Path
 
+from dep2p.base.files.presence import exists
 from dep2p.base.seams import threads
 from dep2p.config.loader import NO_DATA_DIR
 from dep2p.daemon.problems import Problem
@@ -56,7 +57,7 @@ class RealmFiles:
             await threads.run_sync(self._add, realm, self.path_of(realm.name))
 
     def _add(self, realm: Realm, path: Path) -> None:
-        if path.exists():
+        if exists(path):
             try:
                 present = Realm.from_psk_file(path)
             except RealmFileError:

@@ -5,6 +5,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qs, unquote
 
+from dep2p.base.files.presence import exists
+
 _VARIABLE: Final = re.compile(r"\$[({A-Za-z_]|%\w+%|\{\{")
 """As shells, Kubernetes, Windows and templates write one."""
 _SEARCH_PATH: Final = re.compile(r"""search[_-]path=["']?([^\s,"']*)""")
@@ -12,7 +14,7 @@ _SEARCH_PATH: Final = re.compile(r"""search[_-]path=["']?([^\s,"']*)""")
 
 def refuse_unexpanded(store: str) -> None:
     """Raises ``ValueError`` for a variable that would become the name of a new SQLite file, outside any volume."""
-    if _VARIABLE.match(store) and not Path(store).exists():
+    if _VARIABLE.match(store) and not exists(Path(store)):
         raise ValueError(
             "[queues] store begins with a variable that was not expanded. Write its value, or set DEP2P_QUEUES_STORE "
             "to it. For a file of that name, put ./ in front"

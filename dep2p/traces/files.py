@@ -22,6 +22,7 @@ import msgspec
 import zstandard
 
 from dep2p.base.files.bounded_files import read_lines
+from dep2p.base.files.presence import exists, is_dir, is_file
 from dep2p.base.system.files import replace_file, sync_file
 from dep2p.errors.outside_text import file_name
 from dep2p.traces.merged import is_piece, read_local_piece, without_merged
@@ -259,7 +260,7 @@ def files_below(directory: Path, is_wanted: Callable[[str], bool] = is_packed) -
         if real not in seen:
             seen.add(real)
             paths = (Path(parent, name) for name in names if is_wanted(name))
-            yield from (path for path in paths if path.is_file() or not path.exists())
+            yield from (path for path in paths if is_file(path) or not exists(path))
 
 
 def trace_files(places: Iterable[Path]) -> list[Path]:
@@ -269,9 +270,9 @@ def trace_files(places: Iterable[Path]) -> list[Path]:
     """
     found: list[Path] = []
     for place in places:
-        if place.is_dir():
-            found += [path for path in files_below(place) if path.name[0] not in "._" and path.exists()]
-        elif place.exists():
+        if is_dir(place):
+            found += [path for path in files_below(place) if path.name[0] not in "._" and exists(path)]
+        elif exists(place):
             found.append(place)
         else:
             raise FileNotFoundError(f"no such trace file or directory: {place}")

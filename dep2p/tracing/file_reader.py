@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from dep2p.base.files.presence import exists
 from dep2p.base.system.files import open_descriptor, read_at
 from dep2p.protocols.traces.collection import FRAME_BYTES_MAX, RUNS_MAX, ChunkPlace, RunPosition
 
@@ -74,7 +75,7 @@ class TraceFileReader:
                 name = parse_file_name(final)
                 if name is None or name.node != self._node or name.offset is not None or name.start_ns >= 2**63:
                     continue
-                if path.is_symlink() and not path.exists():
+                if path.is_symlink() and not exists(path):
                     continue
                 if name.start_ns != writer.run or name.number < writer.files:
                     runs.setdefault(name.start_ns, {})[name.number] = path.with_name(final)

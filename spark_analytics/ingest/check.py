@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from dep2p.base.files.presence import exists
 from dep2p.traces.files import files_below, parse_file_name
 
 
@@ -34,7 +35,7 @@ def unfinished_among(paths: Iterable[Path]) -> list[FileError]:
     for path in paths:
         if path.name.startswith("."):
             found.append(FileError(str(path), "unfinished", f"{path} {advice}", is_lost=True))
-        elif path.is_symlink() and not path.exists():
+        elif path.is_symlink() and not exists(path):
             found.append(FileError(str(path), "unreadable", f"{path} is a broken symbolic link", is_lost=True))
     return found
 

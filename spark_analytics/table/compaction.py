@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.files.presence import is_dir
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.merge import merge_files
 from dep2p.spark_analytics.ingest.silver import layout
@@ -50,7 +51,7 @@ def write_merged(engine: AnalysisEngine, splits: Iterable[SplitPaths], place: Pa
     """Write the rows of splits of any release to a place, in few splits with today's columns and directories."""
     merge = partial(merge_files, layout().schema(encoded=True), str(scratch.new()))
     for written in map(Path, engine.each(merge, list(_groups(splits)))):
-        if not written.is_dir():
+        if not is_dir(written):
             raise OSError(f"a worker wrote {written}, which is not here: use a location that all workers share")
         mirror(files_in(written), written, place)
 

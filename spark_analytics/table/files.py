@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.files.presence import exists
 from dep2p.spark_analytics.engines.compact import sync
 
 LISTING_S: Final = 0.5
@@ -44,7 +45,7 @@ def mirror(
     changed: set[Path] = set()
     for file in files:
         name = file.relative_to(source)
-        if not (target / name).exists():
+        if not exists(target / name):
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             link(file, target / name)
             changed.update((target / parent for parent in name.parents), [target.parent])
@@ -111,7 +112,7 @@ class TableScratch:
         """Remove what was replaced or left unfinished."""
         for old in list(self._aside.glob("*")):
             target = self._table if old.name == self._table.name else self._table / old.name
-            if not target.exists():
+            if not exists(target):
                 os.rename(old, target)
         if (wait_s := self._used_until_s - time.monotonic()) > 0:
             time.sleep(wait_s)

@@ -11,6 +11,7 @@ from typing import Final
 
 import pyarrow.parquet as pq
 
+from dep2p.base.files.presence import exists
 from dep2p.spark_analytics.engines.compact import sync
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.merge import last_day
@@ -33,7 +34,7 @@ _WHOLE: Final = 1 << 62
 
 def has_lists(out: Path) -> bool:
     """Whether 0.3.0 has followed into this directory since the last migration."""
-    return (out / _LISTS).exists()
+    return exists(out / _LISTS)
 
 
 def pieces_read(out: Path, sizes: Mapping[str, int]) -> Iterator[FilePiece]:
@@ -57,7 +58,7 @@ def _most_alike(path: str, others: list[str]) -> str:
 
 def _pieces_of(out: Path, number: int) -> list[FilePiece]:
     for listed in (out / _LISTS / str(number), out / CHECKPOINT / "pending" / str(number)):
-        if has_lists(out) and listed.exists():
+        if has_lists(out) and exists(listed):
             return read_pieces(listed)
     columns = (pq.ParquetFile(path).read(["source"])["source"] for path in silver_files([batch_place(out, number)]))
     paths = {file_of(source) for column in columns for source in column.unique().drop_null().to_pylist()}
@@ -100,7 +101,7 @@ def _link(file: str, target: Path) -> None:
 def remove_old_checkpoint(out: Path) -> None:
     """Remove the lists, merged copies and logs of earlier releases, once the ledger has what they say."""
     checkpoint = out / CHECKPOINT
-    if (checkpoint / "offsets").exists():
+    if exists(checkpoint / "offsets"):
         (checkpoint / "spark").mkdir(exist_ok=True)  # Spark stays the default engine
     if has_lists(out):
         os.rename(out / _LISTS, checkpoint / "imported")  # with some lists gone, the rest would be misread

@@ -9,6 +9,7 @@ import msgspec
 
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.formats import TRACE_TABLE, LaterReleaseError
+from dep2p.base.files.presence import is_dir
 from dep2p.spark_analytics.ingest.silver import GLOB
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table.files import write_durably
@@ -27,9 +28,9 @@ class _TableMark(msgspec.Struct):
 def table_root(path: str) -> str:
     """Return the table at a local path, which may be the ``--out`` of a follower. Raises `InputError`."""
     root = Path(os.path.abspath(path))
-    if not root.is_dir():
+    if not is_dir(root):
         raise InputError(f"no trace table at {path}: there is no such directory")
-    root = root / SILVER if (root / SILVER).is_dir() else root
+    root = root / SILVER if is_dir(root / SILVER) else root
     has_version(root)
     visible = [entry.name for entry in root.iterdir() if not entry.name.startswith((".", "_"))]
     if visible and not any(name.startswith(("part=", "batch=")) for name in visible):
@@ -72,7 +73,7 @@ def _mark() -> bytes:
 
 def is_managed(table: Path) -> bool:
     """Whether a pipeline may compact this table; a copy without the checkpoint stays as it is."""
-    return table.name == SILVER and table.with_name(CHECKPOINT).is_dir() and has_version(table)
+    return table.name == SILVER and is_dir(table.with_name(CHECKPOINT)) and has_version(table)
 
 
 def batch_place(out: Path, number: int) -> str:

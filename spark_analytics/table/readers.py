@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.files.presence import exists
 from dep2p.base.system.locks import lock_file
 from dep2p.spark_analytics.engines.merge import MERGED
 from dep2p.spark_analytics.request import InputError
@@ -74,7 +75,7 @@ def expire_snapshots(table: Path) -> None:
 
 def _link_whole(files: Sequence[Path], batch: Path, place: Path, link: Callable[[Path, Path], None]) -> None:
     """Make a place of these files of a batch in one step, unless it exists."""
-    if place.exists():
+    if exists(place):
         return
     hidden = place.with_name(f".{uuid.uuid4().hex}")
     try:
@@ -83,7 +84,7 @@ def _link_whole(files: Sequence[Path], batch: Path, place: Path, link: Callable[
         os.rename(hidden, place)
     except OSError:
         shutil.rmtree(hidden, ignore_errors=True)
-        if not place.exists():  # else another process was faster
+        if not exists(place):  # else another process was faster
             raise
 
 
@@ -99,7 +100,7 @@ class StreamFeed:
     def open(self) -> None:
         """Start the feed, for a reader. Raises `InputError`."""
         try:
-            if not self._request.exists():
+            if not exists(self._request):
                 self.root.mkdir(exist_ok=True)
                 self._request.touch()
             with reading(self._table):
@@ -113,7 +114,7 @@ class StreamFeed:
 
     def fill(self) -> None:
         """Add all batches if a stream has asked for the feed, and that has not been done."""
-        if self._request.exists() and not self._filled.exists():
+        if exists(self._request) and not exists(self._filled):
             for batch in self._table.glob("batch=*"):
                 self.add(batch)
             self._filled.touch()
@@ -121,7 +122,7 @@ class StreamFeed:
     def add(self, batch: Path) -> None:
         """Add the new files of a batch. The writer calls this after each commit and before each merge."""
         place = self.root / batch.name
-        if self._request.exists() or place.exists():
+        if exists(self._request) or exists(place):
             files = [file for file in files_in(batch) if file.suffix == ".parquet"]
             _link_whole(files, batch, place, link_or_copy)
             mirror((file for file in files if not file.name.startswith(MERGED)), batch, place)
@@ -129,8 +130,6 @@ class StreamFeed:
     def expire(self) -> None:
         """Remove the batches and dates that the table no longer has. Call it `without_readers`."""
         for place in [*self.root.glob("*/"), *self.root.glob("batch=*/part=*/date=*")]:
-            if (
-                place.name.startswith((".", "batch=", "date="))
-                and not (self._table / place.relative_to(self.root)).exists()
-            ):
+            original = self._table / place.relative_to(self.root)
+            if place.name.startswith((".", "batch=", "date=")) and not exists(original):
                 remove_tree(place)

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.files.presence import exists
 from dep2p.spark_analytics.engines.compact import sync
 from dep2p.spark_analytics.engines.interface import AnalysisEngine, FileStream, WriteBatch
 from dep2p.spark_analytics.engines.merge import survey_files
@@ -136,11 +137,11 @@ class TableWriter:
     def _publish(self) -> None:
         """Link the last committed micro-batch into the table, and discard any other."""
         place = Path(self.stream.batch_place(self._state.commits))
-        if place.exists():
+        if exists(place):
             for split in splits_in([place]):
                 batch = Path(batch_place(self._out, batch_day(split)))
-                target = batch if batch.exists() else self._scratch.new()  # readers fail on a batch without files
-                mirror(filter(Path.exists, map(Path, [*split, survey_path(split[0])])), place, target)
+                target = batch if exists(batch) else self._scratch.new()  # readers fail on a batch without files
+                mirror(filter(exists, map(Path, [*split, survey_path(split[0])])), place, target)
                 if target != batch:
                     os.rename(target, batch)
                     sync(self._table)

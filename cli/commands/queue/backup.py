@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dep2p.base.files.presence import exists
 from dep2p.cli.commands.queue.options import YesOption, ask, reply_fields
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -49,7 +50,7 @@ def restore(
             return
         path = _store_path(run)
         run.advise("the backup lacks the messages that were queued later; what was waiting then is delivered again")
-        if path.exists():
+        if exists(path):
             ask(run, f"replace all queues in {printable(str(path))} with the backup?", yes=yes)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         summary, aside = backups.restore(file, path)

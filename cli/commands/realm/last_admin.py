@@ -3,6 +3,7 @@
 import shlex
 from typing import TYPE_CHECKING
 
+from dep2p.base.files.presence import exists
 from dep2p.cli.framework.errors import CliError
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import printable
@@ -26,7 +27,7 @@ async def refuse_last_admin(client: "Client", realm: str) -> None:
 def refuse_last_admin_on_disk(config: "Config", realm: "Realm") -> None:
     """Do the same by the stored ledger, for a node that does not run."""
     path = config.data_dir / "members" / f"{realm.realm_id}.ledger"
-    if not path.exists():  # also where only dep2p-client is installed, which cannot read one
+    if not exists(path):  # also where only dep2p-client is installed, which cannot read one
         return
     from dep2p.identity import Identity
     from dep2p.protocols.realm.ledger.state import RealmLedger

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dep2p.base.files.presence import is_dir
 from dep2p.cli.commands.trace.members import register_collect, show_members
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
@@ -146,7 +147,7 @@ def salvage(
     finished: list[str] = []
     busy = cut_bytes = emptied = 0
     for place in places:
-        if not place.is_dir():
+        if not is_dir(place):
             raise CliError(f"no such directory: {place}", "D7001")
         found = salvage_in(place)
         finished += map(str, found.finished)

@@ -18,6 +18,7 @@ from dep2p.api.trace_collector.hour_keeper import HourKeeper
 from dep2p.api.trace_collector.pieces import Piece, first_piece
 from dep2p.base.files.checksums import checked_text, with_checksum_line
 from dep2p.base.files.formats import TRACE_POSITIONS, LaterReleaseError
+from dep2p.base.files.presence import exists
 from dep2p.base.seams import entropy
 from dep2p.base.system.locks import lock_file
 from dep2p.errors import CollectorTakenError, TraceError
@@ -177,7 +178,7 @@ class CollectorFolder:
     def _refuse_original(self, partition: str, source: FileName) -> None:
         if isinstance(self.place, DirectoryPlace):
             folder = self.place.root / partition
-            if any((folder / f"{dot}{source.on_disk}").exists() for dot in (".", "")):
+            if any(exists(folder / f"{dot}{source.on_disk}") for dot in (".", "")):
                 raise TraceError(
                     f"{self.place} holds a node's own trace files, so their events would count twice: collect into "
                     "a directory of its own"

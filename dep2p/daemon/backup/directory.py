@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from dep2p.base.files.presence import exists
 from dep2p.base.system.files import is_plain_name, open_descriptor
 from dep2p.base.system.locks import lock_database, lock_file
 from dep2p.config.node_record import KEY, LOCK, OUTBOX, QUEUES, RECORD, STAGED
@@ -79,13 +80,13 @@ def state_files(data_dir: Path) -> list[str]:
 
 def require_data_dir(path: Path) -> None:
     """Raise StoreError unless a node has used this directory."""
-    if not any((path / name).exists() for name in (KEY, LOCK, OUTBOX, QUEUES, RECORD, "realms", "config.toml")):
+    if not any(exists(path / name) for name in (KEY, LOCK, OUTBOX, QUEUES, RECORD, "realms", "config.toml")):
         raise StoreError(f"{path} is not a dep2p data directory: it contains no dep2p files. Check --data-dir")
 
 
 def require_restored(data_dir: Path) -> None:
     """Raise StoreError if a restore was interrupted, and left files of two states."""
-    if (data_dir / RESTORING).exists():
+    if exists(data_dir / RESTORING):
         raise StoreError(f"a restore of {data_dir} was interrupted: run `dep2p restore` again")
 
 
@@ -111,6 +112,6 @@ def unused(data_dir: Path, *elsewhere: Path) -> Generator[None, None, None]:
 
 def create_private(path: Path) -> int:
     """Create a file of mode 0600, in folders of mode 0700, and return its descriptor. Raises ``OSError``."""
-    for folder in reversed([each for each in path.parents if not each.exists()]):
+    for folder in reversed([each for each in path.parents if not exists(each)]):
         folder.mkdir(mode=0o700)
     return open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -5,6 +5,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from dep2p.base.files.presence import exists
 from dep2p.base.system.permissions import give_to_owner
 from dep2p.base.text.secret_text import SecretText
 from dep2p.config.loader import Config
@@ -42,7 +43,7 @@ class NodeFiles(NamedTuple):
         parts += [each for store in mqtt_stores(folder).values() for each in (store, restored_mark(store))]
         taken = {os.path.realpath(each) for part in parts for each in files_of(part)}
         files = {name: folder / name for name in state_files(folder) if os.path.realpath(folder / name) not in taken}
-        return files | ({KEY: self.places[KEY]} if self.places[KEY].exists() else {})
+        return files | ({KEY: self.places[KEY]} if exists(self.places[KEY]) else {})
 
 
 def kind_of(name: str) -> StoreKind:
@@ -67,11 +68,11 @@ def node_files(config: Config) -> NodeFiles:
         (QUEUES, record.queues_file, queues_file(store, data_dir) or data_dir / QUEUES),
     ):
         # The user may have moved the part and changed its setting since the last start.
-        is_moved = not (data_dir / recorded).exists() and configured.exists()
+        is_moved = not exists(data_dir / recorded) and exists(configured)
         places[name] = path = data_dir / recorded if recorded and not is_moved else configured
-        if not path.exists() and (recorded or (name == KEY and not is_recorded and _has_had_key(data_dir))):
+        if not exists(path) and (recorded or (name == KEY and not is_recorded and _has_had_key(data_dir))):
             missing[name] = f"{path} is missing. {_KEY_REMEDY if name == KEY else MISSING_REMEDY}"
-    if fnmatchcase(name := record.mqtt_file, MQTT_STORE.file) and not (data_dir / name).exists():
+    if fnmatchcase(name := record.mqtt_file, MQTT_STORE.file) and not exists(data_dir / name):
         places[name], missing[name] = data_dir / name, f"{data_dir / name} is missing. {MISSING_REMEDY}"
     server = record.queues_server or ("" if record.queues_file or "://" not in store else SecretText(store).shown)
     return NodeFiles(data_dir, places, missing, server)

@@ -5,6 +5,7 @@ from contextlib import closing
 from pathlib import Path
 
 from dep2p.api.control.losses import DataLoss
+from dep2p.base.files.presence import exists
 from dep2p.base.system.permissions import give_to_owner
 from dep2p.daemon.backup.parts import NodeFiles, kind_of
 from dep2p.errors import StoreError
@@ -21,7 +22,7 @@ from dep2p.storage.sqlite.salvage import FileSalvage
 def accept_damage(files: NodeFiles) -> Iterator[str]:
     """Salvage the stores of queues and MQTT that have damaged pages, and say so. Raises StoreError, ``OSError``."""
     for name, path in files.stores().items():
-        if not path.exists() or not _has_damaged_pages(path):
+        if not exists(path) or not _has_damaged_pages(path):
             continue
         if kind_of(name) is DELIVERY_STORE:
             yield f"the outbox {path} cannot be repaired: {OUTBOX_REMEDY}"

@@ -20,6 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.pem import load_authorities
+from dep2p.base.files.presence import exists
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.seams import entropy
 from dep2p.daemon.problems import Problem
@@ -37,7 +38,7 @@ def make_certificate(cert_file: Path, key_file: Path, hosts: Sequence[str] = ())
 
     ``hosts``: names and addresses, for clients that check them. Raises :class:`Problem` D3005.
     """
-    if cert_file.exists():
+    if exists(cert_file):
         return
     key = ec.generate_private_key(ec.SECP256R1())
     # A client that trusts the certificates of several nodes finds each by its subject.
@@ -114,7 +115,7 @@ class ListenerCertificate:
     def check(self, client_ca_file: str = "") -> None:
         """Raise what `serve` would, and write nothing."""
         with self._reported():
-            if not self._is_auto or self.file.exists():
+            if not self._is_auto or exists(self.file):
                 ServerTls(self.file, self._key_file, allows_open_key=self._is_auto)  # start-up fixes its mode
             if client_ca_file:
                 load_authorities(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), Path(client_ca_file).expanduser())

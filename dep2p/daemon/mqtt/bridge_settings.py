@@ -11,6 +11,7 @@ import ifaddr
 
 from dep2p.base.files.bounded_files import read_text
 from dep2p.base.files.pem import load_authorities, load_certificate
+from dep2p.base.files.presence import is_dir
 from dep2p.config.mqtt import MqttConfig
 from dep2p.config.mqtt_tables import BridgeTopicConfig, MqttBridgeConfig
 from dep2p.config.validation import split_address
@@ -111,7 +112,7 @@ class BridgeSettings:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if not config.ca_file:
             context.load_default_certs()
-        elif (authorities := Path(config.ca_file).expanduser()).is_dir():
+        elif is_dir(authorities := Path(config.ca_file).expanduser()):
             context.load_verify_locations(capath=authorities)
         else:
             load_authorities(context, authorities)

@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
+from dep2p.base.files.presence import exists
 from dep2p.base.system.files import sync_directory
 from dep2p.daemon.mqtt.window_commit import WindowCommit
 from dep2p.errors import StoreError
@@ -49,7 +50,7 @@ class BrokerStore:
 
     def _read(self, now: float) -> StoredBroker:
         definitions = open_and_load(self._store)
-        if self._mark.exists():
+        if exists(self._mark):
             definitions |= self._renew(definitions)
         return StoredBroker(definitions, self._log, now)
 

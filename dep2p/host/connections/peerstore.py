@@ -11,6 +11,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from dep2p.base.files.formats import LaterReleaseError
+from dep2p.base.files.presence import exists
 from dep2p.base.seams import threads, time
 from dep2p.host.addresses import expect_peer
 from dep2p.host.connections.peers_file import read_addresses, write_addresses
@@ -206,7 +207,7 @@ class PeerStore:
 
     def load(self) -> None:
         """Read the file. A damaged one is renamed aside with a warning, and a fresh one begun: it only caches."""
-        if self._path is None or not self._path.exists():
+        if self._path is None or not exists(self._path):
             return
         try:
             rows = read_addresses(self._path)[: self._peers_max * ADDRS_PER_PEER_MAX]

@@ -9,6 +9,7 @@ from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Final
 
+from dep2p.base.files.presence import exists
 from dep2p.errors import StoreError
 from dep2p.storage.losses import OnLoss
 from dep2p.storage.sqlite.connection import connect
@@ -54,7 +55,7 @@ def is_disk_full(error: Exception) -> bool:
 
 def refuse_lone_log(path: Path) -> None:
     """Raise StoreError if a file is missing and its log is not: SQLite would delete the log."""
-    if has_log(path) and not path.exists():
+    if has_log(path) and not exists(path):
         raise StoreError(
             f"{log_of(path)} exists, but {path} does not: the log may hold messages that were acknowledged. Restore "
             "the file next to it, or move both away and run `dep2p verify --accept-missing` to start with an empty "
@@ -86,13 +87,13 @@ def as_one_file(path: Path, what: str, on_loss: OnLoss) -> Generator[Path, None,
     tally = Tally(path, what)
     with contextlib.ExitStack() as stack:
         whole = path
-        if log_of(path).exists() and path.exists():
+        if exists(log_of(path)) and exists(path):
             whole = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-")), path.name)
             shutil.copyfile(path, whole)
             shutil.copyfile(log_of(path), log_of(whole))
             db = connect(whole)
         else:
-            db = connect(path, is_immutable=True) if path.exists() else connect(None)
+            db = connect(path, is_immutable=True) if exists(path) else connect(None)
         with contextlib.closing(db):
             if loss := tally.loss(db):
                 on_loss(loss)

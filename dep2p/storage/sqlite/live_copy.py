@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
+from dep2p.base.files.presence import exists
 from dep2p.base.system.files import open_descriptor
 from dep2p.errors import StoreError, StoreFullError, StoreLockedError
 from dep2p.storage.sqlite.integrity import files_of, staged_backup_of
@@ -25,7 +26,7 @@ class CopiedStore(Protocol):
 
 async def copy_live(store: CopiedStore, in_steps: InSteps, target: Path) -> None:
     """Copy a store into an empty file. Raises StoreError."""
-    needed = sum(each.stat().st_size for each in files_of(store.path) if each.exists())
+    needed = sum(each.stat().st_size for each in files_of(store.path) if exists(each))
     free = shutil.disk_usage(target.parent).free
     if needed > free:  # the attempt would fill the disk, and new messages would be refused
         raise StoreFullError(

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from dep2p.base.files.presence import exists
 from dep2p.base.seams import entropy
 from dep2p.base.system.permissions import set_mode
 
@@ -137,7 +138,7 @@ def kept_log(path: Path) -> Generator[None, None, None]:
         except OSError:  # a file system without links
             shutil.copyfile(log, kept)
             set_mode(kept, 0o600)
-        is_kept = kept.exists()
+        is_kept = exists(kept)
     try:
         yield
     finally:

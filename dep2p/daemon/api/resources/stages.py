@@ -17,6 +17,7 @@ from trio.from_thread import run as on_loop
 
 from dep2p.api.control.queues import CommitStage, StageRows
 from dep2p.api.queues.staged_rows import StagedRows, StageTarget
+from dep2p.base.files.presence import exists
 from dep2p.base.seams import threads, time
 from dep2p.daemon.problems import Problem
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StoreFullError
@@ -156,7 +157,7 @@ def _review(path: Path) -> str:
 def _commit(call: CommitStage, target: StageTarget, path: Path) -> int | None:
     done, until_s = None, time.monotonic() + _STEP_S
     if call.tasks:
-        with closing(StagedRows(path if path.exists() else None)) as rows:
+        with closing(StagedRows(path if exists(path) else None)) as rows:
             steps = rows.publish(call, target)
             done = next(steps, None)
             with suppress(Dep2pError):  # the next call meets it, and the caller's timeout starts anew after progress
