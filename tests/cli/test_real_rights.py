@@ -48,3 +48,30 @@ def test_the_owner_limits_a_program_revokes_its_token_and_blocks_a_peer(tmp_path
         ann.run("peer", "block", stranger, "--reason", "floods")
         assert "floods" in ann.run("peer", "blocked").stdout
         assert ann.json("peer", "unblock", stranger[-6:]) == {"peer": stranger, "was_blocked": True}
+
+
+def test_commands_take_a_members_name_from_a_token_without_observe(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        addr = f"127.0.0.1:{probe.getsockname()[1]}"
+    with Person(tmp_path, "desk") as desk:
+        desk.environment |= {"DEP2P_CONTROL_TLS": addr, "XDG_CONFIG_HOME": str(tmp_path / "config")}
+        desk.start()
+        desk.run("realm", "new", "team")
+        desk.run("realm", "admit", "self", "--name", "desk")
+        desk.run("queue", "create", "jobs", "--realm", "team")
+        rights = "request:log,queue-publish:jobs,queue-administer:jobs,serve:dep2p.file"
+        secret = desk.run("token", "create", "script", "--rights", rights).stdout
+        fingerprint = desk.json("token", "show")["fingerprint"]
+        desk.run("context", "add", "script", "--addr", addr, "--fingerprint", fingerprint, data=secret)
+
+        def script(line: str, expect: int | None = 0) -> str:
+            return desk.run("--context", "script", *line.split(), expect=expect).stderr
+
+        script("notify desk log hello")
+        script("send desk log hello --timeout 0.1")
+        script("queue put jobs hello --peer desk")
+        script("queue create jobs --peer desk --consume desk")
+        assert desk.json("queue", "info", "jobs", "--realm", "team")["access"]["consume"] == [desk.peer_id]
+        assert "no member has the name 'dusk'" in script("notify dusk log hello", None)
+        for line in (f"notify {desk.peer_id[:12]} log hello", f"stream receive --from desk {tmp_path}"):
+            assert "observe" in script(line, None)
