@@ -36,6 +36,21 @@ def retire(draft):
     draft.send_around(sender, at_s, 15)
 
 
+def rotate_first(draft):
+    """An open realm's first removal, and so its first rotation, comes while a durable reader has yet to read."""
+    plan = draft.plan
+    # The rotation revokes the realm's plain invite, and lists only the members that its admin knows.
+    needs_open_realm = plan.targets_of("install", "retire", "forget", *ROLLBACKS) or plan.transient_machines
+    if needs_open_realm or {"governed", "calm-day", "slow-day"} & set(plan.options):
+        return
+    (store, home), author, at_s = draft.machines(2), draft.new_machine(), draft.rng.uniform(20, 40)
+    sender = draft.publisher(author)
+    draft.reader("capture", store, sender)
+    draft.step(0.5, "crash", draft.reader("durable", home, sender), at_s + 15)
+    draft.send(sender, 0, 2, at_s / 2, at_s - draft.rng.uniform(0, 0.3))
+    draft.step(at_s, "removal", author)
+
+
 def retire_site(draft):
     """A site with a connected device loses its power for good, and is removed."""
     _govern(draft)

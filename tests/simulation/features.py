@@ -100,6 +100,8 @@ FEATURES = {
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),
     "calm-day": Feature(days.calm_day, share=0.08),
     "slow-day": Feature(slow_days.slow_day, rules=("seats",), share=0.04),
+    # It comes last, because it leaves out the plans that need a realm without a ledger.
+    "first-rotation": Feature(actions.rotate_first, rules=("exact-removal",), share=0.2),
 }
 NAMES = (*FEATURES, *RULES)
 PASSED = tuple(each for each in NAMES if each not in NOT_PASSED)

@@ -62,6 +62,12 @@ PLANTED = {
     ),
     "unsealed payload": ("protocols.rights.sealing.Sealer.audience_of", nothing, "sealed outsider", ("forbidden",)),
     "ignored removal": ("client.governance.ClientGovernance.remove", at_once, "removal", ("forbidden: removed",)),
+    "history lost in a first rotation": (
+        "realm.ledger.standing.LedgerStanding.predates_ledger",
+        nothing,
+        "first-rotation removal durable",
+        ("loss", "false receipt"),
+    ),
     "reused numbers after a restart": (
         "pubsub.service.PubSub.__init__",
         same_first_number,
