@@ -101,6 +101,7 @@ def test_a_device_is_named_and_replaced_and_the_last_admin_stays(cli, tmp_path_f
         wait_for("the admission", lambda: "(pi)" in run(desk, "realm members").out)
         replacement = run(desk, "realm invite --replace pi")
         assert "is now withdrawn" in replacement.err and "gets the role reader" in replacement.err
+        assert "--consume" in replacement.err and len(replacement.out.splitlines()) == 1
         run(new, "realm join -", replacement.out)
         run(desk, "realm set name=Reception")
         wait_for("the chosen name", lambda: "Reception" in run(new, "realm members").out)

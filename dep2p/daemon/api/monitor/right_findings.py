@@ -1,0 +1,42 @@
+"""The findings about work that a change of members or of their rights has stopped. Pure."""
+
+import shlex
+from typing import NamedTuple
+
+from dep2p.api.control.monitor import Attention
+from dep2p.protocols.capture.condition import DeniedCapture
+from dep2p.types import PeerId
+
+
+class OrphanedSchedule(NamedTuple):
+    """A schedule that publishes nothing, because the member that set it was removed."""
+
+    realm: str
+    queue: str
+    name: str
+
+
+def denied_capture_finding(own: PeerId, realm: str, capture: DeniedCapture) -> Attention:
+    """Return what the operator is told about a capture that this node's certificate does not allow."""
+    text = (
+        f"Members send nothing to the capturing queue {capture.queue}, because this node's certificate lacks "
+        f"{' and '.join(capture.lacking)}"
+    )
+    # `--rights` replaces a member's rights, so the command repeats those that it has.
+    rights, in_realm = shlex.quote(",".join([*capture.held, *capture.lacking])), f"--realm {shlex.quote(realm)}"
+    todo = (
+        f"On an admin, run `dep2p realm admit {own} {in_realm} --rights {rights}`. Or delete the queue here with "
+        f"`dep2p queue rm {capture.queue} {in_realm}`."
+    )
+    return Attention(kind="problem", level="warn", text=text, todo=todo, table="queues")
+
+
+def orphaned_schedule_finding(schedule: OrphanedSchedule) -> Attention:
+    """Return what the operator is told about a schedule whose member was removed."""
+    text = (
+        f"The schedule {schedule.name} of the queue {schedule.queue} does not run, because the member that set it "
+        "was removed or replaced"
+    )
+    arguments = f"{schedule.queue} {schedule.name} --realm {shlex.quote(schedule.realm)}"
+    todo = f"Set it again with `dep2p queue schedule set`, or delete it with `dep2p queue schedule rm {arguments}`."
+    return Attention(kind="problem", level="warn", text=text, todo=todo, table="queues")
