@@ -492,7 +492,8 @@ class _AnyRequest:
 
     def _error(self) -> Dep2pError:
         last = self._failed[-1]
-        tried = "; ".join(f"{each.peer}: {each.error}" for each in self._failed[-_TRIED_SHOWN_MAX:])
+        latest = {each.peer: each.error for each in self._failed}
+        tried = "; ".join(f"{peer}: {error}" for peer, error in list(latest.items())[-_TRIED_SHOWN_MAX:])
         text = f"no member answered {self._call.described()}; tried {len(self._failed)}: {one_line(tried)}"
         match last.failure:
             case "silent":

@@ -7,6 +7,13 @@ _NAME: Final = re.compile(r"[a-z][a-z0-9-]*")
 NAME_LENGTH_MAX: Final = 32
 
 
+def name_hint(text: str) -> str:
+    """Return the sentence that ends an error about an unknown peer, if the text could be a member's name."""
+    if not is_member_name(text):
+        return ""
+    return ". Members can also have names, but none has this one: `dep2p realm admit PEER --name NAME` gives one"
+
+
 def is_member_name(text: object) -> bool:
     """Whether a member can have this name. No name looks like another one, or like a whole peer id."""
     return (
