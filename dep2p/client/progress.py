@@ -11,7 +11,7 @@ from dep2p.base.seams import time
 _INTERVAL_S: Final = 1.0
 
 
-class Progress:
+class ProgressNotes:
     """Paces the notes of one streamed answer. Its reader checks `due_at_s` whenever the program asks for an item."""
 
     __slots__ = ("_send", "due_at_s")

@@ -147,7 +147,7 @@ async def test_a_member_that_has_not_what_it_claims_costs_one_try(autojump_clock
             ServiceUnavailableError, match=rf"answered 'resize'; tried \d+: {c.peer_id}: no han"
         ) as error:
             await a.request_any("resize", b"", timeout_s=5)
-        assert str(raised.value).count(f"{c.peer_id}: ") == 1 and "tried 1:" not in str(raised.value)
+        assert str(error.value).count(f"{c.peer_id}: ") == 1 and "tried 1:" not in str(error.value)
 
 
 async def test_no_try_begins_so_late_that_the_timeout_hides_that_nothing_ran(autojump_clock: Clock) -> None:
