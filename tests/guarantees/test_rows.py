@@ -40,7 +40,6 @@ ROWS = {
     "pubsub/test_first_message.py": {
         "is further away": "a_publisher_without_a_direct_connection",
         "over 32 neighbours": "a_node_with_many_neighbours",
-        "a release before": "an_older_member_is_not_asked",
         "does not answer": "a_frozen_member_delays_one_subscription",
         "in a long burst": "a_long_burst_stops_waiting",
         "fill half": "a_busy_topic_ends_the_wait",
