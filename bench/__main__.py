@@ -113,7 +113,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     """Parse the options. Exits with 2 on a usage error, as argparse does."""
     parser = argparse.ArgumentParser(
         prog="python -m bench",
-        description="Benchmarks of dep2p against its peers, in the same run. See docs/reference/benchmarks.md.",
+        description="Benchmarks of dep2p against its peers, in the same run. See bench/README.md.",
     )
     parser.add_argument("name", metavar="NAME", choices=[*BENCHES, "all", "list", "gate"], help=", ".join(BENCHES))
     parser.add_argument("base", metavar="BASE", nargs="?", help="gate: the commit that this tree must not lose against")

@@ -27,7 +27,8 @@ Menu = list["str | dict[str, str | Menu]"]
 
 def documents() -> list[Path]:
     """Return the Markdown files that become pages."""
-    return [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "examples/README.md", ROOT / "tests/README.md"]
+    readmes = [ROOT / folder / "README.md" for folder in ("examples", "tests", "bench")]
+    return [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *readmes]
 
 
 def stage(pages: Path) -> None:

@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "examples").glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+DOCUMENTS = sorted(
+    [*ROOT.glob("*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("bench/*.md"), *(ROOT / "docs").rglob("*.md")]
+)
 FOLDERS = "dep2p|protocols|gossipsub|cli|spark_analytics|bench|tests|docs|packaging"
 PATH = re.compile(rf"`((?:{FOLDERS})/[\w./-]*)(?: -> [\w./-]+)?`")
 

@@ -35,9 +35,8 @@ def documents():
     files = [ROOT / "README.md", *ROOT.glob("examples/*.py")]
     for folder in ("howto", "tutorial", "reference"):
         files += [p for p in (ROOT / "docs" / folder).rglob("*") if p.suffix in (".md", ".py", ".ipynb")]
-    return "\n".join(
-        text_of(p) for p in sorted(files) if p.name not in ("benchmarks.md", "upgrade.md", "deprecated.md")
-    )
+    left_out = ("benchmarks.md", "upgrade.md", "earlier-upgrades.md", "deprecated.md")
+    return "\n".join(text_of(p) for p in sorted(files) if p.name not in left_out)
 
 
 @functools.cache
