@@ -1,25 +1,29 @@
 """A steady reader needs hours for its backlog, as one does that calls a slow service for each message. Pure."""
 
+from tests.simulation.paths import HEALING_S
 from tests.simulation.plan import DAY_S
 
 KINDS = (
     *("program", "handler", "group", "durable", "transient", "follower"),
     *("mqtt1", "mqtt2", "shared", "listener", "worker", "session"),
 )
-_WORK_S, _MESSAGES, _MESSAGE_BYTES = 8.0, 900, 600
-"""Two hours of work, and three windows of a control link. The half window that earns credit takes over ten minutes."""
+_WORK_S, _MESSAGES, _MESSAGE_BYTES = 5.0, 1_440, 600
+"""Two hours of work, and four windows of a control link. The half window that earns credit takes over ten minutes."""
 
 
 def slow_day(draft, kind=None):
     """One reader works through a burst, often beside a quick one, and a daemon may restart meanwhile."""
     if "calm-day" in draft.plan.options:  # `check` rightly reports messages that wait for so long
         return
-    rng, at_s = draft.rng, draft.moment_s()
+    # The checker takes the time that a reader spends on rightful repeats for a stall, so the other faults come first.
+    draft.drop_steps(("absence",))
+    rng = draft.rng
+    at_s = draft.moment_s() + max((each.at_s + each.lasts_s for each in draft.plan.steps), default=0) + HEALING_S
     kind = kind or rng.choice(KINDS)
     sender, reader = _actors(draft, kind)
     draft.alter(reader, work_s=_WORK_S)
     draft.send(sender, at_s, count=_MESSAGES, size=_MESSAGE_BYTES)
-    if kind not in ("transient", "session") and rng.random() < 0.4:
+    if kind not in ("transient", "session") and not reader.is_mqtt and rng.random() < 0.4:
         draft.step(at_s + rng.uniform(600, 3_600), "stop", rng.choice([sender.machine, reader.machine]), 4)
     draft.send(sender, at_s + _MESSAGES * _WORK_S + 60, count=1)
 
@@ -38,7 +42,7 @@ def _actors(draft, kind):
         kind = "durable"
     if kind in ("durable", "follower"):
         draft.reader("capture", draft.rng.choice([source, target]), sender)
-    elif kind in ("program", "handler", "mqtt1", "mqtt2", "transient") and draft.rng.random() < 0.7:
+    elif kind in ("program", "mqtt1", "mqtt2", "transient") and draft.rng.random() < 0.7:
         draft.reader("program", target, sender)  # it confirms the messages, so only the slow reader's node has them
     if kind == "handler":
         return sender, draft.reader("program", target, sender, is_raising=True)
