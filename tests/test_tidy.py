@@ -51,6 +51,20 @@ def test_only_commands_and_the_opening_of_a_node_have_eight_parameters() -> None
     assert found == ["dep2p/node/node.py open"], "give it a parameter object"
 
 
+@pytest.mark.parametrize(
+    ("code", "rule"),
+    [
+        ("import sys\nsys._getframe()", "TID251"),
+        ("import sys\nsys.modules.get('flask')", "TID251"),
+        ("import ctypes", "TID251"),
+        ("import trio\ntrio.lowlevel.current_task()._runner", "SLF001"),
+    ],
+)
+def test_ruff_keeps_an_unlisted_file_out_of_other_libraries(code: str, rule: str) -> None:
+    command = [sys.executable, "-m", "ruff", "check", "--output-format=json", "--stdin-filename=dep2p/pubsub/topic.py"]
+    assert f'"{rule}"' in subprocess.run(command, input=code, cwd=ROOT, capture_output=True, text=True).stdout
+
+
 @pytest.mark.parametrize("path", python_files(*CORES), ids=str)
 def test_cores_never_iterate_a_set(path: Path) -> None:
     """Hash seeds would change runs; dicts are the ordered sets."""
