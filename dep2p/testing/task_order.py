@@ -5,17 +5,41 @@ from collections.abc import Callable, Generator
 from importlib import import_module
 from operator import attrgetter
 from random import Random
-from typing import Any
+from typing import Any, Final
 from unittest.mock import patch
+
+from dep2p.base.mistake_warnings import warn_once
+
+_PRIVATE_NAMES: Final = attrgetter(
+    "_r",
+    "_ALLOW_DETERMINISTIC_SCHEDULING",
+    "Task._attempt_delivery_of_any_pending_cancel",
+    "Task._counter",
+    "CancelStatus.recalculate",
+    "Deadlines.expire",
+)
+
+
+def seeded_task_order(seed: int) -> contextlib.AbstractContextManager[None]:
+    """Shuffle runnable tasks by the seed, and cancel tasks in the order of their creation.
+
+    If this trio lacks one of the private names, it logs a warning and leaves the order to trio.
+    """
+    try:
+        core = import_module("trio._core._run")
+        _PRIVATE_NAMES(core)
+    except (ImportError, AttributeError):
+        warn_once(
+            "dep2p cannot seed the order of tasks in this version of trio, so runs with the same seed may differ: "
+            "upgrade dep2p, or install an earlier trio"
+        )
+        return contextlib.nullcontext()
+    return _patched_scheduler(core, seed)
 
 
 @contextlib.contextmanager
-def seeded_task_order(seed: int) -> Generator[None, None, None]:
-    """Shuffle runnable tasks by the seed, and cancel tasks in the order of their creation.
-
-    trio cancels in the order of memory addresses, which matters when cancelling one task wakes another.
-    """
-    core: Any = import_module("trio._core._run")
+def _patched_scheduler(core: Any, seed: int) -> Generator[None, None, None]:
+    """trio cancels in the order of memory addresses, which matters when cancelling one task wakes another."""
     deliver = core.Task._attempt_delivery_of_any_pending_cancel
     collected: list[object] | None = None
 

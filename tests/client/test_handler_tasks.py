@@ -1,10 +1,12 @@
 """A late request handler is cancelled in the way that both anyio's and asyncio's programs expect."""
 
 import asyncio
+from types import SimpleNamespace
 
 import anyio
 import pytest
 
+from dep2p.base.mistake_warnings import warn_once
 from dep2p.client.handler_tasks import handler_tasks
 
 ENDS = pytest.mark.parametrize("end", ["deadline", "block"])
@@ -70,6 +72,40 @@ def test_an_asyncio_handler_may_await_its_clean_up(end):
 
     asyncio.run(cancel_when_begun(handler, end))
     assert steps == ["rolled back"]
+
+
+def anyio_without(name):
+    """Return a stand-in for `import_module` that finds a later anyio, which lacks a private name."""
+
+    def import_module(module):
+        if name == "_backends":
+            raise ModuleNotFoundError(module)
+        state = SimpleNamespace(cancel_scope=SimpleNamespace(shield=False))
+        states = SimpleNamespace(get=lambda _task: state)
+        return SimpleNamespace() if name == "_task_states" else SimpleNamespace(_task_states=states)
+
+    return import_module
+
+
+@ENDS
+@pytest.mark.parametrize("name", ["_backends", "_task_states", "_parent_scope"])
+def test_a_handler_is_cancelled_once_although_anyio_lacks_a_private_name(end, name, monkeypatch, caplog):
+    steps = []
+
+    async def handler(begun, go_on):
+        try:
+            begun.set()
+            await anyio.sleep_forever()
+        finally:
+            await go_on.wait()
+            await asyncio.sleep(0)
+            steps.append("rolled back")
+
+    warn_once.cache_clear()
+    monkeypatch.setattr("dep2p.client.handler_tasks.import_module", anyio_without(name))
+    asyncio.run(cancel_when_begun(handler, end))
+    (warning,) = caplog.messages
+    assert steps == ["rolled back"] and "version of anyio" in warning
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])

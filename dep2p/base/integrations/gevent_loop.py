@@ -13,8 +13,12 @@ import sys
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from typing import Final
+
+from dep2p.base.mistake_warnings import warn_once
 
 _Trace = Callable[[str, tuple[object, object]], object]
+_SWAP_FUNCTIONS: Final = ("_get_running_loop", "_set_running_loop", "_enter_task", "_leave_task")
 
 
 def threads_are_greenlets() -> bool:
@@ -42,9 +46,18 @@ class _AsyncioState:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[object] | None = None
         self._hooks = sys.get_asyncgen_hooks()
+        self._can_swap = all(hasattr(asyncio, name) for name in _SWAP_FUNCTIONS)
+        if not self._can_swap:
+            warn_once(
+                "this version of Python does not let dep2p hide its event loop from other greenlets, so Django refuses "
+                "their queries, and a second client cannot start: upgrade dep2p, or use an earlier Python",
+                "dep2p.client",
+            )
 
     def swap(self) -> None:
         """Exchange it with the thread's. asyncio documents these functions for the authors of event loops."""
+        if not self._can_swap:
+            return
         loop, hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         task = asyncio.current_task(loop) if loop else None
         if loop and task:
