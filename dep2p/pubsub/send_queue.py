@@ -1,4 +1,23 @@
-"""The send queue of one peer: three bounded lanes, written by one task (docs/spec/pubsub.md)."""
+"""The send queue of one peer: three bounded lanes, written by one task (docs/spec/pubsub.md).
+
+`write_to` takes control first, then messages, then gossip. The queue outlives a lost stream, until `close`. Its state
+tells publishers whether to wait, and `dep2p.pubsub.backpressure` sets the last two:
+
+- *Free*: messages fill at most half of it.
+- *Pressed* (`is_pressed`): they have filled more, so publishers check for room. `full_since_s` says since when they
+  wait.
+- *Stretched* (`is_stretched`): it takes more than its limits, for what a paused sender had already sent.
+- *Slow* (`is_slow`): publishers no longer wait for this peer, so a message that does not fit is refused.
+
+It is free again once less than half is left. Apart from these states, the peer can `pause` topics, whose messages then
+wait in `parked` while others pass, and a `Pace` can space the writes for a peer that drops bursts.
+
+Invariants:
+
+- Each lane is bounded in items and bytes. An empty lane takes an item of any size, so that a large message can pass.
+- Messages keep their order unless their topic is paused, and the lane has each id only once.
+- Gossip never displaces a message: it is dropped to make room.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

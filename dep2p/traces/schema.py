@@ -83,7 +83,10 @@ class DuplicateEvent(NetworkEvent, tag="duplicate"):
 
 
 class DeliverEvent(NetworkEvent, tag="deliver"):
-    """The first copy, from ``peer``, passed all checks; no peer: it is the node's own. ``validation_us`` if known."""
+    """A message was received for the first time, and passed validation.
+
+    ``peer`` sent it, and is None if this node published it. ``validation_us`` is None if that time is unknown.
+    """
 
     msg: bytes
     topic: str

@@ -1,4 +1,28 @@
-"""The state that the router's parts share: peers, topics, caches, counters."""
+"""The state that the router's parts share: peers, topics, caches, counters.
+
+`RouterState` holds a `PeerState` for each connected peer, and a `TopicState` for each topic or pattern in use. A
+*route* of a message is its topic, or a pattern that matches it. The other modules of the router change these fields
+directly.
+
+A peer is in one of these states:
+
+- *Connected*: it is in `peers` and `by_identity`. Its subscriptions count, but nothing can be sent to it.
+- *Opening* (`writable`, and in `opening`): RPCs are queued for it, although its stream may still fail.
+- *Writable*: this node's stream to it is open. If that stream is lost, the peer is only connected again.
+
+A topic is in one of these:
+
+- *Known*: only others subscribe to it, as neighbours (`peers`) or behind a hub (`reported`).
+- *Published to* (`fanout_last`): this node sends to a `fanout` without having joined.
+- *Joined* (`joined`): this node keeps a `mesh`.
+
+Invariants:
+
+- Only writable peers are in a topic's `mesh`, `fanout` and `extra`; `detach` removes a peer from all three.
+- `tended` has the topics that are joined or published to, so that a heartbeat does not visit the others.
+- `release` forgets a topic that is neither used nor configured, so that a peer leaves nothing behind.
+- The cache of routes is emptied whenever a topic comes or goes, and a topic's `unmeshed` whenever its mesh changes.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final

@@ -117,7 +117,7 @@ def with_mac_of(sealed: SealedRecord, keys: RealmKeys) -> SealedRecord:
 
 
 def envelope_under(envelope: bytes, keys: RealmKeys) -> bytes:
-    """As `with_mac_of`, for the envelope of a record that was checked before."""
+    """Return an encoded, verified record with its MAC recomputed under ``keys``."""
     mac_at = len(envelope) - MAC_BYTES
     signature_at = mac_at - 2 - _SIGNATURE_BYTES
     # A body has 24 to 65,535 bytes, so its length takes one byte (0x58) or two.

@@ -55,7 +55,7 @@ class Asked(NamedTuple):
 
 
 class ServerSession:
-    """One session. It is with its client while a link is attached, and keeps everything while none is."""
+    """The server's state of one session. It sends while the client is connected, and buffers while it is not."""
 
     def __init__(
         self, session_id: bytes, name: str, epoch: int, options: SessionOptions, now: float, guard: SizeGuard = STRICT

@@ -39,7 +39,10 @@ def reading(table: Path) -> Generator[None]:
 
 @contextlib.contextmanager
 def without_readers(table: Path) -> Generator[bool]:
-    """Yield whether nobody is `reading`; if so, readers wait. Raises ``OSError``."""
+    """Try to lock the table exclusively, without waiting. Raises ``OSError``.
+
+    Yield True on success; new readers then wait until the block ends.
+    """
     with open(table / LOCK, "ab") as lock:
         is_free = False
         with contextlib.suppress(BlockingIOError):

@@ -1,4 +1,4 @@
-"""The requests of a client's publishes, from its callers' options."""
+"""Builds the control API's requests for publishing to a queue."""
 
 from base64 import b64encode
 from collections.abc import Sequence

@@ -53,7 +53,10 @@ class LocalPaths:
             scope.cancel()
 
     def restart(self) -> None:
-        """Begin every schedule anew, since this machine may have entered the network of a member."""
+        """Restart each search for a direct path at its shortest delay.
+
+        This machine has changed networks, and may now be in that of a member.
+        """
         for scope in self._searches.values():
             scope.cancel()
 

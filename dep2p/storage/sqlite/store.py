@@ -1,6 +1,23 @@
 """The embedded queue store: one SQLite file, WAL, one connection in one worker thread.
 
 Why one connection: docs/design/queue-stores.md.
+
+A `SqliteStore` is in one of these states:
+
+- *Closed* (`_db` is None): a read or a commit raises StoreError.
+- *Open*: it has locked the file. During `copy_to`, other calls run between the steps of the copy.
+- *Reading* (`_is_backup`): `reading` has opened a backup, for reads only.
+
+A file with damaged pages is *salvaged*: what can be read is copied to a new file, which takes its place and is opened.
+`on_loss` is told of what is lost.
+
+Invariants:
+
+- A batch is one transaction. `_last`, `_trimmed` and `_trims` mirror the file, and take a batch's numbers only after
+  its commit, so a failed batch can be tried again.
+- A trimmed message is gone for readers at once, but its row may stay in the file (`_trims`) until `tidy` removes it.
+- A capture's latest appends may be missing from the stored counts (`_uncounted`). `open` finds and counts them.
+- With ``sync="interval"``, `_is_unsynced` says that a commit awaits its fsync, which a later commit or `tidy` makes.
 """
 
 import contextlib

@@ -157,7 +157,10 @@ class LedgerProof(Struct, frozen=True):
 
 
 class LedgerExcerpt(Struct, frozen=True):
-    """The leaf has all entries for its requests up to ``number``. ``has_epoch``: its epoch is the current one."""
+    """Tells a leaf that its requests up to ``number`` are answered.
+
+    ``has_epoch`` is false if the sender has no current epoch, or an older one than the leaf.
+    """
 
     number: int
     has_epoch: bool
