@@ -19,6 +19,12 @@ def test_a_read_in_another_event_loop_is_refused():
         asyncio.run(read())
 
 
+def test_a_read_that_finds_a_job_without_waiting_keeps_it_although_another_has_begun():
+    turns = ReaderTurns()
+    first, _newest = turns.begin(), turns.begin()
+    assert not turns.passes_on(first)
+
+
 def test_the_newest_read_gets_the_turn_while_its_program_is_between_two_waits_for_it():
     async def main():
         turns = ReaderTurns()
