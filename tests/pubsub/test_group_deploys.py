@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 import trio
 
 from dep2p import Node, Realm, TopicMessage
@@ -78,6 +79,33 @@ async def test_a_worker_whose_node_drains_slowly_leaves_its_share_to_the_others(
         await trio.sleep(0.5)
         tasks.start_soon(stopping.drain)
         tasks.start_soon(replace)
+        await jobs.publish(desk, ["renders"], 8)
+        tasks.cancel_scope.cancel()
+    assert jobs.times_handled()[0] == 0
+
+
+@pytest.mark.parametrize("joins_after_s", [-0.2, 0.2])
+async def test_a_worker_that_joins_around_its_nodes_drain_is_left_no_share(autojump_clock, joins_after_s):
+    async def export(_request):
+        await trio.sleep(9)
+        return b"done"
+
+    async def after(seconds, function, *arguments):
+        await trio.sleep(seconds)
+        await function(*arguments)
+
+    jobs, network = Jobs(), MemoryNetwork(latency_s=0.005)
+    async with open_nodes(3, network=network) as (steady, stopping, desk), trio.open_nursery() as tasks:
+        stopping.on_request("export")(export)
+        await tasks.start(jobs.work, steady, "renders")
+        await stopping.join("renders")
+        await trio.sleep(60)
+        for topic in TOPICS if joins_after_s < 0 else ():  # so that its next record is held back
+            await tasks.start(jobs.work, stopping, topic)
+            await trio.sleep(0.2)
+        tasks.start_soon(desk.request, stopping.peer_id, "export", b"")
+        tasks.start_soon(after, 1, stopping.drain)
+        tasks.start_soon(after, 1 + joins_after_s, jobs.work, stopping, "renders")
         await jobs.publish(desk, ["renders"], 8)
         tasks.cancel_scope.cancel()
     assert jobs.times_handled()[0] == 0
