@@ -124,6 +124,21 @@ async def test_a_used_reply_topic_goes_whatever_its_channel_is_called(autojump_c
         assert world.engine.queue_names("") == []
 
 
+async def test_reply_topics_with_unread_replies_make_room_for_new_topics(autojump_clock):
+    async with nsq_world() as world:
+        world.server.quotas.topics_max, producer = 3, await world.client()
+        assert await producer.ask("PUB waiting#ephemeral", b"for its first worker") == "OK"
+        for topic in (f"reply{number}#ephemeral" for number in range(5)):
+            asker = await world.client()
+            await asker.subscribe(topic, "asker", ready=0)
+            assert await producer.ask(f"PUB {topic}", b"unread") == "OK"
+            await leave(asker)
+        await (await world.client()).subscribe("reply4#ephemeral", "asker", ready=0)
+        assert await producer.ask("PUB orders", b"order") == "OK"
+        assert sorted(world.engine.queue_names("")) == ["orders", "reply4#ephemeral", "waiting#ephemeral"]
+        assert "E_PUB_FAILED" in await producer.ask("PUB invoices", b"invoice")
+
+
 async def test_an_ephemeral_queue_goes_with_its_last_native_consumer(autojump_clock):
     async with nsq_world() as world:
         await world.engine.create_queue("", TOPIC)
