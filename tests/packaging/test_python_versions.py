@@ -110,6 +110,17 @@ def test_an_environment_is_made_anew_after_an_upgrade_of_its_python(tmp_path, mo
     assert len(installed) == 2 and list((venv / "lib").iterdir()) == [packages]
 
 
+def test_a_finished_environment_without_pip_is_left_alone(tmp_path, monkeypatch):
+    venv = tmp_path / ".venv"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
+    for name, value in {"VENV": venv, "PYTHON": venv / "bin/python", "STAMP": venv / "stamp"}.items():
+        monkeypatch.setattr(bootstrap, name, value)
+    monkeypatch.setattr(bootstrap, "choose_python", lambda **_: pytest.fail("it would make the environment anew"))
+    bootstrap.STAMP.write_text(bootstrap.fingerprint())
+    bootstrap.set_up(is_dev=False)
+    assert bootstrap.STAMP.exists()
+
+
 def text_of(name):
     return (ROOT / name).read_text("utf-8")
 
