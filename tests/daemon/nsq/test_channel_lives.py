@@ -137,6 +137,18 @@ async def test_reply_topics_with_unread_replies_make_room_for_new_topics(autojum
         assert await producer.ask("PUB orders", b"order") == "OK"
         assert sorted(world.engine.queue_names("")) == ["orders", "reply4#ephemeral", "waiting#ephemeral"]
         assert "E_PUB_FAILED" in await producer.ask("PUB invoices", b"invoice")
+        assert world.server.counts["topics_evicted"] == 4
+
+
+async def test_a_topic_that_got_a_message_after_its_worker_left_makes_no_room(autojump_clock):
+    async with nsq_world() as world:
+        world.server.quotas.topics_max, producer, worker = 1, await world.client(), await world.client()
+        await worker.subscribe(TOPIC, "c", ready=0)
+        assert await producer.ask(f"PUB {TOPIC}", b"before") == "OK"
+        await leave(worker)
+        assert await producer.ask(f"PUB {TOPIC}", b"meanwhile") == "OK"
+        assert "E_PUB_FAILED" in await producer.ask("PUB orders", b"order")
+        assert await received(world, TOPIC) == [b"before", b"meanwhile"]
 
 
 async def test_an_ephemeral_queue_goes_with_its_last_native_consumer(autojump_clock):
