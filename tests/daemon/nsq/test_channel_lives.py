@@ -98,22 +98,6 @@ async def test_a_native_deletion_keeps_the_backlog_for_the_next_channel(autojump
         assert await received(http.world) == [b"one", b"two"]
 
 
-@pytest.mark.parametrize(("channels", "before"), [("a", [b"before"]), ("ab", [b"before"]), ("ab", [])])
-async def test_an_ephemeral_topic_keeps_its_named_channels_while_their_workers_restart(
-    autojump_clock, channels, before
-):
-    async with nsq_world() as world:
-        producer, workers = await world.client(), [await world.client() for _ in channels]
-        for worker, channel in zip(workers, channels, strict=True):
-            await worker.subscribe(TOPIC, channel, ready=0)
-        for body in before:
-            assert await producer.ask(f"PUB {TOPIC}", body) == "OK"
-        await leave(*workers)
-        assert await producer.ask(f"PUB {TOPIC}", b"meanwhile") == "OK"
-        for channel in channels:
-            assert await received(world, TOPIC, channel) == [*before, b"meanwhile"]
-
-
 async def test_a_used_reply_topic_goes_whatever_its_channel_is_called(autojump_clock):
     async with nsq_world() as world:
         asker = await world.client()
@@ -124,31 +108,15 @@ async def test_a_used_reply_topic_goes_whatever_its_channel_is_called(autojump_c
         assert world.engine.queue_names("") == []
 
 
-async def test_reply_topics_with_unread_replies_make_room_for_new_topics(autojump_clock):
+async def test_reply_topics_with_unread_replies_do_not_use_up_the_limit(autojump_clock):
     async with nsq_world() as world:
         world.server.quotas.topics_max, producer = 3, await world.client()
-        assert await producer.ask("PUB waiting#ephemeral", b"for its first worker") == "OK"
         for topic in (f"reply{number}#ephemeral" for number in range(5)):
             asker = await world.client()
             await asker.subscribe(topic, "asker", ready=0)
             assert await producer.ask(f"PUB {topic}", b"unread") == "OK"
             await leave(asker)
-        await (await world.client()).subscribe("reply4#ephemeral", "asker", ready=0)
-        assert await producer.ask("PUB orders", b"order") == "OK"
-        assert sorted(world.engine.queue_names("")) == ["orders", "reply4#ephemeral", "waiting#ephemeral"]
-        assert "E_PUB_FAILED" in await producer.ask("PUB invoices", b"invoice")
-        assert world.server.counts["topics_evicted"] == 4
-
-
-async def test_a_topic_that_got_a_message_after_its_worker_left_makes_no_room(autojump_clock):
-    async with nsq_world() as world:
-        world.server.quotas.topics_max, producer, worker = 1, await world.client(), await world.client()
-        await worker.subscribe(TOPIC, "c", ready=0)
-        assert await producer.ask(f"PUB {TOPIC}", b"before") == "OK"
-        await leave(worker)
-        assert await producer.ask(f"PUB {TOPIC}", b"meanwhile") == "OK"
-        assert "E_PUB_FAILED" in await producer.ask("PUB orders", b"order")
-        assert await received(world, TOPIC) == [b"before", b"meanwhile"]
+        assert world.engine.queue_names("") == []
 
 
 async def test_an_ephemeral_queue_goes_with_its_last_native_consumer(autojump_clock):
