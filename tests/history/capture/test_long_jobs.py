@@ -55,10 +55,10 @@ async def test_a_new_copy_reads_through_goes_on_after_a_restart_and_refuses_a_fo
 ):
     fetched, store = [], Repair._store
 
-    async def store_slowly(repair, other, rows, clock):
+    async def store_slowly(repair, peer, other, rows, clock):
         await trio.sleep(2)
         fetched.extend(rows)
-        await store(repair, other, rows, clock)
+        await store(repair, peer, other, rows, clock)
 
     monkeypatch.setattr("dep2p.history.capture.recording.history._PAGE_ITEMS", 4)
     monkeypatch.setattr(Repair, "_store", store_slowly)
