@@ -8,7 +8,7 @@ from dep2p import NotMemberError, StreamClosedError
 from dep2p.api.control.errors import error_from_problem
 from dep2p.cli.framework.errors import describe
 from dep2p.daemon.problems import problem_of
-from dep2p.errors.not_member import connection_lost
+from dep2p.errors.closed_connection import connection_lost
 
 LOST = connection_lost("the connection to ann was closed")
 

@@ -3,7 +3,7 @@
 from typing import Final, Protocol, cast
 
 from dep2p.errors import Dep2pError, NotMemberError, StreamClosedError
-from dep2p.errors.not_member import connection_lost
+from dep2p.errors.closed_connection import connection_lost
 from dep2p.host.interface import Connection
 from dep2p.realm.interface import RealmGate
 
