@@ -10,6 +10,8 @@ from tests.simulation.operator import Operator
 from tests.simulation.plan import Plan
 from tests.simulation.virtual import run_in_world
 
+DAY_S = 86_400
+
 
 class Stage:
     def __init__(self, world, peers, nursery):
@@ -22,14 +24,31 @@ class Stage:
             async with self.world.client(machine, None, f"{name}.py") as client:
                 yield client
 
+    async def start(self, *machines):
+        for machine in machines:
+            await self.world.start_node(machine)
+
+    async def stop(self, *machines):
+        for machine in machines:
+            await self.world.stop_node(machine, kill=False)
+
+    async def pass_days(self, days, step_days=1.0):
+        """Let days pass in leaps, after each of which the timers that are due fire."""
+        leaps = max(1, round(days / step_days))
+        await trio.sleep(40)
+        for _ in range(leaps):
+            await self.world.skip(days * DAY_S / leaps, 1)
+            await trio.sleep(6)
+        await trio.sleep(60)
+
     async def findings(self, machine):
         async with self.program(machine, "check") as client:
             return list((await client.admin.monitor()).attention)
 
 
 def play(script, machines=2, **plan):
-    """Await ``script(stage)`` in a new realm of equal members."""
-    history = History(Plan(0, machines=machines, hubs=machines, **plan), None)
+    """Await ``script(stage)`` in a new realm, by default of equal members."""
+    history = History(Plan(0, machines=machines, **{"hubs": machines} | plan), None)
 
     async def main(world):
         operator = Operator(world, history)

@@ -169,3 +169,29 @@ def test_a_row_outlasts_a_reboot_but_not_its_program():
     ]
     second = OwnRows(stored, 0, shutdown_s=15, return_s=60)
     assert second.update([], 30) == (row,) and second.update([], second.next_change_s()) == ()
+
+
+class TimedHolder(Holder):
+    """Counts absences at the time 0."""
+
+    def away_s(self, member):
+        since_s = self.directory.get(member).away_since_s
+        return None if since_s is None else -since_s
+
+    def take_listing(self, member, news):
+        self.directory.set(member, MemberReaders(news.table, news.table.rows, -news.away_s))
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_a_leaf_learns_of_a_return_that_its_hub_has_heard_of_late(is_connected):
+    hub, leaf, rows = TimedHolder(0, False), TimedHolder(1, True), (ReaderRow("a", ReaderKind.PROGRAM),)
+    leaf.scope, (recent, old) = ("a",), (Holder(number, True).own for number in (2, 3))
+    for member, away_s in (recent, 3_600), (old, 900_000):
+        hub.directory.set(member, MemberReaders(ReaderTable(1, rows), rows, -away_s))
+    settle([wire := Wire(leaf, hub)])
+    hub.directory.set(old, MemberReaders(ReaderTable(1, rows), rows, -86_400))
+    if not is_connected:
+        wire.cut()
+        wire = Wire(leaf, hub)
+    settle([wire])
+    assert (leaf.away_s(recent), leaf.away_s(old)) == (3_600, 86_400)
