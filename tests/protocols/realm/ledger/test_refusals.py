@@ -227,3 +227,14 @@ def test_a_member_on_a_leaf_is_told_where_to_sign():
     fleet.join(3, 1)
     with pytest.raises(GovernanceError, match="use an admin's node"):
         fleet.nodes[3].signer(fleet.time(3))
+
+
+@pytest.mark.parametrize("host", [ADMIN, MEMBER])
+def test_an_invite_admits_nobody_whom_no_epoch_could_renew(monkeypatch, host):
+    monkeypatch.setattr("dep2p.protocols.realm.ledger.signer.LISTED_MAX", 3)
+    world = admin_and_member()
+    ticket = ticket_of(world, uses=5, is_bearer=host == MEMBER)
+    if host == MEMBER:
+        isolate(world, ADMIN)
+    assert world.is_admitted(knock(world, ANOTHER, host, ticket))
+    check_refusal(world, knock(world, NEWCOMER, host, ticket), "the realm has 3 members, the most possible")
