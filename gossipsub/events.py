@@ -30,7 +30,7 @@ class Verdict(IntEnum):
     IGNORE = 1
     """Drop without a penalty; further copies count as duplicates."""
     REJECT = 2
-    """Drop and lower the score of every peer that forwarded it."""
+    """Drop and lower the score of every peer that forwarded it; in a realm, only that of its author."""
     THROTTLED = 3
     """Drop because this node has no room: there is no penalty, and a later copy may be accepted."""
     BAD_SIGNATURE = 4

@@ -54,6 +54,7 @@ class Roles:
             if core.is_hub:
                 forget_meshes(state)
             greeting = Rpc(role=role, reports=self._reports.snapshot(state, now), watches=watches)
+            greeting.is_graylisted = state.is_graylisted or None
             core.out.send((state.peer,), greeting, Lane.CONTROL)
         self.subscriptions.hello(state)
 
@@ -65,12 +66,16 @@ class Roles:
         """Take the role, reports and watches of an RPC."""
         if not state.tells_role:
             return
-        if excess := state.questions.take(
-            len(rpc.watches) + _GREETING_ITEMS * (rpc.role is not None or bool(rpc.paused)), now
-        ):
+        # The end of a watch was paid for at its beginning.
+        asked = len(rpc.watches) - len({each.topic for each in rpc.watches if not each.extent} & state.watches.keys())
+        if excess := state.questions.take(asked + _GREETING_ITEMS * (rpc.role is not None or bool(rpc.paused)), now):
             self._core.out.effects.append(HoldPeer(state.peer, excess.hold_s))
         if rpc.role is not None:
             self._on_greeting(state, rpc.role, now)
+        if rpc.is_graylisted and not state.has_graylisted_us:
+            self._core.count("drop: graylisted by a member")
+        if rpc.role is not None or rpc.is_graylisted is not None:
+            state.has_graylisted_us = bool(rpc.is_graylisted)
         if state.role is RouterRole.MEMBER:
             take_meshes(state, rpc.reports)
         self._distant.on_reports(state, rpc.reports, now)

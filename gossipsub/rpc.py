@@ -162,11 +162,15 @@ class Rpc(Struct, gc=False):
     watches: tuple[Watch, ...] = ()
     paused: tuple[str, ...] | None = None
     """From a hub: all topics and patterns whose messages the receiver should keep back for now."""
+    is_graylisted: bool | None = None
+    """Whether the sender ignores the receiver's messages from now on."""
 
     @property
     def has_hub_parts(self) -> bool:
-        """Whether it has a role, reports, watches or pauses. Such an RPC has nothing else."""
-        return self.role is not None or self.paused is not None or bool(self.reports or self.watches)
+        """Whether it has a role, reports, watches, pauses or news of the graylist. Such an RPC has nothing else."""
+        if self.role is not None or self.paused is not None or self.is_graylisted is not None:
+            return True
+        return bool(self.reports or self.watches)
 
     def work(self, per_message: int) -> int:
         """Return about what taking it costs, in subscriptions: one is some 4 µs, as are a graft, a prune and two ids.

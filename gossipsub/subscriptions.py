@@ -259,24 +259,29 @@ class Subscriptions:
         self._reports.changed(name, self._core.own, ReaderState.PRESENT if subscribe else ReaderState.ENDED)
         for hub in self._core.hubs.values():
             hub.told_meshes.pop(name, None)
-        peers: list[PeerId] = []
+        change = (SubscriptionChange(name, subscribe),)
+        told: dict[tuple[SubscriptionChange, ...], list[PeerId]] = {}
         for peer, state in self._core.peers.items():
             if not self._hears(state):
                 continue
             state.unheard_leaves.pop(name, None)
             if state.writable:
-                peers.append(peer)
+                pace = self._core.out.use_pace(peer)
+                if due := change if pace is None else pace.change(name, subscribe=subscribe):
+                    told.setdefault(due, []).append(peer)
             elif not subscribe and len(state.unheard_leaves) < UNHEARD_LEAVES_MAX:
                 state.unheard_leaves[name] = None
-        if peers:
-            self._core.out.send(tuple(peers), Rpc(subscriptions=(SubscriptionChange(name, subscribe),)), Lane.CONTROL)
+        for due, peers in told.items():
+            self._core.out.send(tuple(peers), Rpc(subscriptions=due), Lane.CONTROL)
 
     def hello(self, state: PeerState) -> None:
         """Tell one peer of everything that we joined, and of what we left while it could not hear it."""
         if not self._hears(state):
             return
         said = [SubscriptionChange(topic.name, True) for topic in self._core.tended.values() if topic.joined]
-        said += [SubscriptionChange(name, False) for name in state.unheard_leaves]
+        pace = self._core.out.use_pace(state.peer)
+        ended = () if pace is None else pace.hello(len(said))
+        said += [SubscriptionChange(name, False) for name in (*state.unheard_leaves, *ended)]
         state.unheard_leaves.clear()
         if said:
             self._core.out.send((state.peer,), Rpc(subscriptions=tuple(said)), Lane.CONTROL)

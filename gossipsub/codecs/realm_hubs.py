@@ -16,6 +16,7 @@ ROLE: Final = 11
 REPORTS: Final = 12
 WATCHES: Final = 13
 PAUSED: Final = 14
+GRAYLISTED: Final = 15
 _READERS_PER_REPORT: Final = 256
 
 _E = TypeVar("_E", bound=IntEnum)
@@ -38,6 +39,8 @@ def encode_hub_parts(rpc: Rpc, bytes_max: int) -> list[bytes]:
         maps[0].insert(0, bytes((ROLE, rpc.role)))
     if rpc.paused is not None:
         maps[-1].append(bytes((PAUSED,)) + head(ARRAY, len(rpc.paused)) + b"".join(map(encode_text, rpc.paused)))
+    if rpc.is_graylisted is not None:
+        maps[-1].append(bytes((GRAYLISTED, 0xF5 if rpc.is_graylisted else 0xF4)))
     return [head(MAP, len(entries)) + b"".join(entries) for entries in maps]
 
 
@@ -59,6 +62,8 @@ def read_hub_part(reader: CborReader, key: int, limits: DecodeLimits, rpc: Rpc) 
         rpc.role = _member(reader, RouterRole)
     elif key == PAUSED:
         rpc.paused = tuple([_name(reader, limits) for _ in range(reader.array(PAUSED_MAX))])
+    elif key == GRAYLISTED:
+        rpc.is_graylisted = reader.boolean()
     elif key == REPORTS:
         rpc.reports = tuple([_report(reader, limits) for _ in range(reader.array(limits.subscriptions_max))])
     else:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from dep2p.base.token_bucket import TokenBucket
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.hubs.reports import WATCHES_MAX, HubReports
 from dep2p.gossipsub.rpc import Extent, ReaderReport, ReaderState, Rpc, Watch
@@ -11,12 +12,15 @@ from dep2p.types import PeerId
 
 _ENTRY_BYTES: Final = 128
 """What a reported subscriber counts against `topic_bytes_per_peer_max`, besides the name of its topic."""
+_AHEAD_PER_S: Final = 32.0
+_AHEAD_BURST: Final = 768
+"""The watches that nobody waits for stay well within the rate at which a hub takes questions."""
 
 
 class Distant:
     """The receiving end of `HubReports`."""
 
-    __slots__ = ("_core", "_on_reachable", "_reports", "watches")
+    __slots__ = ("_ahead", "_core", "_on_reachable", "_reports", "watches")
 
     def __init__(
         self, core: RouterState, reports: HubReports, on_reachable: Callable[[TopicState, float], None]
@@ -24,6 +28,7 @@ class Distant:
         self._core = core
         self._reports = reports
         self._on_reachable = on_reachable
+        self._ahead = TokenBucket(_AHEAD_PER_S, _AHEAD_BURST)
         self.watches: dict[str, Extent] = {}
         """What this leaf watches, the least recently used first."""
 
@@ -42,6 +47,11 @@ class Distant:
                 self._forget_topic(hub, oldest, None, now)
         if hubs := tuple([peer for peer, hub in core.hubs.items() if hub.writable]):
             core.out.send(hubs, Rpc(watches=tuple(said)), Lane.CONTROL)
+
+    def watch_ahead(self, name: str, now: float) -> None:
+        """Watch a topic that was just joined, unless many were. A publish to it then asks for itself."""
+        if name in self.watches or not self._ahead.take(now):
+            self.watch(name, Extent.SAMPLE, now)
 
     def on_reports(self, hub: PeerState, reports: Iterable[ReaderReport], now: float) -> None:
         """Take what a hub says."""

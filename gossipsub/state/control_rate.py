@@ -26,7 +26,7 @@ CONTROL_FLOOD_S: Final = 10.0
 """A neighbour is flooding if it sends at its rate limit for this long without ever regaining half of its burst. An
 honest one has announced all its topics many times by then.
 """
-_ITEMS_PER_KEPT_TOPIC_PER_S: Final = 1 / 8
+ITEMS_PER_KEPT_TOPIC_PER_S: Final = 1 / 8
 
 
 class ControlTaken(Struct, frozen=True):
@@ -59,7 +59,11 @@ class NeighbourControlRate:
         if burst > self._burst:
             self._tokens += burst - self._burst
             self._burst = burst
-            self._per_s = max(self._per_s, kept * _ITEMS_PER_KEPT_TOPIC_PER_S)
+            self._per_s = max(self._per_s, kept * ITEMS_PER_KEPT_TOPIC_PER_S)
+
+    def allow_for_member(self) -> None:
+        """Give a member the highest rate, which it could earn anyway. It cannot pace the churn of patterns."""
+        self._per_s = ANNOUNCED_TOPICS_MAX * ITEMS_PER_KEPT_TOPIC_PER_S
 
     def take(self, items: int, now: float) -> ControlTaken | None:
         """Take the items of one RPC. None: all of them are within the rate."""

@@ -63,6 +63,7 @@ class PeerState:
         "direct",
         "early_grafts",
         "further_topics",
+        "has_graylisted_us",
         "identity",
         "idontwant_ids",
         "ihave_rpcs",
@@ -139,6 +140,7 @@ class PeerState:
         """Its subscriptions without a right. The right may be on its way, and the peer does not say them again."""
         self.control: NeighbourControlRate = NeighbourControlRate()
         """Subscriptions, grafts and prunes that are taken from it."""
+        self.has_graylisted_us: bool = False
         self.tells_role: bool = False
         self.role: RouterRole | None = None
         """None until its greeting has come."""

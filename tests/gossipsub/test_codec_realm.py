@@ -435,3 +435,9 @@ def test_large_rpcs_are_split_and_nothing_is_lost() -> None:
     largest = codec().compose("t", bytes(params.message_bytes_max), bytes(8))
     (payload,) = codec().encode(Rpc((largest,)))
     assert len(payload) <= params.rpc_bytes_max
+
+
+@pytest.mark.parametrize(("is_graylisted", "payload"), [(True, "a10ff5"), (False, "a10ff4")])
+def test_the_news_of_the_graylist_has_a_key_of_its_own(is_graylisted, payload):
+    assert codec().encode(Rpc(is_graylisted=is_graylisted)) == [bytes.fromhex(payload)]
+    assert codec().decode(bytes.fromhex(payload)) == Rpc(is_graylisted=is_graylisted)

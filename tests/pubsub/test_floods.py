@@ -105,13 +105,13 @@ async def test_a_stranger_s_control_flood_is_held_to_its_rate_then_ended(
         assert len(said) == 1 and str(host.peer_id) in said[0].getMessage()
 
 
-async def test_a_member_s_control_flood_costs_it_its_stream_and_not_its_connection(autojump_clock: Clock) -> None:
+async def test_a_member_s_control_flood_is_held_to_its_rate_and_keeps_its_stream(autojump_clock: Clock) -> None:
     async with pubsub_nodes(2) as nodes:
         flooder, node = nodes
         await joined(nodes)
         connection, stream, codec = await member_at(flooder, node)
         number = 0
-        with trio.fail_after(CONTROL_FLOOD_S + 10):
+        with trio.move_on_after(CONTROL_FLOOD_S + 10):
             while not stream.is_write_closed:
                 if stream.unsent_bytes > WINDOW_BYTES:
                     await trio.sleep(0.05)
@@ -119,8 +119,10 @@ async def test_a_member_s_control_flood_costs_it_its_stream_and_not_its_connecti
                 number += 1
                 for payload in codec.encode(subscriptions(number)):
                     stream.write_nowait(encode_frame(FrameType.GOSSIP, payload))
-        assert not connection.is_closed
-        assert node.counters()["pubsub_router_stream_reset_control_flood"] == 1
+        assert not (connection.is_closed or stream.is_write_closed)
+        assert node.counters()["pubsub_peers_held_control_rate"] > 0
+        assert node.pubsub().stats()["sizes"]["topics"] < 100 * number
+        assert node.pubsub().scores()[flooder.peer_id] >= 0
 
 
 async def test_who_is_held_back_is_in_the_realm_s_problems(autojump_clock: Clock) -> None:
