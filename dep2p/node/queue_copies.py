@@ -9,6 +9,7 @@ from dep2p.node.queue_owners import QueueOwners
 from dep2p.protocols.capture.wire import CAPTURE_KINDS
 from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND, SECOND_KIND, HostedQueue, chosen_host
 from dep2p.protocols.realm.hub_messages import MemberQuery
+from dep2p.protocols.realm.lookups import ANSWER_MAX
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.realm.membership import Membership
 from dep2p.realm.topology import CONNECT_ROUND_TRIPS
@@ -46,6 +47,12 @@ class QueueCopies:
         may_capture = self._captures_here(name) or not hosts.isdisjoint(self._announcing(*CAPTURE_KINDS.values()))
         return host in hosts and not may_capture
 
+    async def _look_up(self, name: str, kind: str) -> None:
+        """Fetch the members that have captures of a kind. If they are too many, fetch those that have the queue."""
+        if await self._membership.look_up(MemberQuery("group", "", kind)) >= ANSWER_MAX:
+            for claim in (ANNOUNCED_AS, SECOND_KIND):
+                await self._membership.look_up(MemberQuery("group", name, claim))
+
     async def hosts_of(self, name: str, origin: PeerId | None) -> list[PeerId]:
         """Return the members that may have a copy, also absent ones.
 
@@ -57,7 +64,7 @@ class QueueCopies:
         if topology.is_leaf and topology.hubs():
             async with trio.open_nursery() as nursery:
                 for kind in CAPTURE_KINDS.values():
-                    nursery.start_soon(self._membership.look_up, MemberQuery("group", "", kind))
+                    nursery.start_soon(self._look_up, name, kind)
         capturing = self._announcing(*CAPTURE_KINDS.values())
         owning = self._announcing(ANNOUNCED_AS, name=name)
         others = self._announcing(SECOND_KIND, name=name) | self._announcing(MORE_KIND)

@@ -36,7 +36,7 @@ class OfferIndex:
                 self._services.setdefault(offer.name, {})[peer] = offer
         if before.groups != after.groups:
             self.version += 1
-            for group in before.groups:
+            for group in (each for each in before.groups if each not in after.groups):
                 readers = self._groups[group]
                 del readers[peer]
                 if not readers:
@@ -53,5 +53,5 @@ class OfferIndex:
         return self._services
 
     def readers(self, group: TopicGroup) -> Mapping[PeerId, None]:
-        """The members that read in a group."""
+        """The members that read in a group, in the order in which they have joined it."""
         return self._groups.get(group, _NO_PEERS)

@@ -23,8 +23,9 @@ from dep2p.protocols.realm.ledger.state import RECENT_EPOCHS, RealmLedger
 from dep2p.protocols.realm.ledger.verdicts import ADMITTED
 from dep2p.types import PeerId
 
-SUBJECTS_MAX: Final = 256
-"""Peers and names that a leaf follows. Beyond it, it keeps the half that it has used last."""
+SUBJECTS_MAX: Final = 512
+"""Peers and names that a leaf follows. Beyond it, it keeps the half that it has used last, which holds a whole
+subscription group."""
 HUB_WAIT_S: Final = 3.0
 """Seconds for which a listed peer waits until the leaf has heard from its hub."""
 ANSWER_WAIT_S: Final = 8.0
