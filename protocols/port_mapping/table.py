@@ -109,6 +109,10 @@ class MappingTable:
             doubled_s = RETRY_MIN_S * 2 ** min(entry.failures - 1, 20)
             entry.due_at_s = now_s + min(RETRY_MAX_S, doubled_s) * (1 + self._rng.random() / 8)
 
+    def postpone(self, port: InternalPort, until_s: float) -> None:
+        """Do not ask for a port before ``until_s``."""
+        self._entries[port].due_at_s = until_s
+
     def note_external_host(self, host: str) -> list[InternalPort]:
         """Note the router's external address; return the ports whose mapping had another one. They are due."""
         changed: list[InternalPort] = []

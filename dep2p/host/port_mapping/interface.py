@@ -17,6 +17,11 @@ class NoAnswerError(Exception):
 class MappingRefusedError(Exception):
     """The router answers that it does not map the port; the text says why."""
 
+    def __init__(self, why: str, lasts_s: float = 0.0) -> None:
+        super().__init__(why)
+        self.lasts_s = lasts_s
+        """For how long the router would refuse the same request again. Only PCP says so (RFC 6887, section 7.2)."""
+
 
 class Gateway(Struct, frozen=True):
     """The router of this machine's default route.

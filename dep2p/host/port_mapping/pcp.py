@@ -49,7 +49,8 @@ class PcpMapper:
         answer = await self._ask_about(port, wanted, lifetime_s)
         external = None if answer.mapping is None else answer.mapping.external
         if answer.result or external is None:
-            raise MappingRefusedError(answer.reason or "the router granted a mapping without a lifetime")
+            why = answer.reason or "the router granted a mapping without a lifetime"
+            raise MappingRefusedError(why, answer.lifetime_s)
         return GrantedMapping(external, float(answer.lifetime_s))
 
     async def unmap(self, port: InternalPort, external: ExternalPort) -> None:

@@ -5,6 +5,7 @@ import socket
 import struct
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 import pytest
 
@@ -339,3 +340,33 @@ async def test_a_port_that_has_gone_to_another_machine_is_not_deleted(home) -> N
     home.router.mappings["tcp", 4001] = (OTHER, 4001)
     await mapper.unmap(TCP, granted.external)
     assert home.router.mappings == {("tcp", 4001): (OTHER, 4001)}
+
+
+async def test_a_refusal_over_pcp_says_how_long_it_lasts(home):
+    home.router.is_refusing = True
+    with pytest.raises(MappingRefusedError) as refusal:
+        await (await home.open("pcp")).map(TCP, ExternalPort("", 4001), 3_600)
+    assert refusal.value.lasts_s == 600
+
+
+async def upnp_port(home, seed):
+    """Map a port as a new process does, and delete the mapping."""
+    mapper = await all_protocols(home.gateway, b"s" * 32, random.Random(seed), home.counters)[2]()
+    granted = await mapper.map(TCP, ExternalPort("", 4001), 3_600)
+    await mapper.unmap(TCP, granted.external)
+    return granted.external.port
+
+
+async def test_the_port_beside_another_machines_is_the_same_after_a_restart(home):
+    home.router.mappings["tcp", 4001] = (OTHER, 4001)
+    assert await upnp_port(home, 1) == await upnp_port(home, 2) != 4001
+
+
+async def test_a_router_that_allows_only_some_ports_maps_one_within_ten_rounds(home):
+    allowed = range(40_000, 45_000)
+    home.router.mappings |= {("tcp", port): (OTHER, port) for port in range(1, 65_536) if port not in allowed}
+    ports = []
+    for seed in range(10):
+        with suppress(MappingRefusedError):
+            ports.append(await upnp_port(home, seed))
+    assert ports and all(port in allowed for port in ports)

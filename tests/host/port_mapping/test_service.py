@@ -27,6 +27,7 @@ class FakeRouter:
         self.protocol = protocol
         self.speaks = True
         self.refuses = False
+        self.refusal_s = 0.0
         self.hangs = False
         self.public = "198.51.100.9"
         self.lifetime_s = 3_600.0
@@ -51,7 +52,7 @@ class FakeRouter:
         await trio.lowlevel.checkpoint()
         self._ask("map")
         if self.refuses:
-            raise MappingRefusedError("the router's settings do not allow it")
+            raise MappingRefusedError("the router's settings do not allow it", self.refusal_s)
         self.mappings[port] = ExternalPort(self.public, wanted.port)
         return GrantedMapping(self.mappings[port], min(self.lifetime_s, float(lifetime_s)))
 
@@ -319,3 +320,42 @@ async def test_the_end_does_not_wait_for_a_silent_router(home: Home, autojump_cl
         home.pcp.hangs = True
         before_s = trio.current_time()
     assert trio.current_time() - before_s < 5
+
+
+@pytest.mark.parametrize("outage_s", [3_600, 6_000, 28_800])
+async def test_the_ports_return_within_four_minutes_of_an_outage(home, outage_s, autojump_clock):
+    async with home.running():
+        home.pcp.refuses = True
+        await trio.sleep(outage_s)
+        assert home.service.external_addrs() == ()
+        home.pcp.refuses = False
+        await home.until(lambda: home.service.external_addrs() == ADDRS, 240)
+
+
+async def test_a_day_after_the_owner_has_forbidden_mapping_has_few_requests_and_log_lines(home, caplog, autojump_clock):
+    caplog.set_level(logging.INFO, "dep2p.host")
+    async with home.running():
+        home.pcp.refuses = True
+        await trio.sleep(86_400)
+        assert home.pcp.count("open") <= 400
+        assert len(caplog.messages) <= 10 and any("do not allow" in each for each in caplog.messages)
+
+
+async def test_a_request_is_not_repeated_while_its_refusal_lasts(home, autojump_clock):
+    home.pcp.refuses, home.pcp.refusal_s = True, 1_800
+    async with home.running():
+        home.pcp.refuses = False
+        await trio.sleep(1_799)
+        assert home.pcp.count("map") == 2
+        assert "do not allow" in home.service.report().state
+        await home.until(lambda: home.service.external_addrs() == ADDRS, 1_800)
+
+
+async def test_a_lasting_refusal_holds_up_no_other_protocol_and_no_other_router(home, autojump_clock):
+    home.pcp.refuses, home.pcp.refusal_s = True, 1_800
+    async with home.running():
+        home.upnp.speaks = True
+        await home.until(lambda: home.service.report().protocol == "upnp", 60)
+        home.pcp.refuses, home.gateway, home.listened = False, CAFE, ["/ip4/10.0.0.9/tcp/4001"]
+        home.service.wake()
+        await home.until(lambda: home.pcp.mappings, 30)
