@@ -280,3 +280,28 @@ def test_a_hub_that_should_have_given_a_reservation_is_still_named() -> None:
         report(hub_at("/ip4/203.0.113.1/tcp/4001")),
     ):
         assert kinds(advise(each)) == ["no_reservation"]
+
+
+HUB6 = f"/ip6/2001:db8:1::2/tcp/4001/p2p/{ANN}"
+
+
+def missing(*announces):
+    return replace(member(ANN), path="none", words=None, error="no answer", announces=announces)
+
+
+def invited_at(*addrs):
+    return report(realms=(replace(report().realms[0], problems=("dialing failed",), failed_addrs=addrs),))
+
+
+@pytest.mark.parametrize("checked", [invited_at(HUB6), report(missing(HUB6), member(BOB))], ids=["invite", "member"])
+def test_a_hub_with_only_ipv6_is_not_denied(checked):
+    without, with_ipv6 = advise(checked), advise(replace(checked, ipv6=True))
+    assert "need IPv6 (/ip6/2001:db8:1::2/tcp/4001)" in only(without, "blocked").text
+    assert "has a public member, but this node cannot connect" in only(with_ipv6, "blocked").text
+    assert "no_relay" not in kinds(without) + kinds(with_ipv6)
+
+
+@pytest.mark.parametrize("checked", [invited_at(HUB6, HOME), report(missing(HUB6, HOME))], ids=["invite", "member"])
+def test_a_home_with_ipv6_is_no_reason_to_turn_ipv6_on(checked):
+    found = advise(checked)
+    assert "forward a port" in only(found, "no_relay").todo and "blocked" not in kinds(found)
