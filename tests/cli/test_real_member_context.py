@@ -65,3 +65,11 @@ def test_a_members_name_counts_only_in_the_chosen_realm(tmp_path, monkeypatch):
         assert "no known peer" in desk.run(*add, "lab", data=token, expect=None).stderr
         desk.run(*add, "team", "--select", data=token)
         assert north.peer_id in desk.run("context", "ls").stdout, "although that member takes no commands"
+
+
+def test_token_show_knows_a_listener_that_a_flag_has_opened(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    with Person(tmp_path, "north") as north:
+        assert "[control] tls" in north.run("token", "show", expect=None).stderr
+        north.start("--set", "control.over_realm=true")
+        assert north.json("token", "show")["member"] == north.peer_id
