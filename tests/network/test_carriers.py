@@ -110,3 +110,23 @@ def test_a_leaf_at_a_public_address_reserves_once_and_relays_for_nobody(lab):
             assert len(state.reservations) == 1 and not state.service.serves
 
     run_in(machine.namespace, lambda: trio.run(body))
+
+
+class TwoRecords:
+    async def getaddrinfo(self, host, port, family=0, kind=0, proto=0, flags=0):
+        return [each for ip in ("::1", "127.0.0.1") for each in socket.getaddrinfo(ip, port, 0, kind, proto)]
+
+
+@pytest.mark.parametrize("transport", ["tcp/4001", "tcp/4001/ws", "udp/4001/quic-v1"])
+def test_the_ipv4_address_of_a_name_is_tried_when_another_node_answers_over_ipv6(lab, transport):
+    async def body():
+        trio.socket.set_custom_hostname_resolver(TwoRecords())
+        async with (
+            Node.open(listen=[f"/ip4/127.0.0.1/{transport}"]) as hub,
+            Node.open(listen=[f"/ip6/::1/{transport}"]),
+            Node.open() as home,
+        ):
+            connection = await home.host.dial(hub.peer_id, [f"/dns/hub.example/{transport}"])
+            assert (connection.peer, connection.remote_addr) == (hub.peer_id, f"/dns/hub.example/{transport}")
+
+    run_in(lab.machine("site").namespace, lambda: trio.run(body))
