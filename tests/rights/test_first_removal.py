@@ -157,3 +157,19 @@ async def test_what_a_blocked_member_publishes_afterwards_stays_out(autojump_clo
             await trio.sleep(10)
         assert await read_bodies(reader, since_s=3_600) == ([] if rotation == "never" else [b"early"])
         assert await read(reader) == {"door": b"early"}
+
+
+async def test_a_copy_keeps_for_other_members_what_its_own_node_blocks(autojump_clock):
+    async with office_and_laptop() as (team, office, laptop):
+        site, books = await team.start(office), await team.start(office)
+        await add_copy(site)
+        await office.governance().rotate()
+        await trio.sleep(15)
+        await office.blocks.add(laptop.peer_id)
+        await trio.sleep(10)
+        await (await laptop.publish_reliably("sensors.a", b"late", wait_for=1)).wait()
+        await trio.sleep(180)
+        await site.queues.of().delete("readings")
+        await trio.sleep(10)
+        assert await read_bodies(books, since_s=3_600) == [b"early", b"late"]
+        assert await read_bodies(office, since_s=3_600) == [b"early"]
