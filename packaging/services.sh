@@ -18,6 +18,7 @@ command -v curl >/dev/null || missing+=(curl)
 command -v ip >/dev/null || [ -x /usr/sbin/ip ] || missing+=(iproute2)
 command -v nft >/dev/null || [ -x /usr/sbin/nft ] || missing+=(nftables)
 [ -x /usr/sbin/miniupnpd ] || missing+=(miniupnpd-nftables)  # the program alone, without a system service
+[ -x /usr/sbin/tayga ] || missing+=(tayga)
 command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core fonts-inter)
 command -v prometheus >/dev/null || missing+=(prometheus)
 command -v nginx >/dev/null || [ -x /usr/sbin/nginx ] || missing+=(nginx-light)

@@ -8,6 +8,7 @@ import pytest
 
 from bench.network.lab import Lab, why_not
 from tests.forks.popen import ForkedPopen, run_forked
+from tests.network.kernel_internet import KernelInternet
 
 _reason = cache(why_not)
 
@@ -32,3 +33,9 @@ def forked_lab_daemons(request: pytest.FixtureRequest, monkeypatch: pytest.Monke
         return run_forked(command, env=env, data=input, timeout_s=timeout)
 
     monkeypatch.setattr("bench.network.daemons.subprocess", SimpleNamespace(Popen=ForkedPopen, run=run))
+
+
+@pytest.fixture
+def internet(lab, tmp_path):
+    with KernelInternet(lab, tmp_path) as made:
+        yield made
