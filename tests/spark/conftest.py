@@ -29,6 +29,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in mine:
         item.add_marker(pytest.mark.spark)
         item.add_marker(pytest.mark.timeout(400))
+        engine = item.callspec.params.get("engine") if hasattr(item, "callspec") else None
+        if "spark" in item.fixturenames or engine == "spark":
+            item.add_marker(pytest.mark.jvm)
     expression = re.sub(r"not spark", "", str(config.getoption("markexpr")))
     if "spark" not in expression and not any("spark" in argument for argument in config.args):
         items[:] = [item for item in items if item not in mine]
