@@ -4,11 +4,13 @@ Everything runs on loopback. The traces, the table and the report stay in build/
 """
 
 import json
+import os
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from demo import Person, expect
@@ -24,17 +26,32 @@ QUERY = (
 )
 
 
-def wait_for(report: Path, what: str, holds: Callable[[int, int], bool]) -> None:
-    """Wait until the numbers of nodes and of delivered messages in the live report satisfy ``holds``."""
+def wait_for(
+    jobs: Mapping[str, "subprocess.Popen[str]"], report: Path, what: str, holds: Callable[[int, int], bool]
+) -> None:
+    """Wait until the numbers of nodes and of delivered messages in the live report satisfy ``holds``.
+
+    End the demo if one of the ``jobs`` that make the report has ended.
+    """
     print(f"\nWaiting until the live report shows {what} …", flush=True)
     deadline, summary = time.monotonic() + TIMEOUT_S, report / "summary.json"
     while time.monotonic() < deadline:
+        for name, job in jobs.items():
+            if job.poll() is not None:
+                raise SystemExit(f"the {name} has ended with the status {job.returncode}:\n{unread_errors(job)}")
         if summary.exists():
             figures = json.loads(summary.read_text())
             if holds(figures["nodes"], sum(topic["deliveries"] for topic in figures["topics"])):
                 return
         time.sleep(0.5)
     raise SystemExit(f"the report did not show {what} within {TIMEOUT_S:.0f} s")
+
+
+def unread_errors(job: "subprocess.Popen[str]") -> str:
+    """Return what a job that has ended wrote to standard error. Its JVM may live on, and keep the pipe open."""
+    assert job.stderr is not None
+    os.set_blocking(job.stderr.fileno(), False)
+    return "".join(iter(job.stderr.readline, ""))
 
 
 def average_readings(hub: Person, sensors: dict[Person, tuple[int, ...]]) -> None:
@@ -93,12 +110,13 @@ def main(out: Path) -> None:
         print("\nOne command collects the traces of all members, and one runs Spark on them.")
         collector = ann.start("trace", "collect", str(traces), "--start", "--every", "2")
         spark = ann.start("trace", "pipeline", str(traces), "--out", str(report), "--every", "5", "--memory", "1g")
-        wait_for(report, "all three nodes", lambda nodes, _: nodes == 3)
+        jobs = {"collector": collector, "pipeline": spark}
+        wait_for(jobs, report, "all three nodes", lambda nodes, _: nodes == 3)
         for person in (ann, cat):
             person.start("subscribe", "chat")
         for number in range(MESSAGES):
             bob.run("publish", "chat", f"message {number}", "--on-no-peers", "queue")
-        wait_for(report, "the deliveries", lambda _, deliveries: deliveries >= 2 * MESSAGES)
+        wait_for(jobs, report, "the deliveries", lambda _, deliveries: deliveries >= 2 * MESSAGES)
 
         for child in (collector, spark):
             child.terminate()

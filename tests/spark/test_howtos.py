@@ -65,3 +65,11 @@ def test_the_demo_goes_from_daemons_to_a_query(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     (chat,) = json.loads((tmp_path / "report/summary.json").read_text())["topics"]
     assert (chat["messages"], chat["deliveries"]) == (10, 20)
+
+
+def test_the_demo_ends_when_its_pipeline_has(tmp_path):
+    import demo_spark
+
+    with subprocess.Popen([sys.executable, "-c", "exit('no pandas')"], stderr=subprocess.PIPE, text=True) as job:
+        with pytest.raises(SystemExit, match="the pipeline has ended with the status 1:\nno pandas"):
+            demo_spark.wait_for({"pipeline": job}, tmp_path, "a node", lambda *_: False)
