@@ -1,11 +1,14 @@
 """An S3 server on loopback for tests: moto, which `make spark-tools` installs."""
 
+import http.client
 import os
 import subprocess
 import sys
+import threading
 import urllib.request
 import uuid
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
 
 import pytest
@@ -51,3 +54,66 @@ def bucket(s3_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     direct.open(urllib.request.Request(f"{s3_endpoint}/{name}", method="PUT")).close()
     return f"s3://{name}"
+
+
+class StoreFront:
+    """A proxy before the store. ``requests``: the method and the target of each. ``intercept(request)`` may return a
+    status and an error code in place of the store's answer; ``request.forward()`` lets the store have it all the same.
+    """
+
+    def __init__(self):
+        self.requests = []
+        self.intercept = lambda request: None
+
+    def count(self, method, *parts):
+        return sum(each == method and all(part in target for part in parts) for each, target in self.requests)
+
+    def lose_next_commit_answer(self):
+        def lose(request):
+            if request.command == "PUT" and "_delta_log" in request.path:
+                self.intercept = lambda request: None
+                request.forward()
+                return 500, "InternalError"
+
+        self.intercept = lose
+
+
+@pytest.fixture
+def store_front(bucket, s3_endpoint, monkeypatch):
+    front = StoreFront()
+
+    class Request(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+
+        def forward(self):
+            store = http.client.HTTPConnection(s3_endpoint.removeprefix("http://"))
+            try:
+                store.request(
+                    self.command, self.path, self.body, {k: v for k, v in self.headers.items() if k != "Expect"}
+                )
+                answer = store.getresponse()
+                return answer.status, dict(answer.getheaders()), answer.read()
+            finally:
+                store.close()
+
+        def serve(self):
+            self.body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            front.requests.append((self.command, self.path))
+            if refusal := front.intercept(self):
+                body = f"<Error><Code>{refusal[1]}</Code><Message>{refusal[1]}</Message></Error>".encode()
+                status, headers = refusal[0], {"Content-Length": len(body)}
+            else:
+                status, headers, body = self.forward()
+            self.send_response_only(status)
+            for name, value in (headers | {"Connection": "close"}).items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(b"" if self.command == "HEAD" else body)
+
+        do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Request) as server:
+        threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        yield front
+        server.shutdown()

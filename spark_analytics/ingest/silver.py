@@ -14,7 +14,8 @@ import msgspec
 import pyarrow as pa
 
 from dep2p.spark_analytics.ingest.decode import Layout
-from dep2p.traces.places import delta_options
+from dep2p.traces.delta_places import delta_options, error_text, why_misread
+from dep2p.traces.places import open_place
 from dep2p.traces.schema import KINDS, columns
 
 PARTS: Final[dict[str, tuple[str, ...]]] = {
@@ -140,10 +141,12 @@ def delta_files(place: str) -> list[str]:
     from deltalake import DeltaTable
     from deltalake.exceptions import DeltaError
 
+    if place.startswith("s3") and (why := why_misread(open_place(place))):
+        raise OSError(why)
     try:
         names = DeltaTable(place, storage_options=delta_options(place)).get_add_actions().column("path").to_pylist()
-    except DeltaError as error:
-        raise OSError(f"cannot read the Delta table {place}: {error}") from None
+    except (DeltaError, OSError) as error:
+        raise OSError(f"cannot read the Delta table {place}: {error_text(error)}") from None
     return [f"{place}/{name}" for name in names]
 
 

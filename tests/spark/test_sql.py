@@ -10,6 +10,7 @@ from dep2p.spark_analytics.compare import readings
 from dep2p.spark_analytics.launch import engine_name
 from dep2p.spark_analytics.queries import NamedQuery, QueryAnswer, parse_queries
 from dep2p.spark_analytics.request import AnalysisRequest, EngineName, JobError
+from dep2p.traces.places import open_place
 from tests.spark.days_trace import write_days
 
 
@@ -83,3 +84,11 @@ def test_queries_are_named_or_refused(tmp_path):
     ):
         with pytest.raises(ValueError, match=words):
             parse_queries(wrong)
+
+
+@pytest.mark.real
+def test_sql_reads_traces_in_a_bucket_without_jars(trace, tmp_path, bucket):
+    for path in (tmp_path / "traces").rglob("*.zst"):
+        open_place(bucket).write(path.relative_to(tmp_path).as_posix(), path.read_bytes())
+    code, out, _ = trace("sql", "SELECT count(*) AS n FROM events WHERE kind = 'publish'", f"{bucket}/traces", "--json")
+    assert (code, json.loads(out)) == (0, {"n": 5})

@@ -1,5 +1,6 @@
 """Directories and buckets behave alike, and a text that names neither is refused."""
 
+import os
 import pickle
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -74,3 +75,47 @@ def test_a_text_that_names_no_place_is_refused(text):
     with pytest.raises(PlaceError, match="s3://BUCKET/PREFIX") as raised:
         open_place(text)
     assert "secret@" not in str(raised.value)
+
+
+@pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"])
+@pytest.mark.spark
+def test_an_endpoint_with_a_path_is_refused(monkeypatch, variable):
+    monkeypatch.setenv(variable, "http://127.0.0.1:9/")
+    open_place("s3://ops/traces")
+    monkeypatch.setenv(variable, "http://127.0.0.1:9/storage/v1/s3")
+    with pytest.raises(PlaceError, match=f"{variable} has the path /storage/v1/s3.*only the server"):
+        open_place("s3://ops/traces")
+
+
+@pytest.mark.real
+@pytest.mark.spark
+def test_replaced_keys_are_read_and_an_outage_alone_reads_none(bucket, store_front, monkeypatch, tmp_path):
+    def issue(key, at_s):
+        keys.write_text(f"[default]\naws_access_key_id={key}\naws_secret_access_key=testing\n")
+        os.utime(keys, (at_s, at_s))
+
+    def only(key):
+        return lambda request: None if f"={key}/" in request.headers["Authorization"] else (400, "ExpiredToken")
+
+    keys = tmp_path / "keys"
+    issue("first", 1)
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(keys))
+    place = open_place(bucket)
+    place.write("piece", b"1")
+    assert place.read("piece") == b"1"
+
+    issue("unread", 1)
+    store_front.intercept = only("nobody")
+    with pytest.raises(OSError, match="ExpiredToken"):
+        place.write("piece", b"2")
+    store_front.intercept = only("first")
+    place.write("piece", b"2")
+
+    issue("second", 2)
+    store_front.intercept = only("second")
+    with pytest.raises(OSError, match="ExpiredToken"):
+        place.write("piece", b"3")
+    place.write("piece", b"3")
+    assert place.read("piece") == b"3"
