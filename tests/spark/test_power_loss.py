@@ -7,7 +7,7 @@ from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.pieces import whole_files, write_pieces
 from dep2p.spark_analytics.file_offsets import OffsetLedger, open_ledger
 from dep2p.spark_analytics.table import files
-from dep2p.spark_analytics.table.delta import DeltaPublisher
+from dep2p.spark_analytics.table.delta import DeltaPublisher, delta_names
 from dep2p.spark_analytics.table.writer import open_table
 from tests.spark.followed import CollectedMember, one_round
 from tests.spark.test_table_changes import _old_table
@@ -83,7 +83,7 @@ def test_a_delta_table_lists_only_synced_files(tmp_path):
     one_round(CollectedMember(tmp_path / "traces").store(0)[0], tmp_path / "out")
     publisher = DeltaPublisher(str(tmp_path / "delta"), "pipeline")
     with watching(tmp_path) as disk:
-        publisher.publish([str(each) for each in tmp_path.glob("out/silver/batch=*")])
+        publisher.publish(delta_names([str(each) for each in tmp_path.glob("out/silver/batch=*")]))
     assert any(tmp_path.glob("delta/part=*/*/*")) and not disk.unsynced().matching("delta/part=*")
 
 
