@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from dep2p import Node
+from dep2p.client import Client
 from dep2p.host.interface import PeerConnected
 from dep2p.protocols.realm.lookups import ANSWER_MAX, GROUP_LEAVES_MAX
 from tests.pubsub.star import each_once, open_star
@@ -21,9 +22,7 @@ async def check_jobs(star, runs):
 
 
 @pytest.mark.long_except("36-False")
-@pytest.mark.parametrize(
-    ("leaves", "is_governed"), [(ANSWER_MAX + 4, False), (80, False), (80, True), (GROUP_LEAVES_MAX, False)]
-)
+@pytest.mark.parametrize(("leaves", "is_governed"), [(ANSWER_MAX + 4, False), (80, False), (GROUP_LEAVES_MAX, True)])
 async def test_a_group_of_more_leaves_than_a_usual_answer_names_runs_each_job_once(autojump_clock, leaves, is_governed):
     async with open_star(is_governed=is_governed) as star:
         runs, nodes = Counter(), [await star.add(leaf=True) for _ in range(leaves)]
@@ -53,6 +52,18 @@ async def test_a_full_group_with_leaves_refuses_a_further_worker_until_one_has_l
         await star.read(late, "jobs", runs, group="workers")
         await trio.sleep(10)
         await check_jobs(star, runs)
+
+
+async def test_a_client_is_told_why_a_full_group_refuses_it(autojump_clock, monkeypatch):
+    monkeypatch.setattr("dep2p.pubsub.topic_groups.GROUP_LEAVES_MAX", 1)
+    async with open_star() as star:
+        await star.read(await star.add(leaf=True), "jobs", group="workers")
+        await trio.sleep(10)
+        host = star.network.host()
+        async with Client.embedded(star.realm, host=host, identity=host.identity, leaf=True) as client:
+            with pytest.raises(ValueError, match="the limit if any is a leaf"):
+                async with client.subscribe("jobs", group="workers"):
+                    pass
 
 
 async def test_a_leaf_reports_a_group_that_has_outgrown_its_answer(autojump_clock, monkeypatch):
