@@ -20,6 +20,9 @@ class ExpiringQueue(Protocol):
     notes: dict[str, bytes]
     is_deleted: bool
 
+    @property
+    def is_aging(self) -> bool: ...
+
     def set_note(self, name: str, raw: bytes | None) -> None: ...
 
 
@@ -37,6 +40,8 @@ class Expiry:
         self._held_us = 0
         self.dated_us: int = 0
         """The latest date in the store. It stands for the clock of a capture that has stored none."""
+        self.last_run_us: int | None = None
+        """A time by which the previous run had ended, if members vouched for its clock. `now_us` loads it."""
 
     @property
     def _lifetime_us(self) -> int:
@@ -51,6 +56,9 @@ class Expiry:
                 self._clock = msgpack.decode(self._queue.notes.get(_NOTE, b""), type=ExpiryClock)
             except DecodeError:
                 self._clock = ExpiryClock(self.dated_us or wall_us, wall_us)
+            self.last_run_us = self._clock.begin_run(self._lifetime_us)
+            if self.last_run_us is not None:
+                self._store()
         if self._clock.advance(wall_us, self._lifetime_us):
             self._store()
         return self._clock.now_us
@@ -81,8 +89,8 @@ class Expiry:
         return 0 < expires_us <= wall_us and not self.has_expired(expires_us, wall_us)
 
     def confirm(self, wall_us: int, members_us: Callable[[], Sequence[int]]) -> None:
-        """After a leap, ask for the times that the members' clocks have reached."""
-        if self._clock is not None and self._clock.leaps:
+        """Compare the clock with the times that the members' clocks have reached."""
+        if self._clock is not None and (self._clock.leaps or self._queue.is_aging):
             self.now_us(wall_us)
             if self._clock.confirm(members_us()):
                 self._store()

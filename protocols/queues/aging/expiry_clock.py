@@ -21,6 +21,10 @@ _IMPLAUSIBLE_US: Final = 30 * _DAY_US
 _LEAPS_MAX: Final = 64
 
 
+def _step_us(lifetime_us: int) -> int:
+    return max(_TOLERANCE_US, lifetime_us // _LIFETIME_PARTS)
+
+
 class _Leap(Struct, array_like=True):
     from_us: int
     to_us: int
@@ -40,10 +44,20 @@ class ExpiryClock(Struct, array_like=True):
     """The machine's time at the last `advance`."""
     stored_us: int = 0
     leaps: list[_Leap] = []
+    is_agreed: bool = False
+    """Whether the members that were last connected in this run have shown that this clock is not behind."""
+
+    def begin_run(self, lifetime_us: int) -> int | None:
+        """Return a time by which the run that stored this clock had ended; None if its clock may have been behind.
+
+        That run would have stored the clock again half a step later.
+        """
+        was_agreed, self.is_agreed = self.is_agreed, False
+        return self.stored_us + _step_us(lifetime_us) // 2 if was_agreed else None
 
     def advance(self, wall_us: int, lifetime_us: int) -> bool:
         """Follow the machine's clock, about once a second. Return whether it is time to store the result."""
-        step_us = max(_TOLERANCE_US, lifetime_us // _LIFETIME_PARTS)
+        step_us = _step_us(lifetime_us)
         passed_us = wall_us - self.wall_us
         if abs(passed_us) > step_us:
             passed_us = 0
@@ -68,13 +82,16 @@ class ExpiryClock(Struct, array_like=True):
     def confirm(self, members_us: Sequence[int]) -> bool:
         """Take a time that each member's clock has reached, and count what most agree on. Return whether it is news."""
         credible = sorted([each for each in members_us if each <= self.wall_us + _TOLERANCE_US], reverse=True)
-        if 2 * len(credible) <= len(members_us):
-            return False
+        was_agreed, is_agreed = self.is_agreed, 2 * len(credible) > len(members_us)
+        if members_us:
+            self.is_agreed = is_agreed
+        if not is_agreed:
+            return self.is_agreed != was_agreed
         reached_us, before = credible[len(members_us) // 2], self.leaps
         self.leaps = [leap for leap in before if leap.to_us > reached_us + _TOLERANCE_US]
         if self.leaps and self.leaps[0].from_us + _TOLERANCE_US < reached_us:
             self.leaps[0] = structs.replace(self.leaps[0], from_us=reached_us)
-        return self.leaps != before
+        return self.leaps != before or not was_agreed
 
     def without_leaps(self, time_us: int) -> int:
         """Return the time that lies as far back as another, if the leaps do not count."""

@@ -105,3 +105,37 @@ def test_the_stretches_of_a_week_are_few_and_keep_the_latest_time():
     stretches = decode_stretches(encode_stretches(week))
     assert len(stretches) < 400
     assert next(each for each in stretches if each.until >= 777).latest_us == 10**9
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_the_newest_messages_of_a_clock_that_was_behind_are_not_backdated(
+    autojump_clock, machine_clock, hubs, restarts
+):
+    machine_clock.START_S = time.time() - 15 * DAY_S
+    async with hubs.run("other") as other:
+        async with hubs.run(beside=other) as hub:
+            await add_copy(hub)
+            for body in b"dated at once", b"newest":
+                await send(hub, [body])
+                await trio.sleep(10)
+            if not restarts:
+                machine_clock.wrong_by_s = 15 * DAY_S
+                await trio.sleep(10)
+        machine_clock.wrong_by_s = 15 * DAY_S
+        async with hubs.run(beside=other) as hub:
+            await trio.sleep(10)
+            assert await stored(hub) == [b"newest"]
+
+
+async def test_the_newest_messages_age_while_the_machine_sleeps(autojump_clock, hubs):
+    async with hubs.run() as hub:
+        await add_copy(hub)
+        for body in b"dated at once", b"newest":
+            await send(hub, [body])
+            await trio.sleep(10)
+        autojump_clock.jump(15 * DAY_S)
+        await trio.sleep(5)
+        await send(hub, [b"after the sleep"])
+        async with hubs.run("other", beside=hub):
+            await trio.sleep(10)
+            assert await stored(hub) == [b"after the sleep"]
