@@ -5,10 +5,11 @@ from typing import Protocol
 
 import trio
 
-from dep2p.protocols.queues.admin import AdminRequest, R
+from dep2p.protocols.queues.admin import AdminRequest, R, ReceiveMessages
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.queues.consumer import Consumer
+from dep2p.queues.distributed.partition_receives import PartitionReceives
 from dep2p.queues.remote.abandoned_receives import Ask, Receivings
 from dep2p.queues.types import SubscribeOptions
 
@@ -65,6 +66,7 @@ class ReceiveOwner(Protocol):
     """The simple consumer, as one of its receives uses it."""
 
     receivings: Receivings
+    partition_receives: PartitionReceives
     queue: PlacementSource
     changed: trio.Event
 
@@ -72,7 +74,7 @@ class ReceiveOwner(Protocol):
         """The queues of that node."""
         ...
 
-    def rotated(self, used: Placement) -> list[int]:
+    def rotated(self, used: Placement, asked: ReceiveMessages) -> list[int]:
         """Return all partitions, each time from another one on."""
         ...
 

@@ -3,9 +3,12 @@
 First it takes messages that are there, in turn and never more than wanted. Then it waits on all partitions, and takes
 the first messages that come. Messages that others give then, or give too late, are released at their nodes without an
 attempt. Kept here they might never be asked for, and would be hidden from others for their invisible duration.
+Only a large answer that was overdue waits for the next receive: see `PartitionReceives`.
 """
 
 from collections import deque
+from collections.abc import Hashable
+from contextlib import nullcontext
 from typing import Final
 
 import trio
@@ -28,6 +31,7 @@ from dep2p.queues.broker.receive import BODIES_BYTES, parse_handle
 from dep2p.queues.distributed.interfaces import ReceiveOwner
 from dep2p.queues.distributed.shard_client import away
 from dep2p.queues.remote.abandoned_receives import Ask
+from dep2p.queues.remote.call_watch import waiting_for_member
 from dep2p.queues.types import UNREACHABLE_ERRORS
 
 _FIRST_S: Final = 0.5
@@ -51,6 +55,11 @@ class ShardAnswer:
         self.partition = partition
         self.ask = ask
         self.request = request
+
+
+def kind_of(asked: ReceiveMessages, location: ShardLocation) -> Hashable:
+    """Return what two receives must share, so that a partition's answer to one suits the other."""
+    return location.node, location.shard, asked.channel, asked.count, asked.invisible_s, asked.exclusive
 
 
 def renumbered(reply: ReceivedMessages, partition: int, node: str, items_max: int) -> list[ReceivedMessage]:
@@ -116,7 +125,7 @@ class ShardReceive:
             raise self._error
         failures = list(self._failed.values())
         full = [error for error in failures if isinstance(error, QueueFullError)]
-        if full or not self._answered:
+        if full or (failures and not self._answered):
             raise full[0] if full else failures[0]
         return []
 
@@ -133,7 +142,7 @@ class ShardReceive:
         asked at once, so that they never give more in all. When some have come, only partitions that gave all they were
         asked for are asked for more."""
         used = self._used
-        others = deque(self._owner.rotated(used))
+        others = deque(self._owner.rotated(used, self._asked))
         full: deque[int] = deque()
         until_s = trio.current_time() + _FIRST_S
 
@@ -156,7 +165,7 @@ class ShardReceive:
 
     async def _take(self, partition: int, location: ShardLocation, items: int, wait_s: float) -> int:
         """Ask one partition; return the number of messages taken."""
-        owner, asked = self._owner, self._asked
+        owner, asked, kind = self._owner, self._asked, kind_of(self._asked, location)
         ask = owner.at(location)
         request = ReceiveMessages(
             queue=location.shard,
@@ -169,9 +178,17 @@ class ShardReceive:
             exclusive=asked.exclusive,
         )
         try:
-            reply = await owner.receivings.receive(ask, request)
+            await trio.lowlevel.checkpoint_if_cancelled()  # once started, the request would be sent
+            asking = owner.partition_receives.take(kind, ask, request)
+            request = asking.request
             try:
-                messages = renumbered(reply, partition, location.node, items)
+                with waiting_for_member() if asking.is_remote else nullcontext():
+                    reply = await asking.answer()
+            except trio.Cancelled:
+                owner.partition_receives.give_back(kind, asking)
+                raise
+            try:
+                messages = renumbered(reply, partition, location.node, request.count)
             except ProtocolError:
                 owner.receivings.end_soon(ask, request)
                 raise
@@ -214,7 +231,7 @@ class ShardReceive:
         """Wait on all partitions, until messages come from one. Without time left, ask those that were not asked
         yet."""
         has_time = trio.current_time() < self._deadline_s
-        first = self._owner.rotated(self._used)
+        first = self._owner.rotated(self._used, self._asked)
         for partition in dict.fromkeys([*first, *self._used.partitions]):
             if has_time or (partition in first and partition not in self._answered and partition not in self._failed):
                 self._waiting.setdefault(self._used.locations[partition].node, deque()).append(partition)

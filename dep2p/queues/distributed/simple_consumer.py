@@ -39,9 +39,11 @@ from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.queues.broker.receive import parse_handle, require_lasting
 from dep2p.queues.distributed.interfaces import MemberQueues, PlacementSource
-from dep2p.queues.distributed.receive import INSPECT_S, ShardAnswer, ShardReceive, renumbered
+from dep2p.queues.distributed.partition_receives import PartitionReceives
+from dep2p.queues.distributed.receive import INSPECT_S, ShardAnswer, ShardReceive, kind_of, renumbered
 from dep2p.queues.distributed.shard_client import away
 from dep2p.queues.remote.abandoned_receives import Ask, Receivings, Start
+from dep2p.queues.remote.call_watch import waiting_for_member
 from dep2p.queues.types import UNREACHABLE_ERRORS
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -51,6 +53,8 @@ SIMPLE_REQUESTS: Final = (ReceiveMessages, AckMessages, ChangeInvisible)
 """The requests that the requester itself sends to the nodes of the partitions."""
 _FAILING_S: Final = 5.0
 """The time for which a failed node is not among the first to be asked."""
+_ARRIVING_S: Final = 2.0
+"""A receive goes on in steps of this length while an answer is on its way."""
 _TRIES: Final = 2
 _CHANNELS_MAX: Final = 256
 _ATTEMPTS_MAX: Final = 256
@@ -67,6 +71,7 @@ class DistributedSimpleConsumer:
         start: Start,
     ) -> None:
         self.receivings = receivings
+        self.partition_receives = PartitionReceives(receivings, start)
         self.queue = queue
         self.changed: trio.Event = trio.Event()
         """Set when the queue's partitions have changed."""
@@ -96,13 +101,23 @@ class DistributedSimpleConsumer:
 
     # Which nodes
 
-    def rotated(self, used: Placement) -> list[int]:
-        """Return all partitions, each time from another one on, without those whose node has just failed, unless all
-        have."""
+    def rotated(self, used: Placement, asked: ReceiveMessages) -> list[int]:
+        """Return all partitions, each time from another one on. Those whose node has just failed or still owes an
+        answer are left out, unless that is all of them."""
         self._turn += 1
         at = self._turn % len(used.partitions)
         order = [*used.partitions[at:], *used.partitions[:at]]
-        return [each for each in order if not self.is_failing(used.locations[each].node)] or order
+        return [each for each in order if self._is_prompt(used.locations[each], asked)] or order
+
+    def _is_prompt(self, location: ShardLocation, asked: ReceiveMessages) -> bool:
+        if left := self.partition_receives.left(kind_of(asked, location)):
+            return left[0].is_answered
+        return not self.is_failing(location.node)
+
+    def _is_arriving(self, used: Placement, asked: ReceiveMessages) -> bool:
+        """Whether a partition's overdue answer is on its way, or has just come."""
+        left = (self.partition_receives.left(kind_of(asked, location)) for location in used.locations.values())
+        return any(each.is_answered or each.watch.is_arriving for of_partition in left for each in of_partition)
 
     def is_failing(self, node: str) -> bool:
         """Whether the node has just failed."""
@@ -162,9 +177,15 @@ class DistributedSimpleConsumer:
                 )
                 self._channels[asked.channel] = None
             self.check_soon()
-            receiving = ShardReceive(self, await self._readable(used, asked), asked, deadline_s, is_last=is_last)
+            readable = await self._readable(used, asked)
+            receiving = ShardReceive(self, readable, asked, deadline_s, is_last=is_last)
             try:
                 messages = await receiving.run()
+                while not messages and self._is_arriving(readable, asked):  # an empty answer would be wrong
+                    with waiting_for_member():
+                        until_s = trio.current_time() + _ARRIVING_S
+                        receiving = ShardReceive(self, readable, asked, until_s, is_last=is_last)
+                        messages = await receiving.run()
                 break
             except ChannelNotFoundError:
                 if tries > _TRIES:

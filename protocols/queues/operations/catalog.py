@@ -112,3 +112,22 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     moves.CopyShard: Operation(None, Right.ADMINISTER, Pacing.FREE),
     moves.ReadShard: Operation(None, Right.DESCRIBE, Pacing.FREE),  # and the secret of the move
 }
+_PAGED: Final = (
+    admin.PeekMessages,
+    admin.BrowseMessages,
+    admin.ListDeadLetters,
+    admin.ReceiveMessages,
+    deferred.ListDeferred,
+    offsets.ReadColumns,
+)
+
+
+def daemon_timeout_s(request: AdminRequest[AdminReply], *, names_peer: bool) -> float | None:
+    """Return the timeout of a call that the daemon times instead of the client; None for any other.
+
+    Only the daemon sees whether a page is still on its way from another member.
+    """
+    timeout_s = OPERATIONS[type(request)].timeout_s
+    if timeout_s < ANSWER_TIMEOUT_S or not (names_peer or isinstance(request, _PAGED)):
+        return None
+    return timeout_s + (request.wait_s if isinstance(request, admin.ReceiveMessages) else 0.0)
