@@ -72,6 +72,8 @@ def check(
         state = max((_CRITICAL if each.level == "fail" else _WARNING for each in found), default=_OK)
         summary = found[0].text if found else "nothing needs attention"
         summary += f" (and {len(found) - 1} more)" if len(found) > 1 else ""
+        if count := view.figures.unconfirmed:
+            summary += f"; no other copy has confirmed {count:,} captured message{'s' * (count != 1)}"
         if realm is not None:
             reporting = sum(row.report_age_s is not None for row in members)
             summary += f"; {reporting:,} of {len(members):,} other members have a report"

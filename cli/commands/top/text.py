@@ -69,7 +69,8 @@ def head_lines(view: "MonitorView") -> list[str]:
         f"({figures.relayed:,} relayed)",
         rates_line(figures),
         f"Backlog   waiting {figures.waiting:,}   in flight {figures.in_flight:,}   dead {figures.dead:,}   "
-        f"outbox {figures.outbox:,}   failed {figures.failed:,}",
+        f"outbox {figures.outbox:,}   failed {figures.failed:,}"
+        + (f"   only here {figures.unconfirmed:,}" if figures.unconfirmed else ""),
     ]
 
 

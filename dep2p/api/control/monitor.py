@@ -221,6 +221,8 @@ class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
     readers: Annotated[int, _column("Readers", "count")]
     lag: Annotated[int | None, _column("Largest lag", "count")]
     copies: Annotated[str, _column("Other copies")]
+    unconfirmed: Annotated[int, _column("Only here", "count")] = 0
+    """The messages that no other copy has confirmed."""
     lag_is_partial: bool = False
     """Whether the lag of some reader may be higher: see `NamedReaderRow`."""
 
@@ -435,6 +437,8 @@ class NodeFigures(Reply, frozen=True, kw_only=True):
     dead: int = 0
     outbox: int = 0
     failed: int = 0
+    unconfirmed: int = 0
+    """Messages of this node's captures that no other copy has confirmed."""
     cpu_percent: float | None = None
     """Percent of one core."""
 

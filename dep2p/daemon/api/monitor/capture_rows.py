@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 
 def capture_row(control: Control, realm: str, queue: "Queue", names: Mapping[str, str]) -> CaptureRow:
     """Describe the history of a loaded capture. ``names`` has the names of members, by peer id."""
-    copies = control.node.services(queue.namespace).captures.copies_of(queue.name)
+    captures = control.node.services(queue.namespace).captures
+    copies = captures.copies_of(queue.name)
     readers = reader_rows(control, realm, queue, names)
     return CaptureRow(
         key=f"{realm}/{queue.name}",
@@ -23,6 +24,7 @@ def capture_row(control: Control, realm: str, queue: "Queue", names: Mapping[str
         stored_bytes=queue.size_bytes + queue.kept_bytes,
         since_s=queue.retention.since_s,
         copies=", ".join(f"{names.get(each.node, '')} …{each.node[-6:]}".lstrip() for each in copies),
+        unconfirmed=captures.unconfirmed(queue.name),
         readers=len(readers),
         lag=max((each.lag for each in readers), default=None),
         lag_is_partial=any(each.lag_is_partial for each in readers),

@@ -81,7 +81,12 @@ function Overview({ view }) {
         note="in all channels"
         bad=${figures.dead}
       />
-      <${Figure} page="outbox" label="Outbox" value=${count(figures.outbox)} note="${count(figures.failed)} failed" />
+      <${Figure}
+        page="outbox"
+        label="Outbox"
+        value=${count(figures.outbox)}
+        note="${count(figures.failed)} failed${figures.unconfirmed ? `, ${count(figures.unconfirmed)} only here` : ""}"
+      />
     </div>
     ${figures.mqtt_sessions > 0 && view.table && html`<${MqttClients} figures=${figures} table=${view.table} />`}
     <div class="columns">
