@@ -6,7 +6,6 @@ Check this module, and run `make test-dependencies`, before you widen the range 
 # pyright: reportPrivateUsage=false
 
 import copy
-import socket
 import time
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -584,12 +583,6 @@ def connection_by_id(listener: QUICListener, cid: bytes) -> QUICConnection | Non
 def socket_of(owner: QUICListener | QUICConnection) -> trio.socket.SocketType | None:
     """Return the UDP socket; None once it is closed."""
     return owner._socket
-
-
-def system_socket_of(connection: QUICConnection) -> socket.socket | None:
-    """Return the non-blocking socket under trio's; None once it is closed."""
-    sock = connection._socket
-    return None if sock is None else vars(sock)["_sock"]
 
 
 def has_events(connection: QUICConnection) -> bool:

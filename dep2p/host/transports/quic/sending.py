@@ -82,6 +82,18 @@ def widen(sock: trio.socket.SocketType) -> None:
             sock.setsockopt(socket.SOL_SOCKET, option, _SOCKET_BYTES)
 
 
+class _BorrowedSocket(socket.socket):
+    """A plain socket on the descriptor of one of trio's, whose own calls would wait. Only trio closes it."""
+
+    def __init__(self, lender: trio.socket.SocketType) -> None:
+        super().__init__(lender.family, lender.type, lender.proto, lender.fileno())
+        self.setblocking(False)
+        self.lender = lender
+
+    def __del__(self) -> None:
+        self.detach()
+
+
 class OneSender:
     """Sends for all tasks of a connection. A turn of sending never waits, so none can overtake another."""
 
@@ -103,6 +115,7 @@ class OneSender:
         self._control = tolerate_loss(self._quic)
         self._unsent: deque[tuple[list[bytes], NetworkAddress]] = deque()
         """The rest of one turn, while the socket is full; all turns of `QUIET_S`."""
+        self._socket: _BorrowedSocket | None = None
         self._error: OSError | None = None
         self._is_building = False
         self._began_s = -math.inf
@@ -138,10 +151,11 @@ class OneSender:
     def _take_turn(self) -> None:
         self._began_s = trio.current_time()
         self._due_s = math.inf
-        sock = internals.system_socket_of(self._connection)  # the calls of trio's socket would wait
-        if sock is None:
+        lender = internals.socket_of(self._connection)
+        if lender is None:
             return
         try:
+            sock = self._borrow(lender)
             if self._began_s < self._quiet_until_s and self._space.largest_received_packet == self._silent_number:
                 self._unsent += batches(self._build())  # the congestion window bounds them
                 self._due_s = self._quiet_until_s
@@ -157,6 +171,13 @@ class OneSender:
                 self._error, self._due_s = error, self._began_s
         internals.refresh_backpressure(self._connection)
         self._arm()
+
+    def _borrow(self, lender: trio.socket.SocketType) -> socket.socket:
+        if lender.fileno() < 0:  # its number may already belong to another file
+            raise OSError(errno.EBADF, "the socket is closed")
+        if self._socket is None or self._socket.lender is not lender:
+            self._socket = _BorrowedSocket(lender)
+        return self._socket
 
     def _build(self) -> list[Datagram]:
         self._acknowledged = self._space.largest_received_packet
