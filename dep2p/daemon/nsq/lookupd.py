@@ -6,9 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import Final
 from urllib.parse import quote
 
+import h11
 import msgspec
 import trio
 
+from dep2p.base.text.host_port import join_host_port
 from dep2p.config.validation import split_address
 from dep2p.errors import ProtocolError
 from dep2p.protocols.nsq.lookup import PING, NsqListing, PortNumber, Topics, encode_greeting, registration_commands
@@ -107,20 +109,32 @@ class LookupdRegistration:
         """Ask for the channels that a topic has on other nodes; none when the nsqlookupd does not answer."""
         if self.problem or not self._http_port:
             return []
-        answer = b""
         try:
             with trio.fail_after(_CHANNELS_S):
-                async with await trio.open_tcp_stream(self._host, self._http_port) as stream:
-                    # The answer to HTTP/1.0 has no chunks, and ends with the connection.
-                    await stream.send_all(f"GET /channels?topic={quote(topic)} HTTP/1.0\r\n\r\n".encode())
-                    while len(answer) <= _ANSWER_BYTES_MAX and (data := await stream.receive_some()):
-                        answer += data
-            return _CHANNELS.decode(answer.partition(b"\r\n\r\n")[2]).channels
-        except (*_FAILURES, RecursionError) as error:
+                return _CHANNELS.decode(
+                    await _get(self._host, self._http_port, f"/channels?topic={quote(topic)}")
+                ).channels
+        except (*_FAILURES, h11.ProtocolError, RecursionError) as error:
             self._counts["lookupd_failures"] += 1
             fields = {"address": self.address, "topic": topic, "reason": repr(error)}
             _logger.warning("an nsqlookupd did not list the channels of a new topic", extra=fields)
             return []
+
+
+async def _get(host: str, port: int, target: str) -> bytes:
+    """Return the body of a successful answer. Raises ProtocolError, and what h11 and the connection raise."""
+    http, body = h11.Connection(h11.CLIENT), b""
+    request = h11.Request(method="GET", target=target, headers=[("host", join_host_port(host, port))])
+    async with await trio.open_tcp_stream(host, port) as stream:
+        await stream.send_all(http.send(request) + http.send(h11.EndOfMessage()))
+        while not isinstance(event := http.next_event(), h11.EndOfMessage):
+            if event is h11.NEED_DATA:
+                http.receive_data(bytes(await stream.receive_some()))
+            elif isinstance(event, h11.Response) and event.status_code != 200:
+                raise ProtocolError(f"it answered with the status {event.status_code}")
+            elif isinstance(event, h11.Data) and len(body := body + event.data) > _ANSWER_BYTES_MAX:
+                raise ProtocolError(f"its answer is longer than {_ANSWER_BYTES_MAX} bytes")
+    return body
 
 
 class LookupdRegistrations:

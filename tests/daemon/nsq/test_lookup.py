@@ -1,12 +1,14 @@
 """Look-ups that a node answers, its registration with an nsqlookupd, and /config."""
 
 import json
+from functools import partial
 
 import httpx
 import pytest
 import trio
 import trio.testing
 
+from dep2p.daemon.nsq import lookupd
 from dep2p.daemon.nsq.directory import RealmDirectory
 from dep2p.daemon.nsq.http import NsqHttp
 from dep2p.daemon.nsq.server import NsqServer
@@ -154,4 +156,23 @@ async def test_no_member_is_listed_without_the_right_to_host_queues(autojump_clo
             certify(each, "subscribe", at=[requester])
         _own, *others = await MemberServer(requester, "test", "requester").listings()
         assert others == []
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("status", "channels"), [(200, ["mail"]), (500, [])])
+async def test_a_chunked_list_of_channels_counts_only_with_a_good_status(status, channels):
+    async def answer(stream):
+        await stream.receive_some()
+        body = b'{"channels":["mail"]}'
+        head = b"HTTP/1.1 %d X\r\nTransfer-Encoding: chunked\r\n\r\n" % status
+        await stream.send_all(head + b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body))
+
+    async with trio.open_nursery() as nursery:
+        [listener] = await nursery.start(partial(trio.serve_tcp, answer, 0, host="127.0.0.1"))
+        asking = lookupd._get("127.0.0.1", listener.socket.getsockname()[1], "/channels?topic=a")
+        if channels:
+            assert json.loads(await asking)["channels"] == channels
+        else:
+            with pytest.raises(ProtocolError, match="status 500"):
+                await asking
         nursery.cancel_scope.cancel()
