@@ -11,7 +11,7 @@ from dep2p.base.arguments import as_bytes, check_number, check_text
 from dep2p.base.limits import Limits
 from dep2p.base.seams import entropy
 from dep2p.errors import HandlerError, ProtocolError, RequestTimeoutError
-from dep2p.errors.outside_text import one_line
+from dep2p.errors.outside_text import cut_utf8, one_line
 from dep2p.gossipsub.headers import OwnHeader, ReplyWanted, message_headers
 from dep2p.messaging.service import Messaging
 from dep2p.protocols.messaging.answers import (
@@ -190,7 +190,7 @@ class TopicGathers:
         if error is not None:
             check_text(error, "the text of a failure")
             sent[FAILED_HEADER] = True
-            data = error.encode("utf-8")[:FAILURE_BYTES_MAX].decode("utf-8", "ignore").encode("utf-8")
+            data = cut_utf8(error, FAILURE_BYTES_MAX)
         left_s = wanted.until_s - trio.current_time()
         if left_s <= 0:
             await trio.lowlevel.checkpoint()

@@ -25,7 +25,7 @@ and lists of tables are written as inline TOML.
 
 Times are in seconds (`_s`) and sizes in bytes (`_bytes`), or strings with a unit: `"500ms"`, `"10m"`, `"1h30m"`,
 `"7d"`; `"64KiB"`, `"2MiB"`, `"1G"`. Units of size are powers of 1024, also when written `MB`. Choices such as
-`log.level` ignore case. The file is UTF-8, or UTF-16 with a byte order mark, and at most 1 MiB.
+`log.level` ignore case. The file is UTF-8, and at most 1 MiB.
 """
 
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
 from typing import Final, Literal
 
+from dep2p.base.text.host_port import split_host_port
 from dep2p.protocols.addresses.dialable import AddressScope, address_scope, dial_target
 
 DialRoute = Literal["direct", "proxy"]
@@ -33,8 +34,8 @@ def _matches(entry: str, host: str, port: int) -> bool:
     """Whether an entry of NO_PROXY covers a host: ``*``, a domain, an IP address or a network, with optional port."""
     entry = entry.strip().lower()
     if entry.count(":") == 1 or "]:" in entry:
-        entry, _, only_port = entry.rpartition(":")
-        if only_port != str(port):
+        entry, only_port = split_host_port(entry)
+        if only_port != port:
             return False
     if entry == "*":
         return True

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from dep2p.errors import ProtocolError
+from dep2p.errors.outside_text import cut_utf8
 from dep2p.protocols.delivery.lanes import has_link
 from dep2p.protocols.wire.frame import HEADER, HEADERS, VERSION, Frame, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderMap
@@ -148,7 +149,7 @@ def encode_ack(ack: Ack) -> bytes:
     parts = [_COUNTS.pack(ack.received, len(ack.handled), len(ack.rejected))]
     parts += [_RANGE.pack(low, high) for low, high in ack.handled]
     for number, reason in ack.rejected:
-        text = reason.encode("utf-8", "replace")[: REASON_BYTES_MAX - 1].decode("utf-8", "ignore").encode()
+        text = cut_utf8(reason, REASON_BYTES_MAX - 1)
         parts.append(_REJECTED.pack(number, len(text)) + text)
     if ack.is_idle:
         parts.append(_IDLE)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
+from dep2p.base.files.whole_file import replace_whole_file
 from dep2p.traces.files import trace_sizes
 
 PIECE_DDL: Final = "path STRING, start BIGINT, `end` BIGINT"
@@ -52,12 +53,7 @@ def tasks_of(pieces: Sequence[FilePiece], slots: int, task_bytes: int) -> list[l
 
 def write_pieces(path: Path, pieces: Iterable[FilePiece]) -> None:
     """Store a list atomically and durably. Raises ``OSError``."""
-    hidden = path.with_name(".new")
-    with open(hidden, "w", encoding="ascii") as file:
-        file.writelines(json.dumps(piece._asdict()) + "\n" for piece in pieces)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(hidden, path)
+    replace_whole_file(path, "".join(json.dumps(piece._asdict()) + "\n" for piece in pieces).encode())
 
 
 def read_pieces(path: Path) -> list[FilePiece]:

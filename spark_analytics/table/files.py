@@ -53,15 +53,6 @@ def mirror(
         sync(directory)
 
 
-def write_durably(path: Path, content: bytes) -> None:
-    """Create or replace a file atomically."""
-    hidden = path.with_name(".new")
-    hidden.write_bytes(content)
-    sync(hidden)
-    os.replace(hidden, path)
-    sync(path.parent)
-
-
 def remove_tree(path: Path) -> None:
     """Remove a directory if it exists."""
     with contextlib.suppress(FileNotFoundError):

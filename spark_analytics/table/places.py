@@ -10,9 +10,9 @@ import msgspec
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.formats import TRACE_TABLE, LaterReleaseError
 from dep2p.base.files.presence import is_dir
+from dep2p.base.files.whole_file import replace_whole_file
 from dep2p.spark_analytics.ingest.silver import GLOB
 from dep2p.spark_analytics.request import InputError
-from dep2p.spark_analytics.table.files import write_durably
 
 CHECKPOINT: Final = "checkpoint"
 SILVER: Final = "silver"
@@ -64,7 +64,7 @@ def has_version(table: Path) -> bool:
 def mark_version(table: Path) -> None:
     """Give a new table its lock and its version. Raises ``OSError``."""
     (table / LOCK).touch()
-    write_durably(table / _VERSION, _mark())
+    replace_whole_file(table / _VERSION, _mark())
 
 
 def _mark() -> bytes:

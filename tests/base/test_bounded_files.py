@@ -18,7 +18,6 @@ from dep2p.base.files.bounded_files import (
 )
 
 ROOT = Path(__file__).resolve().parents[2]
-MARKED = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
 
 
 class Endless(io.RawIOBase):
@@ -43,12 +42,12 @@ def test_input_without_an_end_is_refused():
             read_bytes(Path("/dev/zero"))
 
 
-@pytest.mark.parametrize("encoding", MARKED)
-def test_a_byte_order_mark_and_crlf_give_the_clean_text_however_it_arrives(encoding):
-    data = "\ufeffé\u010a😀\r\n\r\nlast".encode(encoding)
+@pytest.mark.parametrize("is_text", [False, True])
+def test_a_byte_order_mark_and_crlf_give_the_clean_text_however_it_arrives(is_text):
+    data = "\ufeffé\u010a😀\r\n\r\nlast".encode()
     assert as_text(data) == "é\u010a😀\n\nlast"
     for size in (1, 2, 3, 5, 100):
-        splitter = SavedLineSplitter(100)
+        splitter = SavedLineSplitter(100, is_text=is_text)
         pieces = [*(data[at : at + size] for at in range(0, len(data), size)), b""]
         assert [line for piece in pieces for line in splitter.feed(piece)] == ["é\u010a😀".encode(), b"", b"last"]
 
@@ -62,10 +61,21 @@ def test_a_short_first_line_is_not_held_back():
     assert list(SavedLineSplitter(100).feed(b"\n")) == [b""]
 
 
-@pytest.mark.parametrize("data", ["a\ncafé".encode("latin-1"), "\ncafe".encode("utf-16-le")])
+@pytest.mark.parametrize("data", ["a\ncafé".encode("latin-1"), "\ncafé".encode("utf-16-le")])
 def test_another_encoding_is_refused_with_its_line(data):
     with pytest.raises(NotTextError, match=r"line 2 .* save the file as UTF-8"):
         as_text(data)
+    with pytest.raises(NotTextError, match="line 2 "):
+        list(SavedLineSplitter(100, is_text=True).feed(data + b"\n"))
+
+
+def test_lines_in_utf_16_are_refused_also_where_any_bytes_pass():
+    with pytest.raises(NotTextError, match="line 1 "):
+        list(read_lines(io.BytesIO("one\ntwo\n".encode("utf-16")), 100))
+
+
+def test_each_line_of_text_may_end_with_crlf():
+    assert list(read_lines(io.BytesIO(b"a\nb\r\nc\n"), 100)) == [b"a", b"b", b"c"]
 
 
 def test_the_source_reads_no_file_without_a_limit():
@@ -87,9 +97,9 @@ def test_the_source_reads_no_file_without_a_limit():
 
 @pytest.mark.parametrize("line_bytes_max", [5, 100])
 @pytest.mark.parametrize("size", [1, 4, 100])
-@pytest.mark.parametrize("data", [b"one\rtwo\r\rthree", b"one\rtwo\r\rthree\r", "one\rtwo\r\rthree".encode("utf-16")])
-def test_text_without_any_lf_is_split_at_each_cr(data, size, line_bytes_max):
-    splitter = SavedLineSplitter(line_bytes_max)
+@pytest.mark.parametrize("data", [b"one\rtwo\r\rthree", b"one\rtwo\r\rthree\r", b"one\ntwo\r\n\rthree"])
+def test_text_is_split_at_each_kind_of_line_end(data, size, line_bytes_max):
+    splitter = SavedLineSplitter(line_bytes_max, is_text=True)
     pieces = [*(data[at : at + size] for at in range(0, len(data), size)), b""]
     assert [line for piece in pieces for line in splitter.feed(piece)] == [b"one", b"two", b"", b"three"]
 

@@ -54,15 +54,27 @@ def test_a_text_without_one_whole_invite_is_refused_with_the_cause(text, said):
         Realm.from_invite(text)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
-def test_an_invite_is_read_from_a_file_in_any_encoding(cli, encoding):
-    done = cli("realm", "join", "-", "--json", stdin=f"Voilà:\r\n{INVITE}\r\n".encode(encoding))
+def test_an_invite_is_read_from_a_file_with_a_byte_order_mark(cli):
+    done = cli("realm", "join", "-", "--json", stdin=f"Voilà:\r\n{INVITE}\r\n".encode("utf-8-sig"))
     assert done.json["realm_id"] == REALM.realm_id
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_realm_file_that_an_editor_has_saved_again_is_read(encoding):
-    assert Realm.from_file_bytes(REALM.to_file_bytes().decode().encode(encoding)) == REALM
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_an_invite_in_another_encoding_is_refused_with_the_remedy(cli, encoding):
+    done = cli("realm", "join", "-", stdin=f"Voilà:\r\n{INVITE}\r\n".encode(encoding))
+    assert done.code and "save the file as UTF-8" in done.err
+
+
+def test_a_realm_file_that_an_editor_has_saved_again_is_read_or_refused_with_the_remedy():
+    assert Realm.from_file_bytes(REALM.to_file_bytes().decode().encode("utf-8-sig")) == REALM
+    with pytest.raises(RealmFileError, match="save the file as UTF-8"):
+        Realm.from_file_bytes(REALM.to_file_bytes().decode().encode("utf-16"))
+
+
+def test_a_passphrase_in_utf_16_gives_no_realm(cli, tmp_path):
+    (tmp_path / "words").write_bytes(f"{WORDS}\r\n".encode("utf-16"))
+    done = cli("realm", "new", "team", "--passphrase-file", str(tmp_path / "words"))
+    assert done.code and "UTF-8 without a byte order mark" in done.err
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
@@ -84,7 +96,6 @@ def test_the_prompt_takes_a_wrapped_invite_and_leaves_nothing_to_the_shell(typed
     ("content", "secret", "said"),
     [
         (f"{WORDS}\r\n\r\n".encode(), WORDS, ""),
-        (f"{WORDS}\r\n".encode("utf-16"), WORDS, ""),
         (f"{WORDS}\r\n".encode("utf-8-sig"), f"\ufeff{WORDS}", "byte order mark"),
         (f"{WORDS} \n".encode(), f"{WORDS} ", "white space at its end"),
         (f"{WORDS}\r\n  \r\n".encode(), f"{WORDS}\n  ", "white space at its end"),

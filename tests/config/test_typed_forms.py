@@ -59,10 +59,12 @@ def test_a_wrong_or_ambiguous_form_is_refused_with_the_right_one(path, text, sai
             load(tmp_path, **source)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_saved_on_windows_is_read(encoding, tmp_path):
-    (tmp_path / "config.toml").write_bytes('[log] \r\nlevel = "debug"\r\n'.encode(encoding))
+def test_a_file_saved_on_windows_is_read_or_refused_with_the_remedy(tmp_path):
+    (tmp_path / "config.toml").write_bytes('[log] \r\nlevel = "debug"\r\n'.encode("utf-8-sig"))
     assert load(tmp_path).log.level == "debug"
+    (tmp_path / "config.toml").write_bytes('[log] \r\nlevel = "debug"\r\n'.encode("utf-16"))
+    with pytest.raises(ConfigError, match="save the file as UTF-8"):
+        load(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ def pair(folder):
         ("is empty", lambda pem: b""),
         ("is cut short", lambda pem: pem[:100]),
         ("is damaged", lambda pem: pem.replace(b"\n", b" ")),
-        ("is saved as UTF-16", lambda pem: pem.decode().encode("utf-16")),
+        ("is not a PEM file", lambda pem: pem.decode().encode("utf-16")),
         ("is binary", lambda pem: base64.b64decode(pem.split(b"-----")[2])),
         ("is not a PEM file", base64.b64encode),
         ('holds "PUBLIC KEY"', lambda pem: re.sub(b"CERTIFICATE|PRIVATE KEY", b"PUBLIC KEY", pem)[:100]),

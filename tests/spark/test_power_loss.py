@@ -3,6 +3,7 @@
 import os
 import sqlite3
 
+from dep2p.base.files.whole_file import replace_whole_file
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.engines.pieces import whole_files, write_pieces
 from dep2p.spark_analytics.file_offsets import OffsetLedger, open_ledger
@@ -16,7 +17,7 @@ from tests.storage.power_loss import watching
 
 def test_small_files_are_synced_before_they_get_their_names(tmp_path):
     with watching(tmp_path) as disk:
-        files.write_durably(tmp_path / "state", b"data")
+        replace_whole_file(tmp_path / "state", b"data")
         assert not disk.unsynced().matching("*")
         write_pieces(tmp_path / "pieces", whole_files({"a": 1}))
     assert [each.was_source_synced for each in disk.renamings] == [True, True]

@@ -43,7 +43,7 @@ def test_sql_decodes_traces_and_then_reads_the_table(trace):
 @pytest.mark.long
 def test_a_query_is_a_card_and_a_gate(trace, tmp_path):
     lost = "SELECT '<b>' || node_name AS who, count_if(NOT delivered) AS n FROM deliveries GROUP BY who -- <i>"
-    (tmp_path / "lost.sql").write_text(lost.replace(" FROM", "\r\nFROM"), encoding="utf-16")
+    (tmp_path / "lost.sql").write_text(lost.replace(" FROM", "\r\nFROM"), encoding="utf-8-sig")
     queries = ("--query", "lost.sql", "--query", "many=SELECT * FROM range(1001)")
     code, _, err = trace("analyze", "traces", *queries, "--since", "2020-01-02", "--fail-on", "query_lost_n>1")
     assert code == 1 and "query/lost/<b>cat/n is 2 > 1" in err and "bob/n" not in err

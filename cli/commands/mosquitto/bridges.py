@@ -4,6 +4,7 @@ import re
 import socket
 from typing import Final
 
+from dep2p.base.text.host_port import join_host_port, split_host_port
 from dep2p.cli.commands.mosquitto.lines import (
     ConfLine,
     ImportedTable,
@@ -50,8 +51,8 @@ def _address(lines: list[ConfLine]) -> str:
     address, others = first_word(take(lines, "address", "addresses").partition("#")[0])
     for option in ("address", "addresses") if others else ():
         remark_on(lines, option, "only the first address is used")
-    host, _, port = address.rpartition(":") if ":" in address else (address, "", "1883")
-    return address and (f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}")
+    host, port = split_host_port(address)
+    return address and join_host_port(host, port or 1883)
 
 
 def _tls(lines: list[ConfLine]) -> ImportedTable:

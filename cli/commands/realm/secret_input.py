@@ -9,7 +9,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from dep2p.base.files.bounded_files import FileTooLargeError, NotTextError, as_text, encoding_of, read_bytes
+from dep2p.base.files.bounded_files import UTF16_MARKS, FileTooLargeError, NotTextError, read_bytes, read_text
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import cannot_read
@@ -33,8 +33,9 @@ def read_passphrase(run: Invocation, file: Path | None) -> str:
     else:
         try:
             passphrase = (_first_line() if file is None else _whole_file(file)).rstrip("\r\n")
-        except UnicodeDecodeError:
-            raise CliError(f"{file or _STDIN} is not UTF-8 text", "D6006") from None
+        except (UnicodeDecodeError, NotTextError):
+            remedy = "save the file as UTF-8 without a byte order mark, which would become part of the secret"
+            raise CliError(f"{file or _STDIN} is not UTF-8 text", "D6006", tries=(remedy,)) from None
         except OSError as error:
             raise cannot_read(file or _STDIN, error) from None
     if passphrase.strip() and (found := _unseen_in(passphrase)):
@@ -47,18 +48,16 @@ def read_passphrase(run: Invocation, file: Path | None) -> str:
 
 
 def _whole_file(file: Path) -> str:
-    data = read_bytes(file)
-    if encoding_of(data)[0] != "utf-8":
-        return as_text(data)
-    return data.decode().replace("\r\n", "\n").replace("\r", "\n")
+    # Not `read_text`: without its byte order mark, the same file would give another realm.
+    return read_bytes(file).decode().replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _first_line() -> str:
     line = sys.stdin.buffer.readline(_BYTES_MAX + 1)
     if len(line) > _BYTES_MAX:
         raise FileTooLargeError(_BYTES_MAX)
-    if encoding_of(line)[0] != "utf-8":
-        return as_text(line + read_bytes(sys.stdin.buffer, _BYTES_MAX)).partition("\n")[0]
+    if line.startswith(UTF16_MARKS):  # the code page of Windows would take these bytes for a passphrase
+        raise NotTextError(1)
     return line.decode(sys.stdin.encoding)
 
 
@@ -87,17 +86,13 @@ def read_invite(invite: str | None, file: Path | None) -> str:
         return _ask_for_invite()
     path = None if file is None or str(file) == "-" else file
     try:
-        data = read_bytes(path or sys.stdin.buffer, _BYTES_MAX)
+        return read_text(path or sys.stdin.buffer, _BYTES_MAX)
     except FileTooLargeError:
         raise CliError(
             f"the input exceeds {_BYTES_MAX} bytes: this is neither an invite nor a realm file", "D2002"
         ) from None
     except OSError as error:
         raise cannot_read(path or _STDIN, error) from None
-    try:
-        return as_text(data)
-    except NotTextError:  # an invite is ASCII, in whatever encoding the words around it are
-        return data.replace(b"\0", b"").decode("utf-8", "replace")
 
 
 def _ask_for_invite() -> str:

@@ -23,7 +23,7 @@ def decode_json(raw: bytes, parse_constant: Callable[[str], object] | None = Non
 
     ``extra`` allows that many more arrays and objects.
     """
-    text = raw.decode(json.detect_encoding(raw), "surrogatepass")
+    text = raw.decode("utf-8-sig", "surrogatepass")
     most = _CONTAINERS_FREE + extra + len(text) // _CHARS_PER_CONTAINER
     is_dense = len(text) > most and text.count("[") + text.count("{") > most
     if is_dense and next(islice(_UP_TO_CONTAINER.finditer(text), most + 1, None), None):

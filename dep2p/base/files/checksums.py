@@ -7,11 +7,12 @@ unknown fields in these files but skip white space. They also drop the line when
 in a second file would be stale then.
 """
 
+import codecs
 import hashlib
 import zlib
 from typing import Final
 
-from dep2p.base.files.bounded_files import without_mark
+from dep2p.base.files.bounded_files import UTF16_MARKS
 
 _LINE_BYTES: Final = 33
 _BITS: Final = bytes.maketrans(b"01", b" \t")
@@ -46,7 +47,9 @@ def checked_text(content: bytes) -> bytes:
 
     A byte order mark, which an editor may have added, is dropped.
     """
-    content = without_mark(content)
+    if content.startswith(UTF16_MARKS):
+        raise ChecksumError("it is saved as UTF-16; save the file as UTF-8")
+    content = content.removeprefix(codecs.BOM_UTF8)
     if not has_checksum_line(content):
         return content
     text = content[:-_LINE_BYTES]

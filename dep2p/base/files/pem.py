@@ -6,7 +6,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from dep2p.base.files.bounded_files import CA_FILE_BYTES_MAX, SMALL_FILE_BYTES_MAX, encoding_of, read_bytes
+from dep2p.base.files.bounded_files import CA_FILE_BYTES_MAX, SMALL_FILE_BYTES_MAX, read_bytes
 
 _LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]{1,40})-----")
 
@@ -58,12 +58,10 @@ def _fault(file: Path, content: bytes, wanted: str) -> str:
     labels = [each.decode() for each in _LABEL.findall(content)]
     if not content.strip():
         return f"{file} is empty"
-    if encoding_of(content)[0] != "utf-8" or content.startswith(b"-\0"):
-        return f"{file} is saved as UTF-16 or UTF-32: save it as UTF-8"
     if not labels and content.startswith(b"\x30") and not content.isascii():
         return f"{file} is binary (DER or PKCS #12): convert it to PEM with `openssl x509`, `pkey` or `pkcs12`"
     if not labels:
-        return f'{file} is not a PEM file: it has no line "-----BEGIN {wanted}-----"'
+        return f'{file} is not a PEM file: it has no line "-----BEGIN {wanted}-----" in UTF-8'
     if not any(each.endswith(wanted) and not each.startswith("OPENSSH") for each in labels):
         return f'{file} holds "{labels[0]}" instead of "{wanted}": name the right file'
     if content.count(b"-----END ") < len(labels):

@@ -2,6 +2,8 @@
 
 from ipaddress import ip_address
 
+from dep2p.base.text.host_port import split_host_port
+
 
 def is_loopback_host(host: str) -> bool:
     """Whether a Host header names this machine: localhost or a loopback address, with or without a port.
@@ -9,10 +11,7 @@ def is_loopback_host(host: str) -> bool:
     A page of another site reaches a loopback port through its reader's browser when its own name resolves to 127.0.0.1;
     the Host then is the site's name. Browsers always send a Host, so that an empty one, as of HTTP/1.0, is allowed.
     """
-    name, colon, port = host.rpartition(":")
-    if not colon or not port.isdecimal():
-        name = host
-    name = name.removeprefix("[").removesuffix("]")
+    name, _ = split_host_port(host)
     try:
         return not host or name.lower() == "localhost" or ip_address(name).is_loopback
     except ValueError:

@@ -123,7 +123,7 @@ async def test_sessions_follow_the_files_through_restarts_and_edits(autojump_clo
     ],
 )
 def test_a_wrong_line_is_named_but_not_quoted(tmp_path, key, line):
-    (tmp_path / "file").write_text(f"# comment\r\n{line}", encoding="utf-16")
+    (tmp_path / "file").write_text(f"# comment\r\n{line}", encoding="utf-8-sig")
     with pytest.raises(ConfigError, match="line 2") as caught:
         MqttLogins(MqttConfig(**{key: str(tmp_path / "file")}))
     assert "hunter2" not in str(caught.value)
