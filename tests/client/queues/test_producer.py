@@ -280,8 +280,9 @@ def test_what_was_not_taken_at_the_end_fails_and_room_is_waited_for(scripted: Sc
                 assert producer.statistics()["waiting"] <= 4
         assert len(broker.taken) == 30
         broker.faults = [lambda call: refused("D5301")] * 1_000
-        async with client.queues.producer("jobs", order="strict", retry=FAST, close_timeout_s=0.1) as producer:
-            sending = await producer.send(b"a", key="k")
+        with pytest.raises(StreamClosedError):
+            async with client.queues.producer("jobs", order="strict", retry=FAST, close_timeout_s=0.1) as producer:
+                sending = await producer.send(b"a", key="k")
         with pytest.raises(StreamClosedError):
             await sending.wait()
         assert producer.statistics()["failed_at_the_end"] == 1

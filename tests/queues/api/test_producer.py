@@ -195,8 +195,9 @@ async def test_a_producer_waits_for_room_and_for_what_is_under_way_at_its_end(au
 async def test_what_was_not_taken_at_the_end_fails(autojump_clock: Clock) -> None:
     async with shaky_brokers(1) as (broker,):
         broker.errors = [StoreError("no")] * 1_000
-        async with broker.producer("jobs", order="strict", close_timeout_s=3) as producer:
-            sending = await producer.send(b"a", key="k")
+        with pytest.raises(StreamClosedError):
+            async with broker.producer("jobs", order="strict", close_timeout_s=3) as producer:
+                sending = await producer.send(b"a", key="k")
         with pytest.raises(StreamClosedError):
             await sending.wait()
         assert producer.statistics()["failed_at_the_end"] == 1

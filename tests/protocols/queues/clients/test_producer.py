@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dep2p.protocols.queues.clients.destinations import Kind, RouteCache
+from dep2p.protocols.queues.clients.lanes import UNSETTLED_MAX
 from dep2p.protocols.queues.clients.producer import (
-    UNSETTLED_MAX,
     Dispatch,
     FetchRoute,
     GivenUp,
