@@ -328,3 +328,36 @@ async def test_rows_that_have_waited_for_their_queue_go_while_one_of_its_nodes_i
             outbox.put("k", 2)
             await flush(relay)
             assert relay.counts["published"] == 2
+
+
+@pytest.mark.parametrize("fault", ["stopped", "lost"])
+async def test_only_the_rows_of_a_shard_that_is_away_wait_also_for_the_next_relay(outbox: Outbox, fault: str) -> None:
+    async with cluster(3) as nodes:
+        controller, away, user = nodes.sides
+        shard = (await make(controller.queues, [controller, away], 2)).shards[1]
+        await controller.queues.create("mails")
+        route = await user.at(controller).route("jobs")
+        (here,), (there,) = key_at(route, controller.peer), key_at(route, away.peer)
+        await (nodes.kill(1) if fault == "stopped" else away.queues.delete(shard.shard))
+        for number in (1, 2):
+            async with user.at(controller).relay(outbox.path, poll_s=0.01) as relay:
+                outbox.put(there, number)
+                await problem(relay, "wait for a shard of 'jobs'")
+                publish_in(outbox.db, "mails", b"mail")
+                outbox.put(here, number)
+                with trio.fail_after(60):
+                    while len(outbox.left()) > number:  # noqa: ASYNC110  (there is no event for it)
+                        await trio.sleep(0.01)
+        assert (await controller.queues.info("mails")).messages == 2
+        async with user.at(controller).relay(outbox.path, poll_s=0.01) as relay:
+            await (
+                nodes.restart(1)
+                if fault == "stopped"
+                else controller.queues.replace("jobs", shard.partition, away.peer)
+            )
+            await controller.queues.expand("jobs", 6)
+            outbox.put(there, 3)
+            await flush(relay)
+            assert relay.problem == ""
+        assert await by_key(controller.queues) == {there: [1, 2, 3], here: [1, 2]}
+        assert outbox.left() == []
