@@ -82,6 +82,12 @@ class ReadReceipts:
         """List the deliveries without a result, read or not."""
         return [*self._in_hand, *self.unread()]
 
+    def has_repeatable(self, key: Key, now: float) -> bool:
+        """Whether the client has a delivery of that message with neither a result nor a timeout."""
+        if key in self._in_hand:
+            return self._in_hand[key] > now + _GRACE_MAX_S
+        return any(each.key == key and each.deadline > now + _GRACE_MAX_S for each in self._unread)
+
     def unread_at_timeout(self) -> list[Key]:
         """List the deliveries that cost no attempt when the client lets them time out.
 
