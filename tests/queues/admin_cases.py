@@ -77,6 +77,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "move": {"queue": "jobs", "partition": 1, "node": PEER},
     "replace": {"queue": "jobs", "partition": 1, "node": PEER},
     "stage": {"queue": "jobs", "number": 1, "stage": "copying", "secret": "0" * 32},
+    "expect_workers": {"queue": "jobs", "channel": "c"},
     "trail": {"queue": "jobs", "target": PEER},
     "copy": {"queue": "jobs", "source": PEER, "secret": "0" * 32, "is_frozen": True},
     "read_shard": {"queue": "jobs", "secret": "0" * 32, "part": "dead", "after": 0, "channel": "a"},

@@ -35,6 +35,7 @@ class BrokerGroupMember(LocalConsumer):
             on_closed=self.stop_because,
             on_lease=self._on_lease,
         )
+        self.member.on_recall = self._on_recall
         self.core: ChannelConsumer = self.member
         self.on_lease: Callable[[Lease], None] = lambda _lease: None
         """Called with each lease for the consumer; its link sets it."""
@@ -45,6 +46,10 @@ class BrokerGroupMember(LocalConsumer):
 
     def _on_lease(self, lease: Lease) -> None:
         self.on_lease(lease)
+
+    def _on_recall(self) -> None:
+        if self.on_recall is not None:
+            self.on_recall()
 
     async def receive(self, items_max: int = BATCH_ITEMS) -> list[MessageDelivery]:
         epochs = self.member.epochs

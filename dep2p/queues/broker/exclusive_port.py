@@ -24,6 +24,7 @@ class LocalPort:
             self, member.queue, member.channel, member.member.member, member.max_in_flight
         )
         member.on_lease = self.consumer.lease_arrived
+        member.on_recall = self.consumer.recalled
 
     async def run(self) -> None:
         """Run until the consumer is closed, here or by the deletion of its queue or channel."""

@@ -1,11 +1,16 @@
 """Keeps the `Attendance` of an engine's channels, also over a clean restart."""
 
 from collections import defaultdict
+from typing import Final
+from weakref import WeakKeyDictionary
 
 from dep2p.protocols.queues.attendance import ATTENDANCE_NOTE, decode_attendance, encode_attendance
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.interfaces import EngineCore
+
+_ANNOUNCED_S: Final = 120.0
+"""How long a controller's word counts that a channel has workers. It outlasts the controller's restart."""
 
 
 class ExpectedWorkers:
@@ -14,20 +19,28 @@ class ExpectedWorkers:
     def __init__(self, engine: EngineCore) -> None:
         self._engine = engine
         self._subscribed: defaultdict[Channel, int] = defaultdict(int)
+        self._announced_until: WeakKeyDictionary[Channel, float] = WeakKeyDictionary()
 
     @property
     def _now_s(self) -> float:
         return self._engine.wall_us() / 1e6
 
     def is_attended(self, channel: Channel) -> bool:
-        """Return whether a channel has a consumer, or one that only pauses."""
-        return bool(channel.consumers) or channel.attendance.expects_worker(self._now_s)
+        """Return whether a channel has a consumer, or one that only pauses or waits behind a barrier."""
+        if channel.consumers or channel.attendance.expects_worker(self._now_s):
+            return True
+        return channel in self._announced_until and self._engine.now() < self._announced_until[channel]
+
+    def announced(self, channel: Channel) -> None:
+        """Note the word of a shard's controller that the channel has workers."""
+        self._announced_until[channel] = self._engine.now() + _ANNOUNCED_S
 
     def attached(self, channel: Channel) -> None:
         """Note a new subscribed consumer."""
         if not self._subscribed[channel]:
             channel.attendance.arrive(self._now_s, channel.counts["finished"])
         self._subscribed[channel] += 1
+        self._announced_until.pop(channel, None)
 
     def detached(self, channel: Channel) -> None:
         """Note the end of a subscribed consumer."""

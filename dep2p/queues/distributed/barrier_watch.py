@@ -1,12 +1,16 @@
 """Looks for jobs of a distributed queue that wait behind an expansion's barrier. Only its controller knows those."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 import trio
 
+from dep2p.errors import Dep2pError
 from dep2p.protocols.queues.admin import AckFloors, ChannelInfo, DescribeQueue, QueueInfo, ReadAckFloors
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.names import message_id
+from dep2p.protocols.queues.operations.moves import ExpectWorkers
+from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.stalls import LOOK_S, Stall, StallCause
 from dep2p.queues.broker.engine import QueueEngine
@@ -17,6 +21,7 @@ async def watch_barriers(engine: QueueEngine, realm_id: str, shards: ShardClient
     """Watch the distributed queues of a realm until cancelled. It asks shards only while a partition is closed."""
 
     async def look(queue: Queue, signs: list[Stall]) -> None:
+        await announce_workers(queue, shards)
         infos = await shards.ask_all(queue, lambda each: DescribeQueue(queue=each.shard), is_needed=False)
         floors = await shards.ask_all(queue, lambda each: ReadAckFloors(queue=each.shard), is_needed=False)
         for channel in _closed_channels(queue):
@@ -33,6 +38,20 @@ async def watch_barriers(engine: QueueEngine, realm_id: str, shards: ShardClient
             engine.stalls.clock.observe(realm_id, signs, engine.now())
     finally:
         engine.stalls.clock.observe(realm_id, (), 0.0)
+
+
+async def announce_workers(queue: Queue, shards: ShardClient) -> None:
+    """Tell the shards behind a barrier of the workers that wait for them, or `check` there would miss a consumer."""
+
+    async def announce(location: ShardLocation, channel: str) -> None:
+        with trio.move_on_after(shards.inspect_s(location.node)), suppress(Dep2pError, ValueError):
+            await shards.ask(location.node, ExpectWorkers(queue=location.shard, channel=channel))
+
+    async with trio.open_nursery() as nursery:
+        for channel in _closed_channels(queue):
+            for partition, location in queue.locations.items() if channel.consumers else ():
+                if partition not in channel.group.coordinator.partitions:
+                    nursery.start_soon(announce, location, channel.name)
 
 
 def _closed_channels(queue: Queue) -> list[ExclusiveChannel]:

@@ -18,11 +18,20 @@ from dep2p.types import PeerId, RealmId
 
 _CHECK_S: Final = 5.0
 """The interval for checking for another node on the store, or for a shard's node that has returned."""
+_GROUP_NOTE: Final = "controllers"
 
 
 def nodes_of_group(ownership: StoreOwnership, own: PeerId) -> list[str]:
     """List this node, and the nodes that may be the controller instead of it."""
     return [*dict.fromkeys([own, *ownership.nodes])]
+
+
+def controllers_of(queue: Queue, group: Sequence[str]) -> list[str]:
+    """List the nodes that the shards of a queue obey: those of the group, and absent ones that it has forgotten.
+
+    An absent node may return when no other is left to tell the shards of it.
+    """
+    return [*dict.fromkeys([*group, *queue.notes.get(_GROUP_NOTE, b"").decode().split()])]
 
 
 def who_of(who: Who, nodes: Sequence[str]) -> str | tuple[str, ...]:
@@ -63,14 +72,28 @@ class FailoverGroupSync:
         """Report changes of the failover group to the shards, in one term."""
         notified: dict[str, list[str]] = {}
         while True:
-            nodes = nodes_of_group(self._ownership, self._own)
+            group = nodes_of_group(self._ownership, self._own)
             registry = self._ownership.engine.registry
             for (realm_id, name), queue in list(registry.queues.items()):
-                if realm_id == self._realm_id and queue.locations and notified.get(name) != nodes:
+                if realm_id != self._realm_id or not queue.locations or queue.is_deleted:
+                    continue
+                if notified.get(name) != (nodes := self._note_controllers(queue, group)):
                     async with self._alone(name):
-                        if not queue.is_deleted and not queue.pending_expansion and await self._notify(queue, nodes):
+                        if not queue.is_deleted and not queue.pending_expansion and await self._notify(queue, group):
                             notified[name] = nodes
             await trio.sleep(_CHECK_S)
+
+    def _note_controllers(self, queue: Queue, group: list[str]) -> list[str]:
+        """Store `controllers_of`, without the nodes that were removed, or that run outside of the group."""
+        nodes = sorted(
+            node
+            for node in controllers_of(queue, group)
+            if node in group or not (self._shards.is_connected(node) or self._shards.is_removed(PeerId(node)))
+        )
+        if (note := " ".join(nodes).encode()) != queue.notes.get(_GROUP_NOTE):
+            queue.set_note(_GROUP_NOTE, note)
+            self._ownership.engine.changed()
+        return nodes
 
     async def _notify(self, queue: Queue, nodes: list[str]) -> bool:
         found = await self._shards.ask_all(

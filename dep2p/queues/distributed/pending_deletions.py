@@ -10,15 +10,18 @@ import trio
 from dep2p.errors import ChannelNotFoundError, Dep2pError, QueueNotFoundError
 from dep2p.protocols.queues.admin import DeleteChannel, DeleteQueue, DescribeQueue
 from dep2p.protocols.queues.ordering.placement import ShardLocation
+from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.ownership import StoreOwnership
+from dep2p.queues.distributed.handover import ShardHandover
 from dep2p.queues.distributed.shard_client import ShardClient
+from dep2p.queues.types import UNREACHABLE_ERRORS
 from dep2p.types import RealmId
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
 _FORMER: Final = "@"
-"""A prefix that no channel name can have."""
+"""A prefix that no channel name can have. The node follows, and for a replaced shard another one and the time."""
 _TRY_S: Final = 15.0
 """The interval between retries at a node."""
 _DELETIONS_MAX: Final = 10_000
@@ -42,6 +45,7 @@ class PendingDeletions:
         self._shards = shards
         self._alone = alone
         self._wake = trio.Event()
+        self._handovers: dict[tuple[str, str], ShardHandover] = {}
 
     @property
     def _engine(self) -> QueueEngine:
@@ -64,6 +68,27 @@ class PendingDeletions:
         """Add shards that moves have left. They have one name on several nodes, so the node stands for the channel."""
         for location in locations:
             self.remember([location], _FORMER + location.node)
+
+    def remember_replaced(self, location: ShardLocation) -> None:
+        """Add a shard that was replaced by force just now. It hands over the jobs that it takes from now on."""
+        self.remember([location], f"{_FORMER}{location.node}{_FORMER}{self._engine.wall_us()}")
+
+    def replaced(self, queue: Queue) -> list[ShardLocation]:
+        """List the shards of a queue that were replaced by force, and that their nodes may still have."""
+        names = {each.shard for each in queue.locations.values()}
+        found = (
+            ShardLocation(node, shard)
+            for (namespace, shard, channel), node in self._engine.registry.pending_deletions.items()
+            if namespace == self._realm_id and shard in names and channel.startswith(_FORMER)
+        )
+        return [each for each in found if not self._is_in_use(queue.name, each)]
+
+    def has_undated_former(self, shard: str) -> bool:
+        """Whether a release that stored no time for it has replaced a shard of that name by force."""
+        return any(
+            (namespace, name) == (self._realm_id, shard) and channel == _FORMER + node
+            for (namespace, name, channel), node in self._engine.registry.pending_deletions.items()
+        )
 
     def forget(self, locations: Iterable[ShardLocation], channel: str = "") -> None:
         """Drop deletions of shards that may be there again."""
@@ -103,6 +128,8 @@ class PendingDeletions:
     async def _remove_all(self, node: str, pending: list[tuple[str, str]]) -> None:
         for shard, channel in pending:
             try:
+                if not await self._hand_over(ShardLocation(node, shard), channel):
+                    continue
                 await self._remove(node, shard, channel)
             except (QueueNotFoundError, ChannelNotFoundError):
                 pass  # removed by others
@@ -112,8 +139,32 @@ class PendingDeletions:
             except Exception:
                 logger.exception("the shard %r cannot be removed from %s; retrying", shard, node)
                 return
+            self._handovers.pop((shard, channel), None)
             self._engine.registry.set_pending_deletion(self._realm_id, shard, channel, None)
             self._engine.changed()
+
+    async def _hand_over(self, location: ShardLocation, channel: str) -> bool:
+        """Save the jobs of a replaced shard. Returns whether the deletion may go on. Raises what its node raises."""
+        name, (node, shard) = location.shard.rsplit(".", 2)[0], location
+        queue = self._engine.registry.queues.get((self._realm_id, name))
+        if queue is None or not channel.startswith(_FORMER) or location not in self.replaced(queue):
+            return True
+        await self._shards.ask(node, DescribeQueue(queue=shard))  # a node that is away must not hold the lock
+        if (handover := self._handovers.get((shard, channel))) is None:
+            replaced_us = int(channel[1:].partition(_FORMER)[2] or 0)
+            handover = ShardHandover(self._shards, location, replaced_us, lambda: self._engine.wall_us())
+            self._handovers[shard, channel] = handover
+        async with self._alone(name):
+            if self._is_in_use(name, location):
+                return True
+            with trio.fail_after(_TRY_S + self._shards.inspect_s(node)):
+                await handover.freeze()
+        try:
+            return await handover.save(self._engine.realms[self._realm_id].distributed(name))
+        except (Dep2pError, ValueError) as error:  # also the QueueNotFoundError of a new shard that is lost
+            level = logging.DEBUG if isinstance(error, UNREACHABLE_ERRORS) else logging.WARNING
+            logger.log(level, "the replaced shard %r at %s keeps its jobs for now: %s", shard, node, error)
+            return False
 
     def _is_in_use(self, name: str, location: ShardLocation) -> bool:
         """Whether a partition has come back to a node from which it was taken by force."""

@@ -429,6 +429,11 @@ class PeerPublisher:
             )
         self._in_flight.clear()
 
+    def abandon(self, queue: str, error: Dep2pError) -> None:
+        """Fail the batches that wait to be sent to a queue, because nothing that it takes counts any more."""
+        for batch in [each for each in self._waiting if each.queue == queue]:
+            self._drop(batch, error)
+
     def _expire(self, error: Dep2pError) -> None:
         now = trio.current_time()
         for batch in [each for each in self._waiting if each.deadline_s <= now]:

@@ -1,8 +1,9 @@
 """Limits of a queue and of a channel, which can change while they are in use, and the rates that follow. Pure."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors import QueueFullError
@@ -20,8 +21,8 @@ Seconds = Annotated[float, Meta(ge=0, le=2_592_000)]
 class QueueLimits(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The rate limits of a queue, in messages per second; 0: no limit. A burst of one second's messages is allowed.
 
-    Publishers that exceed a limit wait, as they do when the queue is full. In a distributed queue, the limits apply to
-    each partition.
+    Publishers that exceed a limit wait, as they do when the queue is full. The shards of a distributed queue get equal
+    shares of each limit, and an idle shard's share is unused.
     """
 
     publish_per_s: Rate = 0.0
@@ -42,12 +43,20 @@ class ChannelLimits(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The minimum delays, in seconds, after a message's first requeue or timeout, its second, and so on. The last delay
     repeats (JetStream's ``BackOff``, RocketMQ's retry levels)."""
     deliver_per_s: Rate = 0.0
-    """Deliveries per second to all consumers together; 0: no limit. In a distributed queue it applies to each
-    partition."""
+    """Deliveries per second to all consumers together; 0: no limit. The shards of a distributed queue get equal
+    shares, and an idle shard's share is unused."""
 
 
 NO_QUEUE_LIMITS: Final = QueueLimits()
 NO_CHANNEL_LIMITS: Final = ChannelLimits()
+
+_Limits = TypeVar("_Limits", bound=QueueLimits | ChannelLimits)
+
+
+def share_of(limits: _Limits, shards: int) -> _Limits:
+    """Return the limits for one of so many shards, whose rates add up to the given ones."""
+    names = ("deliver_per_s",) if isinstance(limits, ChannelLimits) else ("publish_per_s", "member_publish_per_s")
+    return replace(limits, **{name: getattr(limits, name) / shards for name in names})
 
 
 class PublishPace:

@@ -107,6 +107,7 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     durables.DeleteDurable: Operation(f"POST {QUEUE}/durables/delete", Right.ADMINISTER, Pacing.LIMITED),
     moves.MovePartition: Operation(f"POST {QUEUE}/move", Right.ADMINISTER, Pacing.LIMITED),
     moves.ReplacePartition: Operation(f"POST {QUEUE}/replace", Right.ADMINISTER, Pacing.LIMITED),
+    moves.ExpectWorkers: Operation(None, Right.ADMINISTER, Pacing.FREE),
     moves.StageShard: Operation(None, Right.ADMINISTER, Pacing.FREE),
     moves.TrailShard: Operation(None, Right.ADMINISTER, Pacing.FREE),
     moves.CopyShard: Operation(None, Right.ADMINISTER, Pacing.FREE),

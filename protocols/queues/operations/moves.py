@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from dep2p.protocols.queues.admin import AdminReply, Partition, QueueRequest, QueueRoute, Whole
+from dep2p.protocols.queues.admin import AdminReply, ChannelRequest, Done, Partition, QueueRequest, QueueRoute, Whole
 from dep2p.protocols.queues.flow.moves import ShardStage
 
 Secret = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
@@ -27,7 +27,12 @@ class ReplacePartition(QueueRequest[QueueRoute], frozen=True, kw_only=True, tag=
     node: str
     """A peer id; "home" is the controller."""
     force: bool = False
-    """Whether a shard counts as lost when its node is unreachable. It is deleted if that node comes back."""
+    """Whether a shard counts as lost when its node is unreachable. If that node comes back, the shard hands over the
+    jobs that it has taken since, and is deleted."""
+
+
+class ExpectWorkers(ChannelRequest[Done], frozen=True, kw_only=True, tag="expect_workers"):
+    """Tell a shard that a channel has workers, which a barrier keeps away from it for now."""
 
 
 class ShardProgress(AdminReply, frozen=True, kw_only=True):
@@ -53,6 +58,11 @@ class ShardTrail(AdminReply, frozen=True, kw_only=True):
     number: Whole
     stage: ShardStage
     target: str = ""
+    wall_us: Whole = 0
+    """The clock of its node."""
+    loaded_for_s: float = 0.0
+    loaded_seq: Whole = 0
+    """How long ago its node has read it from the store, and its last number at that time."""
 
 
 class TrailShard(QueueRequest[ShardTrail], frozen=True, kw_only=True, tag="trail"):

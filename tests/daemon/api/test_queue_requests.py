@@ -75,6 +75,7 @@ BETWEEN_NODES: Final = {
     "check_consumers",
     "stage",
     "trail",
+    "expect_workers",
     "copy",
     "read_shard",
     "read_dead",

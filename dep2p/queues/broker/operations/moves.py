@@ -5,6 +5,7 @@ commit. A copy that a crash or an error interrupts starts over. Stages: `dep2p.p
 """
 
 import hmac
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, ProtocolError, QueueAccessError, StreamClosedError
 from dep2p.protocols.queues.admin import ANSWER_BYTES
+from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.flow.moves import ShardMove
 from dep2p.protocols.queues.operations.moves import (
     CopyShard,
@@ -48,6 +50,8 @@ _ROW_BYTES: Final = 32
 """Bytes of a row in a reply beside its fields, about."""
 _STATE_BYTES_MAX: Final = 134_217_728
 _CHANNELS_MAX: Final = 1_000
+_RECALL_S: Final = 5.0
+"""How often a draining shard asks for its messages back. A delivery may have crossed the last request."""
 _COPY_S: Final = 1.0
 """Seconds after which a request to copy answers."""
 
@@ -59,8 +63,15 @@ class MovingShards:
         self._engine = engine
         self._states: WeakKeyDictionary[Queue, bytes] = WeakKeyDictionary()
         self._copies: WeakKeyDictionary[Queue, _CopyProgress] = WeakKeyDictionary()
+        self._loads: WeakKeyDictionary[Queue, tuple[float, int]] = WeakKeyDictionary()
+        self._recalled_s: WeakKeyDictionary[Queue, float] = WeakKeyDictionary()
         self._copying = trio.Lock()
         """Only one copy runs at a time, since it may hold a large state in memory."""
+
+    def note_loaded(self, queue: Queue) -> None:
+        """Remember when a shard was read from the store, and its last number then."""
+        if queue.serves is not None:
+            self._loads[queue] = self._engine.now(), queue.logs[queue.partition_ids[0]].last_seq
 
     async def stage(self, namespace: str, request: StageShard) -> ShardProgress:
         """Enter a stage, durably."""
@@ -69,8 +80,19 @@ class MovingShards:
             await self._engine.change(namespace, request.queue, partial(_enter, request))
             self._states.pop(queue, None)
             self._copies.pop(queue, None)
+        if not queue.move.delivers:
+            self._recall(queue)
         in_flight = sum(channel.in_flight for channel in queue.channels.values())
         return ShardProgress(is_ready=is_at_rest(queue) and (queue.move.takes or _is_written(queue)), left=in_flight)
+
+    def _recall(self, queue: Queue) -> None:
+        """A FIFO worker keeps a job until its retry, and the move would wait for that with all other keys."""
+        now = self._engine.now()
+        if now >= self._recalled_s.get(queue, -math.inf) + _RECALL_S:
+            self._recalled_s[queue] = now
+            for channel in list(queue.channels.values()):
+                if isinstance(channel, ExclusiveChannel):
+                    channel.recall()
 
     async def trail(self, namespace: str, request: TrailShard) -> ShardTrail:
         """Return the latest move, after a new target is durable."""
@@ -78,8 +100,11 @@ class MovingShards:
             await self._engine.change(
                 namespace, request.queue, lambda changes: changes.set_move(replace(changes.queue.move, target=target))
             )
-        move = self._engine.registry.find(namespace, request.queue).move
-        return ShardTrail(number=move.number, stage=move.stage, target=move.target)
+        queue = await self._engine.loaded(namespace, request.queue)
+        move, now = queue.move, self._engine.now()
+        loaded_s, loaded_seq = self._loads.get(queue, (now, queue.logs[queue.partition_ids[0]].last_seq))
+        trail = ShardTrail(number=move.number, stage=move.stage, target=move.target, wall_us=self._engine.wall_us())
+        return replace(trail, loaded_for_s=now - loaded_s, loaded_seq=loaded_seq)
 
     async def read(self, namespace: str, request: ReadShard) -> ShardPart:
         """Return a part of the old shard. Raises QueueAccessError without the move's secret."""
