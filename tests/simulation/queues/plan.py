@@ -5,6 +5,8 @@ from random import Random
 
 MACHINES = 4
 """The queue is created on machine 0, and its shards on 1 and 2. The producers run on 3."""
+STANDBY = 4
+"""A further machine in some plans, which shares the store of machine 0. The shards are then on 0 and 1."""
 BUSY_S = 300
 """Jobs are published during this time, and faults begin in its first half."""
 ATTEMPTS = 5
@@ -28,12 +30,15 @@ EXTRAS = {
     "priorities": "urgent jobs follow a backlog that is longer than the channel's window",
     "long": "a job needs more time than the queue allows, until the operator raises the limit",
     "cancellations": "the operator cancels jobs just after their publish",
+    "standby": "the controller of a distributed queue has a standby and some of the shards, and fails over",
 }
-_CHANCES = {"priorities": 0.25, "long": 0.2, "cancellations": 0.25}
+_CHANCES = {"priorities": 0.25, "long": 0.2, "cancellations": 0.25, "standby": 0.4}
 """These make a story longer, so they are drawn less often than the other extras."""
-MACHINE_FAULTS = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
+_OF_ANY_MACHINE = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
+MACHINE_FAULTS = (*_OF_ANY_MACHINE, "failover")
 WORKER_FAULTS = ("crash", "deploy")
-FAULTS = (*MACHINE_FAULTS, *WORKER_FAULTS, "expand", "move", "pause", "rate")
+_DRAWN = (*_OF_ANY_MACHINE, *WORKER_FAULTS, "expand", "move", "pause", "rate")
+FAULTS = (*_DRAWN, "failover")
 _CHOICES = {"kind": KINDS, "extras": EXTRAS, "faults": FAULTS}
 
 
@@ -66,6 +71,10 @@ class QueuePlan:
         return "fifo" in self.kind
 
     @property
+    def has_standby(self):
+        return "standby" in self.extras and bool(self.shards) and not self.old_machines
+
+    @property
     def has_threads(self):
         return "threads" in self.extras and self.kind in ("push", "fifo")
 
@@ -96,7 +105,7 @@ def queue_plan_of(seed):
     """Any twelve consecutive seeds have each kind of worker, on one node and on shards."""
     rng = Random(f"setup {seed}")
     shards = seed // len(KINDS) % 2 * 2
-    return QueuePlan(
+    plan = QueuePlan(
         seed=seed,
         kind=KINDS[seed % len(KINDS)],
         shards=shards,
@@ -108,5 +117,6 @@ def queue_plan_of(seed):
         skew=rng.choice([0, 0, 50]),
         # Each extra has a generator of its own, so that a new one does not change what a seed has drawn so far.
         extras=tuple(each for each in EXTRAS if Random(f"{each} {seed}").random() < _CHANCES.get(each, 0.35)),
-        faults=tuple(rng.choices(FAULTS, k=rng.choice([0, 2, 3, 4, 4]))),
+        faults=tuple(rng.choices(_DRAWN, k=rng.choice([0, 2, 3, 4, 4]))),
     )
+    return replace(plan, faults=(*plan.faults, "failover", "failover")) if plan.has_standby else plan

@@ -12,8 +12,9 @@ QUEUE, CHANNEL = "q", "c"
 
 
 class Supervisor:
-    def __init__(self, world, peers, history):
-        self._world, self._peers, self._history = world, peers, history
+    def __init__(self, world, fleet, history):
+        self._world, self._peers, self._history = world, fleet.peers, history
+        self._group = fleet.group
 
     async def run(self, machine, program, life=None):
         """Await ``program(queues)``, and start it again a second after each error. ``life``: see `VirtualWorld`."""
@@ -35,6 +36,7 @@ class Supervisor:
         async def operator(queues):
             await call(queues)
             for each in (await queues.route(QUEUE)).partitions:
-                self._history.brokers[each.partition].add(self._peers.machine_of.get(each.node, 0))
+                machine = self._peers.machine_of.get(each.node, 0)
+                self._history.brokers[each.partition].update(self._group if machine in self._group else [machine])
 
         await self.run(0, operator)

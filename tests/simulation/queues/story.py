@@ -8,13 +8,13 @@ import trio
 
 from dep2p import Dep2pError
 from dep2p.protocols.queues.flow.schedule import Timing
-from tests.simulation.fleet import Fleet
+from tests.simulation.groups import GroupFleet
 from tests.simulation.history import History
 from tests.simulation.plan import DAY_S, Plan
 from tests.simulation.programs import REALM
 from tests.simulation.queues.faults import Faults
 from tests.simulation.queues.history import Finding, Job, QueueHistory, Worker
-from tests.simulation.queues.plan import ATTEMPTS, BUSY_S, FIRST_LIMIT_S, MACHINES, ROOMY, TICK_S
+from tests.simulation.queues.plan import ATTEMPTS, BUSY_S, FIRST_LIMIT_S, MACHINES, ROOMY, STANDBY, TICK_S
 from tests.simulation.queues.producers import Producers
 from tests.simulation.queues.programs import CHANNEL, QUEUE, Supervisor
 from tests.simulation.queues.special_jobs import SpecialJobs
@@ -31,13 +31,16 @@ _STORY_MAX_S = 10_000
 def simulate_queue(plan, echo=None):
     """Run a plan, and return its history. ``echo``: prints each event."""
     history = QueueHistory(plan, echo)
-    of_world = History(Plan(seed=plan.seed, machines=MACHINES, latency_s=0.002, old_machines=plan.old_machines))
+    group = (0, STANDBY) if plan.has_standby else ()
+    of_world = History(
+        Plan(seed=plan.seed, machines=MACHINES + plan.has_standby, latency_s=0.002, old_machines=plan.old_machines)
+    )
     with contextlib.ExitStack() as patches:
         patches.enter_context(patch("dep2p.api.queues.relay.BaseOutboxRelay._call", _without_thread))
         if "priorities" in plan.extras:
             patches.enter_context(patch("dep2p.protocols.queues.channel._WINDOW_ITEMS", 2))
             patches.enter_context(patch("dep2p.protocols.queues.priorities.BLOCK_ITEMS", 8))
-        run_in_world(lambda world: _Story(world, Fleet(world, of_world), history).play(), of_world)
+        run_in_world(lambda world: _Story(world, GroupFleet(world, of_world, group), history).play(), of_world)
     history.daemon_errors = [each.detail for each in of_world.events if each.what == "failed"]
     return history
 
@@ -56,10 +59,10 @@ def _workers_of(plan):
 class _Story:
     def __init__(self, world, fleet, history):
         self._world, self._fleet, self._history, self._plan = world, fleet, history, history.plan
-        self._supervisor = Supervisor(world, fleet.peers, history)
+        self._supervisor = Supervisor(world, fleet, history)
 
     async def play(self):
-        with trio.fail_after(_STORY_MAX_S):
+        with trio.fail_after(_STORY_MAX_S), self._fleet.serving():
             await self._play()
 
     async def _play(self):
@@ -67,7 +70,7 @@ class _Story:
         await self._set_up()
         history.workers = _workers_of(self._plan)
         programs = [WorkerProgram(each, history) for each in history.workers]
-        faults = Faults(self._world, self._fleet.peers, history, supervisor, programs)
+        faults = Faults(self._world, self._fleet, history, supervisor, programs)
         async with trio.open_nursery() as nursery:
             for program in programs:
                 nursery.start_soon(program.run, supervisor)
@@ -86,11 +89,11 @@ class _Story:
 
     async def _set_up(self):
         fleet = self._fleet
-        for machine in range(MACHINES):
+        for machine in range(MACHINES + self._plan.has_standby):
             await fleet.install(machine)
             async with fleet.client(machine) as client:
                 await client.join_realm(*await fleet.invite(machine))
-        await trio.sleep(5)
+        await trio.sleep(15 if fleet.group else 5)  # a group's nodes first announce each other
         async with fleet.client(0) as client:
             await self._create(client.queues.of(REALM))
         await self._supervisor.operate(lambda queues: queues.info(QUEUE))
@@ -107,7 +110,8 @@ class _Story:
         }
         if plan.has_long_job:
             options["msg_timeout_max_s"] = float(FIRST_LIMIT_S)
-        await queues.create(QUEUE, options, nodes=[self._fleet.peers[1 + each] for each in range(plan.shards)])
+        first = 0 if plan.has_standby else 1
+        await queues.create(QUEUE, options, nodes=[self._fleet.peers[first + each] for each in range(plan.shards)])
         wanted = "tag != other" if "filter" in extras else ""
         await queues.create_channel(QUEUE, CHANNEL, exclusive=plan.is_fifo, filter=wanted)
         if "unread" in extras:

@@ -55,6 +55,12 @@ def test_the_fault_move_moves_a_shard():
     assert len(brokers[min(brokers)]) == 2
 
 
+def test_the_fault_failover_leaves_a_shard_to_the_standby():
+    history = simulate_queue(replace(MOVING, extras=("standby",), faults=("failover",)))
+    assert [(each.kind, each.target) for each in history.faults] == [("failover", 0)]
+    assert not breaches_of(history)
+
+
 def test_a_step_with_a_wrong_argument_fails_its_seed_and_counts_as_no_fault(monkeypatch, capsys):
     monkeypatch.setattr(Faults, "_move", lambda self, _to: self._operate(lambda queues: queues.move("q", 0, "self")))
     assert _sum_up([MOVING], [_outcome(MOVING)]) == 1
