@@ -142,7 +142,9 @@ def _fed_by_others(core: RouterState, topic: TopicState) -> dict[PeerId, None]:
     for group in _groups(topic):
         # The order differs for each hub, so that they feed different members.
         group.sort(key=lambda peer: (peer not in topic.mesh, zlib.crc32(f"{core.own}{peer}".encode())))
-        found |= dict.fromkeys(group[max(_ENTRANCES_MIN, core.params.d_lo) :])
+        fed = group[max(_ENTRANCES_MIN, core.params.d_lo) :]
+        # A member with one feeder would have only gossip from that one's silent death until it is noticed.
+        found |= {peer: None for peer in fed if len(topic.peers[peer].meshes[topic.name]) > 1}
     return found
 
 

@@ -225,7 +225,16 @@ def test_an_author_stays_within_d_hi_beside_a_wildcard_reader():
     assert skipped in realm.routers[author].next_hops("t", None, 0), "it may be the only way into the pattern's mesh"
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="both skip it, so the author must serve it directly")
+def test_a_hub_feeds_the_members_whose_mesh_is_one_other_member():
+    realm = Routers(1)
+    (hub,), author = realm.hubs, realm.add(*realm.hubs)
+    centre, *others = members = [realm.add(hub) for _ in range(PARAMS.d_hi)]
+    for member in members:
+        realm.handle(member, Join("t"))
+        report_mesh(realm, hub, member, others if member == centre else [centre])
+    assert set(realm.routers[hub].next_hops("t", author, 0)) >= set(others)
+
+
 def test_a_reader_that_only_its_author_and_a_hub_can_feed_gets_a_parcel_from_one_of_them():
     realm = Routers(1)
     (hub,), author = realm.hubs, realm.add(*realm.hubs)
