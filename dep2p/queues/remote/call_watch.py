@@ -6,7 +6,7 @@ of a page, so that limit pauses meanwhile.
 
 import math
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final
 
@@ -26,6 +26,8 @@ class CallWatch:
         self.scope: trio.CancelScope = trio.CancelScope()
         self._deadline_s = math.inf
         self._waits: list[Link | None] = []
+        self._outer = _current.get()
+        """The watch of the call that this one is part of."""
 
     @contextmanager
     def running(self, timeout_s: float = math.inf) -> Generator[None]:
@@ -49,7 +51,8 @@ class CallWatch:
         self._waits.append(link)
         self.scope.deadline = math.inf
         try:
-            yield
+            with nullcontext() if self._outer is None else self._outer.waiting(link):
+                yield
         finally:
             self._waits.remove(link)
             if not self._waits:
