@@ -89,6 +89,21 @@ async def test_a_slow_laptop_holds_up_no_other(team, short_long_jobs, count):
 
 
 @in_team
+async def test_what_was_published_before_the_loss_of_the_link_was_noticed_crosses_once(team):
+    office, laptop = await copies(team, 2)
+    got = await reading(office)
+    team.partition(*team.ids.values())
+    await publish(laptop, range(4), 700_000)
+    await team.cut_off(laptop)
+    team.slow_down(laptop, 400)
+    team.sent.clear()
+    await team.meet(laptop, office)
+    await within(200, lambda: len(got) == 4)
+    await trio.sleep(60)
+    assert team.sent.total() < 1.1 * 4 * 700_000
+
+
+@in_team
 async def test_a_new_copy_fetches_its_history_from_one_hub(team, short_long_jobs):
     hubs = await copies(team, 2)
     await publish(hubs[0], range(400), 4_000, wait_for=2)
