@@ -90,6 +90,9 @@ class PartitionReceive:
         while True:
             await self._left.wait()
             self._left = trio.Event()
+            with trio.move_on_after(_STORE_S):
+                await self._wanted.wait()
+                continue  # a receive waits for it again, so the questions would only load the link
             await trio.sleep(max(_STORE_S, await self._echo_s()))  # the request may only now have arrived
             await self._echo_s()
             if not self._wanted.is_set() and not self.is_answered:
