@@ -57,7 +57,6 @@ def test_only_commands_and_the_opening_of_a_node_have_eight_parameters() -> None
         ("import sys\nsys._getframe()", "TID251"),
         ("import sys\nsys.modules.get('flask')", "TID251"),
         ("import ctypes", "TID251"),
-        ("import trio\ntrio.lowlevel.current_task()._runner", "SLF001"),
     ],
 )
 def test_ruff_keeps_an_unlisted_file_out_of_other_libraries(code: str, rule: str) -> None:

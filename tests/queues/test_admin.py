@@ -162,20 +162,19 @@ async def test_each_reply_comes_out_of_the_wire_as_it_went_in(autojump_clock: tr
         ):
             request = parse_request({"op": op, **VALID[op]})
             reply = await local.perform(request)
-            assert decode_answer(request, encode_answer(request, reply)) == reply, op
+            assert decode_answer(request, encode_answer(reply)) == reply, op
 
 
-def test_replies_keep_their_names_between_nodes() -> None:
-    """Earlier nodes read and write these."""
+def test_the_names_that_the_previous_release_sends_are_read_and_not_sent() -> None:
     raw = b'{"dead":[],"more":false,"later":1}'
     page = decode_answer(ListDeadLetters(queue="q", channel="c"), raw)
-    assert json.loads(encode_answer(ListDeadLetters(queue="q", channel="c"), page)) == {"dead": [], "more": False}
+    assert json.loads(encode_answer(page)) == {"dead_letters": [], "more": False}
     message: dict[str, object] = {"id": "0" * 16, "published_s": 1.0, "key": "", "tags": [], "priority": 0}
     peek = PeekMessages(queue="q")
     raw = json.dumps({"messages": [{**message, "headers": {}, "data": "eA==", "encoding": "base64"}]}).encode()
     found = decode_answer(peek, raw)
     assert found.messages[0].body == b"x"
-    assert json.loads(encode_answer(peek, found)) == json.loads(raw)
+    assert json.loads(encode_answer(found)) == json.loads(raw)
     shown = reply_fields(found.messages[0])
     assert (shown["body"], "data" in shown) == ("eA==", False)
     assert parse_reply(MessageList, reply_fields(found)) == found
@@ -184,7 +183,7 @@ def test_replies_keep_their_names_between_nodes() -> None:
     route = decode_answer(request, json.dumps({"version": 1, "partitions": [row], "routes": []}).encode())
     assert isinstance(route, QueueRoute)
     assert (route.partitions[0].shard, route.partitions[0].off_partition) == ("s", 2)
-    assert json.loads(encode_answer(request, route))["partitions"] == [row]
+    assert json.loads(encode_answer(route))["partitions"][0].keys() - row.keys() == {"shard", "off_partition"}
 
 
 @pytest.mark.parametrize("payload", [b"[]", b"5", b"{", b'{"queue":"jobs"}', b'{"op":5}', b"\xff"])

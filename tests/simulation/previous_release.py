@@ -16,6 +16,10 @@ _SHARED = r"(?!\.(?:base\.seams|errors|host\.interface|testing)\b)"
 """Both releases run on one simulated machine and network, so they share the modules through which they meet these."""
 _IMPORT = re.compile(rf'(^\s*from |import_module\(f?")dep2p\b{_SHARED}', re.MULTILINE)
 _MODULE_NAME = re.compile(rf'(")dep2p\b{_SHARED}')
+_OWN_REMOVAL = re.compile(
+    r"^(from dep2p.errors.)closed_connection import (.*?)(?:, )?((?:is_)?own_removal.*)", re.MULTILINE
+)
+"""These names have moved to a module of their own, and the errors are shared."""
 
 
 def previous_daemon():
@@ -43,6 +47,11 @@ def imported_release(commit):
         sys.path.remove(str(folder))
 
 
+def _moved_import(found):
+    kept = f"{found[1]}closed_connection import {found[2]}\n" if found[2] else ""
+    return f"{kept}{found[1]}own_removal import {found[3]}"
+
+
 def _rename_package(tree, name):
     package = (tree / "dep2p").rename(tree / name)
     # Its simulated daemon imports the helpers of this tree's tests, some of which have moved since.
@@ -53,5 +62,5 @@ def _rename_package(tree, name):
     for folder in (package, tree / "protocols", tree / "gossipsub"):
         for path in folder.rglob("*.py"):
             pattern = _MODULE_NAME if path.parent.name in ("loading", "aliases") else None
-            text = _IMPORT.sub(rf"\1{name}", path.read_text())
+            text = _IMPORT.sub(rf"\1{name}", _OWN_REMOVAL.sub(_moved_import, path.read_text()))
             path.write_text(pattern.sub(rf"\1{name}", text) if pattern else text)

@@ -1,1 +1,0 @@
-"""An import path of release 0.3.0."""
