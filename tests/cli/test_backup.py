@@ -163,6 +163,7 @@ def test_a_restore_gives_the_same_node_in_private_files(cli, data: Path, archive
     assert cli("verify", str(archive)).code == 0
     restored = cli("restore", str(archive), "--data-dir", str(new))
     assert restored.code == 0 and "lacks what the node accepted after 2" in restored.err
+    assert "revoked tokens and blocked peers come back" in " ".join(restored.err.split())
     for each in (archive, new, *new.rglob("*")):
         assert stat.S_IMODE(each.stat().st_mode) == (0o700 if each.is_dir() else 0o600)
     rewritten = {"peers.sqlite": b"", "node.json": b""}

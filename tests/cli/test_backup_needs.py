@@ -58,7 +58,7 @@ def test_restore_names_links_and_what_comes_back_before_it_asks(cli, home, archi
     (home / name).symlink_to(tmp_path / "passwd")
     text = said(cli("restore", archive))
     assert f"replaces the link {home / name}" in text and (home / name).is_symlink()
-    assert "members that were removed" in text and "revoked tokens" in text
+    assert "keeps the removals, withdrawals, revocations and blocks" in text
 
 
 @pytest.mark.parametrize("name", ["daemon.lock", "config.toml"])

@@ -3,6 +3,7 @@
 import socket
 from pathlib import Path
 
+import httpx
 import pytest
 import trio
 
@@ -75,3 +76,25 @@ def test_commands_take_a_members_name_from_a_token_without_observe(tmp_path: Pat
         assert "no member has the name 'dusk'" in script("notify dusk log hello", None)
         for line in (f"notify {desk.peer_id[:12]} log hello", f"stream receive --from desk {tmp_path}"):
             assert "observe" in script(line, None)
+
+
+def test_a_new_owners_token_ends_the_old_one_and_its_feeds_at_once(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        addr = f"127.0.0.1:{probe.getsockname()[1]}"
+    with Person(tmp_path, "ann") as ann:
+        ann.start("--set", f"control.tcp={addr}")
+        ann.run("realm", "new", "team")
+        file = ann.directory / "control.token"
+        old = file.read_text().strip()
+
+        async def program() -> None:
+            async with Client.open(tcp=addr, token=old) as client, client.subscribe("chat") as messages:
+                await trio.to_thread.run_sync(ann.run, "token", "new")
+                with pytest.raises(FeedEndedError, match="token"):
+                    async for _ in messages:
+                        pass
+
+        trio.run(program)
+        with httpx.Client(base_url=f"http://{addr}", trust_env=False) as http:
+            for token, status in ((old, 401), (file.read_text().strip(), 200)):
+                assert http.get("/v1/status", headers={"authorization": f"Bearer {token}"}).status_code == status
