@@ -1,4 +1,4 @@
-"""The structs and query parameters that a route states, for the OpenAPI document."""
+"""The structs and query parameters that a route states, for the OpenAPI document and the check of a query."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ class RouteTypes:
     """The answer is one of these; of a feed, each line or event is."""
     call: type[Struct] | None = None
     query: Mapping[str, object] = field(default_factory=dict[str, object])
-    """The type of each parameter; a name that ends in ! is required."""
+    """The type of each parameter; a name that ends in ! is required. Any other parameter is refused."""
     statuses: tuple[int, ...] = (200,)
     media_type: str = JSON
     uploads: tuple[str, ...] = ()

@@ -1,12 +1,14 @@
 """Topics for devices and web pages that have only HTTP."""
 
 import json
+import re
 
 import httpx
 import pytest
 
 from dep2p.api.mqtt_hint import mqtt_filter_hint
 from dep2p.config.loader import load_config
+from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.errors import ConfigError
 from tests.daemon.api.harness import TOKEN, serving
@@ -126,3 +128,18 @@ def test_a_subscription_with_mqtt_wildcards_gets_a_hint(served, caplog):
         assert "'barn.*.temp'" in caplog.text
     assert all(mqtt_filter_hint(name).endswith("'sensors.>'") for name in ("sensors/#", "sensors.#"))
     assert not any(map(mqtt_filter_hint, ("c++", "#general", "a/b", "sensors.>")))
+
+
+@pytest.mark.parametrize("query", ["realm=other", "reliable=1", "retain=1"])
+def test_a_json_publish_refuses_options_in_its_query(served, query):
+    answer = served.http.post(f"{MESSAGES}?{query}", json={"data": "aGk="})
+    assert answer.status_code == 400 and "JSON object" in answer.json()["detail"]
+    assert not served.node.pubsub().published
+
+
+def test_every_route_refuses_a_parameter_that_it_does_not_declare(served):
+    for route in all_routes():
+        path = re.sub(r"\{\w+\}", "x", route.path)
+        name = "nonsense" if "realm" in route.types.query else "realm"
+        answer = served.http.request(route.methods[0], f"{path}?{name}=test")
+        assert (answer.status_code, answer.json().get("field")) == (400, name), route.path

@@ -49,7 +49,6 @@ def _query(request: HttpRequest) -> "MonitorQuery":
     fields["offset"] = query.integer_text("offset", 0, low=0, high=10**9)
     fields["limit"] = query.integer_text("limit", MonitorQuery().limit, low=1, high=ROWS_MAX)
     fields["history"] = query.choice("history", ("0", "1")) == "1"
-    query.finish()
     try:
         return convert_fields(fields, MonitorQuery, "the query")
     except FieldError as error:
@@ -78,7 +77,6 @@ async def samples(control: Control, request: HttpRequest) -> ASGIApp:
 
     query = query_fields(request)
     realm, public = query.optional_text("realm"), query.choice("public", ("0", "1")) == "1"
-    query.finish()
     if public and realm is not None:
         raise query.wrong("realm", "the public network has no realm")
     control.lifecycle.require_running()
@@ -93,7 +91,6 @@ async def topic_reports(control: Control, request: HttpRequest) -> ASGIApp:
 
     query = query_fields(request)
     realm, pattern = query.optional_text("realm"), query.optional_text("pattern")
-    query.finish()
     control.lifecycle.require_running()
     return ServerSentEvents(control.subscriptions, live_topics(control.node, realm, pattern), REPORT_INTERVAL_S)
 
@@ -104,7 +101,6 @@ async def spread(control: Control, request: HttpRequest) -> ASGIApp:
 
     query = query_fields(request)
     realm, text = query.optional_text("realm"), path_text(request, "message")
-    query.finish()
     if not re.fullmatch("(?:[0-9a-f]{2}){1,128}", text):
         raise Problem("D1005", "a message's id is 1 to 128 bytes in hex")
     control.lifecycle.require_running()
@@ -121,7 +117,6 @@ async def open_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def close_dashboard(control: Control, request: HttpRequest) -> ASGIApp:
     """Revoke every login and every unused link."""
-    query_fields(request).finish()
     return json_response(DashboardClosed(logins=0 if control.dashboard is None else await control.dashboard.close()))
 
 

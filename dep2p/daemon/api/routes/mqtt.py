@@ -2,7 +2,7 @@
 
 from dep2p.api.control.mqtt import EndMqttSession, MqttClientList, MqttSessionEnded
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.fields import query_fields, read_call, wrong_field
+from dep2p.daemon.api.fields import read_call, wrong_field
 from dep2p.daemon.api.route_rights import OBSERVE, owner_only
 from dep2p.daemon.api.route_types import returns, takes
 from dep2p.daemon.api.routing import ApiRoute
@@ -12,7 +12,6 @@ from dep2p.daemon.problems import Problem, json_response
 
 async def list_clients(control: Control, request: HttpRequest) -> ASGIApp:
     """List this daemon's MQTT sessions, and the other members that have a listener, with their backlogs."""
-    query_fields(request).finish()
     if (server := control.mqtt) is None:
         return json_response(MqttClientList(listener=None, clients=(), sites=()))
     return json_response(

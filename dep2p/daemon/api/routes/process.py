@@ -151,7 +151,6 @@ async def events(control: Control, request: HttpRequest) -> ASGIApp:
     """Stream new events."""
     query = query_fields(request)
     types, realm = query.text("types", ""), query.optional_text("realm")
-    query.finish()
     kinds = [kind.strip() for kind in types.split(",") if kind.strip()]
     for kind in kinds:
         if kind not in EVENT_KINDS:

@@ -41,7 +41,6 @@ async def listing(control: Control, request: HttpRequest) -> ASGIApp:
     """List the services of a realm and the members that offer each."""
     query = query_fields(request)
     realm = query.optional_text("realm")
-    query.finish()
     services = control.node.services(realm).services
     rows = [_summary(member) for name in services.names() for member in services.members(name)]
     return json_response(ServiceList(services=tuple(rows)))
@@ -96,7 +95,6 @@ async def info(control: Control, request: HttpRequest) -> ASGIApp:
     name = checked_name(path_text(request, "name"))
     query = query_fields(request)
     realm = query.optional_text("realm")
-    query.finish()
     with control.lifecycle.work():
         answers = await control.node.services(realm).services.infos(name)
     return json_response(ServiceAnswers(members=tuple(_answer(peer, answer) for peer, answer in answers.items())))

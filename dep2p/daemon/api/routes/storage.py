@@ -6,7 +6,6 @@ from typing import BinaryIO, Final
 from dep2p.api.control.losses import DataLosses
 from dep2p.base.seams import threads
 from dep2p.daemon.api.context import Control
-from dep2p.daemon.api.fields import query_fields
 from dep2p.daemon.api.route_rights import owner_only
 from dep2p.daemon.api.route_types import RouteTypes, returns
 from dep2p.daemon.api.routing import ApiRoute
@@ -34,13 +33,11 @@ def sqlite_response(file: BinaryIO) -> ASGIApp:
 
 async def back_up_outbox(control: Control, request: HttpRequest) -> ASGIApp:
     """Download a copy of the reliable delivery store."""
-    query_fields(request).finish()
     return sqlite_response(await control.node.journal.stage_backup())
 
 
 async def back_up_mqtt(control: Control, request: HttpRequest) -> ASGIApp:
     """Download a copy of the store of MQTT sessions."""
-    query_fields(request).finish()
     if control.mqtt is None or control.mqtt.site is None:
         raise StoreError("this daemon has no MQTT sessions open: if it is just starting, try again")
     return sqlite_response(await control.mqtt.site.store.stage_backup())
@@ -48,7 +45,6 @@ async def back_up_mqtt(control: Control, request: HttpRequest) -> ASGIApp:
 
 async def acknowledge_losses(control: Control, request: HttpRequest) -> ASGIApp:
     """Stop reporting the losses of stored data, and list them one last time."""
-    query_fields(request).finish()
     return json_response(DataLosses(losses=await threads.run_sync(control.node.losses.acknowledge)))
 
 

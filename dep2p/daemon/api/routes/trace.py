@@ -66,7 +66,6 @@ async def stop(control: Control, request: HttpRequest) -> ASGIApp:
 def _realm_in_query(request: HttpRequest) -> str | None:
     query = query_fields(request)
     realm = query.optional_text("realm")
-    query.finish()
     return realm
 
 

@@ -26,7 +26,6 @@ from dep2p.protocols.rights.right_set import RightKind
 def _realm(request: HttpRequest) -> str | None:
     query = query_fields(request)
     realm = query.optional_text("realm")
-    query.finish()
     return realm or None
 
 
