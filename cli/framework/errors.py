@@ -22,7 +22,7 @@ from dep2p.errors.codes import (
     EXIT_UNREACHABLE,
     EXIT_USAGE,
 )
-from dep2p.errors.outside_text import printable, styled
+from dep2p.errors.outside_text import printable, printable_json, styled
 
 EXIT_MEANINGS: Final = {
     EXIT_OK: "success",
@@ -147,7 +147,7 @@ def show(failure: ErrorReport, *, json: bool, stream: TextIO | None = None) -> N
     if json:
         from json import dumps
 
-        text = dumps(failure.problem(), ensure_ascii=False)
+        text = printable_json(dumps(failure.problem(), ensure_ascii=False))
     else:
         text = failure.text()
     try:
