@@ -104,7 +104,8 @@ def test_a_file_that_others_can_read_is_warned_of(tmp_path: Path, caplog: pytest
     ("content", "says"),
     [
         (b"", "not JSON"),
-        (b"\xff\xfe", "not JSON"),
+        (b"\xff\xfe", "save the file as UTF-8"),
+        (b"\xff\xfd", "not JSON"),
         (b"[" * 60_000, "not JSON"),
         (b"[]", "not a JSON object"),
         (b"{}", "format None"),

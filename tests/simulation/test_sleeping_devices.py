@@ -115,7 +115,7 @@ def test_a_wake_costs_a_few_bytes_for_each_reader_that_is_gone(days):
 
         async def usual_wake_bytes():
             sizes = []
-            for _ in range(3):
+            for _ in range(7):  # some wakes carry 700 bytes more, with or without absent readers
                 await stage.pass_days(1 / 8)
                 sizes.append(await wake_bytes("site.alarm" if days else "site.reading"))
             return min(sizes)

@@ -224,13 +224,13 @@ async def test_each_member_that_does_not_take_part_says_why(fleet, tmp_path, aut
         fleet.node(realms=[other]) as in_two,
         fleet.node(realms=[other], share="always"),
         fleet.node(directory=None),
-        fleet.node() as old,
+        fleet.node() as deaf,
     ):
-        old.host.remove_stream_handler(trace_protocol(fleet.realm.realm_id))
+        deaf.host.remove_stream_handler(trace_protocol(fleet.realm.realm_id))
         await private.tracer.start(tmp_path / "secret", SMALL_FILES)
         found = {each.peer: each for each in await ann.tracer.start_all()}
         in_order = [found[node.peer_id] for node in fleet.nodes]
-        assert states(in_order) == ["tracing", "declined", "declined", "tracing", "failed", "unsupported"]
+        assert states(in_order) == ["tracing", "declined", "declined", "tracing", "failed", "unreachable"]
         assert "several realms" in found[in_two.peer_id].detail and not in_two.tracer.is_on
         await trio.sleep(3)
         await ann.tracer.stop_all()

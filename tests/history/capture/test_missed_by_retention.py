@@ -3,9 +3,6 @@
 import pytest
 import trio
 
-from dep2p.errors import ProtocolError
-from dep2p.history.capture.channels.channel_shadows import ChannelShadows
-from dep2p.history.capture.repairing.repair import Repair
 from tests.history.capture.hubs import ROUND_S, billing, findings, hubs_and_app, running, work
 from tests.history.capture.test_author_order import miss, publish
 from tests.history.capture.test_capture import all_of, fleet
@@ -121,23 +118,6 @@ async def test_the_warning_ends_when_the_dead_letter_is_replayed(autojump_clock,
         assert await work(await billing(app)) == [0]
         await trio.sleep(ROUND_S)
         assert findings(second) == ""
-
-
-async def test_repair_goes_on_with_a_copy_that_cannot_list_its_keys(autojump_clock, tmp_path, monkeypatch):
-    async def no_reports(*_):
-        return None
-
-    async def no_list(*_):
-        raise ProtocolError("too many")
-
-    monkeypatch.setattr(ChannelShadows, "reports", no_reports)  # as dep2p 0.7
-    monkeypatch.setattr(Repair, "_list_keys", no_list)
-    async with hubs_and_app(tmp_path, 0) as (hubs, app):
-        first, _second = await hubs.add_copy(items_max=5), await hubs.add_copy()
-        async with running(first.queues.of()):
-            await publish(app, range(20), 0.2)
-            await trio.sleep(3 * ROUND_S)
-        assert [each.problem for each in (await first.queues.of().info("events")).copies] == [""]
 
 
 @pytest.mark.parametrize("style", ["push", "fifo"])

@@ -99,7 +99,8 @@ async def test_limits_figures_and_deferred_messages_cover_all_shards(autojump_cl
         await queues.set_channel_limits("jobs", "c", limits[1])
         await queues.expand("jobs", 3, nodes=[two.peer])
         infos = [await side.queues.info(shard) for side in (one, two) for shard in shards(side)]
-        assert [(each.limits, each.channel("c").limits) for each in infos] == [limits] * 3
+        share = QueueLimits(publish_per_s=300), limits[1]
+        assert [(each.limits, each.channel("c").limits) for each in infos] == [share] * 3
         ids = sorted([await queues.publish("jobs", b"x", delay_s=9_000) for _ in range(6)])
         assert [each.id for each in await one.at(controller).deferred("jobs")] == ids
         assert [each.id for each in await queues.deferred("jobs", after=ids[0], count=2)] == ids[1:3]

@@ -73,12 +73,15 @@ class FakeSocket:
     family = socket.AF_INET
 
     def __init__(self, *, refuses: int = 0) -> None:
-        self._sock = self
+        self.lender = self
         self.sent: list[bytes] = []
         self.refuses = refuses
         self.calls: list[str] = []
         self.calls_max = math.inf
         self.interface_bytes = 1_472
+
+    def fileno(self) -> int:
+        return 3
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
         assert (level, value) in {(socket.SOL_SOCKET, 4_194_304), (socket.IPPROTO_IP, 3)}
@@ -99,6 +102,12 @@ class FakeSocket:
         if len(data) > self.interface_bytes:
             raise OSError(errno.EMSGSIZE, "too long")
         self.calls.append(name)
+
+
+@pytest.fixture(autouse=True)
+def borrowed_fake_sockets(monkeypatch):
+    borrow = sending._BorrowedSocket
+    monkeypatch.setattr(sending, "_BorrowedSocket", lambda each: each if isinstance(each, FakeSocket) else borrow(each))
 
 
 class FakeConnection:
