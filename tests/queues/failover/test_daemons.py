@@ -44,8 +44,8 @@ class Team:
             return self.peers.machine_of[chosen_host("jobs", await client.queues.hosts("jobs", realm=REALM)).host]
 
 
-def play(story, group=()):
-    history = History(Plan(seed=2, machines=3, latency_s=0.002))
+def play(story, group=(), latency_s=0.002):
+    history = History(Plan(seed=2, machines=3, latency_s=latency_s))
 
     async def run(world):
         fleet = GroupFleet(world, history, group)
@@ -134,6 +134,25 @@ def test_a_loop_does_not_get_a_job_again_that_it_has_finished_after_its_brokers_
         assert got == [b"first", b"second"]
 
     play(story)
+
+
+def test_a_loop_that_polls_faster_than_its_broker_answers_gets_a_job_that_it_has_requeued():
+    async def poll(messages):
+        for _ in range(100):
+            with trio.move_on_after(0.1):
+                return await anext(messages)
+        pytest.fail("no poll has returned the job")
+
+    async def story(team):
+        await team.create()
+        async with team.queues() as queues, queues.consume("jobs", "c") as messages:
+            await queues.publish("jobs", b"job")
+            await (await poll(messages)).requeue(0)
+            again = await poll(messages)
+            await again.finish(durable=True)
+        assert again.attempts == 2
+
+    play(story, latency_s=0.1)
 
 
 def test_check_names_a_partition_on_a_removed_member():
