@@ -57,6 +57,10 @@ def test_binary_lines_pass_unchanged(data):
     assert list(read_lines(io.BytesIO(data), 100)) == data.removesuffix(b"\n").split(b"\n")
 
 
+def test_a_windows_log_in_another_encoding_keeps_no_carriage_return():
+    assert list(read_lines(io.BytesIO(b"start\r\ncaf\xe9\r\n"), 100)) == [b"start", b"caf\xe9"]
+
+
 def test_a_short_first_line_is_not_held_back():
     assert list(SavedLineSplitter(100).feed(b"\n")) == [b""]
 
