@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import ChannelLimits, QueueLimits
-from dep2p.errors import QueueNotFoundError
+from dep2p.errors import QueueFullError, QueueNotFoundError
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.wire.frames import WireMessage
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards
@@ -122,3 +122,16 @@ async def test_the_shards_divide_each_rate_also_after_an_expansion_and_a_repair(
         await trio.sleep(60)
         assert await rates() == [(2, 4, 1)] * 4
         assert (await queues.info("jobs")).channel("c").limits.deliver_per_s == 8
+
+
+async def test_a_publish_waits_for_a_share_of_a_rate_that_is_slower_than_the_patience_with_a_node(autojump_clock):
+    async with cluster(3) as nodes:
+        controller, shard, user = nodes.sides
+        queues = user.at(controller)
+        await queues.create("jobs", {"partitions": 4}, nodes=[controller.peer, shard.peer])
+        await queues.set_limits("jobs", QueueLimits(publish_per_s=0.5))
+        for body in (b"1", b"2", b"3"):
+            await queues.publish("jobs", body, key="k")
+        with pytest.raises(QueueFullError):
+            await queues.publish("jobs", b"4", key="k", timeout_s=3)
+        assert await _bodies(controller.queues) == [b"1", b"2", b"3"]
