@@ -155,7 +155,7 @@ class PendingDeletions:
             handover = ShardHandover(self._shards, location, replaced_us, lambda: self._engine.wall_us())
             self._handovers[shard, channel] = handover
         async with self._alone(name):
-            if self._is_in_use(name, location):
+            if queue.is_deleted or self._is_in_use(name, location):  # a new queue of that name must get no old job
                 return True
             with trio.fail_after(_TRY_S + self._shards.inspect_s(node)):
                 await handover.freeze()

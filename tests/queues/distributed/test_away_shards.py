@@ -135,3 +135,31 @@ async def test_a_publish_waits_for_a_share_of_a_rate_that_is_slower_than_the_pat
         with pytest.raises(QueueFullError):
             await queues.publish("jobs", b"4", key="k", timeout_s=3)
         assert await _bodies(controller.queues) == [b"1", b"2", b"3"]
+
+
+async def test_a_replaced_shard_gives_no_job_of_a_deleted_queue_to_a_new_one_of_that_name(autojump_clock):
+    async with cluster(3) as nodes:
+        controller, old, spare = nodes.sides
+        (shard,) = (await make(controller.queues, [old], 1)).shards
+        await nodes.kill(1)
+        await trio.sleep(60)
+        await controller.queues.replace("jobs", shard.partition, spare.peer, force=True)
+        await nodes.kill(0)
+        await nodes.restart(1)
+        old = nodes.sides[1]
+        await old.queues.publish(shard.shard, b"deleted")
+        loaded, is_free = old.engine.loaded, trio.Event()
+
+        async def slowly(*arguments):
+            await is_free.wait()
+            return await loaded(*arguments)
+
+        old.engine.loaded = slowly
+        await nodes.restart(0)
+        await trio.sleep(1)  # the controller now waits for the old shard's answer
+        queues = nodes.sides[0].queues
+        await queues.delete("jobs")
+        await make(queues, [spare], 1)
+        is_free.set()
+        await trio.sleep(60)
+        assert (await _bodies(queues), shards(old)) == ([], [])
