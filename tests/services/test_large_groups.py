@@ -112,3 +112,13 @@ async def test_a_restarting_worker_dials_only_the_readers_that_no_hub_has_report
         assert (
             0 < [each.connection.direction for each in events if isinstance(each, PeerConnected)].count("outbound") < 9
         )
+
+
+async def test_a_leaf_joins_a_group_soon_although_its_hub_is_silent(autojump_clock):
+    async with open_star() as star:
+        leaf = await star.add(leaf=True)
+        await trio.sleep(15)
+        star.network.partition(star.hub.peer_id, leaf.peer_id)
+        with trio.fail_after(3):
+            async with leaf.subscribe("jobs", group="workers"):
+                pass
