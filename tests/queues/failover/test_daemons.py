@@ -155,6 +155,20 @@ def test_a_loop_that_polls_faster_than_its_broker_answers_gets_a_job_that_it_has
     play(story, latency_s=0.1)
 
 
+def test_a_loops_retries_cost_no_round_trip_to_the_broker_each():
+    async def story(team):
+        await team.create()
+        async with team.queues() as queues, queues.consume("jobs", "c", max_in_flight=50) as messages:
+            await queues.publish_many("jobs", [b"job"] * 50)
+            began_s = trio.current_time()
+            for _ in range(100):
+                message = await anext(messages)
+                await (message.requeue(0) if message.attempts == 1 else message.finish())
+        assert trio.current_time() - began_s < 3
+
+    play(story, latency_s=0.1)
+
+
 def test_check_names_a_partition_on_a_removed_member():
     async def story(team):
         await team.create(1)
