@@ -103,7 +103,7 @@ def main(out: Path) -> None:
             person.wait_until_ready()
         print("Three daemons run. ann makes a realm and invites the others.")
         ann.run("realm", "new", "team")
-        invite = ann.run("realm", "invite", "team").strip().splitlines()[-1]
+        invite = ann.run("realm", "invite", "team", "--uses", "2").strip().splitlines()[-1]
         for person in (bob, cat):
             person.run("realm", "join", invite)
 

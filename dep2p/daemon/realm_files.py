@@ -9,7 +9,7 @@ from dep2p.config.loader import NO_DATA_DIR
 from dep2p.daemon.problems import Problem
 from dep2p.errors import RealmFileError
 from dep2p.errors.outside_text import file_name
-from dep2p.realm.credentials import LEFTOVER_S, Realm, remove_leftovers
+from dep2p.realm.credentials import LEFTOVER_S, Realm, remove_leftovers, stored_realm
 
 _logger = logging.getLogger("dep2p.daemon")
 
@@ -43,7 +43,7 @@ class RealmFiles:
             _logger.error("cannot delete a temporary file that holds a realm's secret", extra={"reason": str(error)})
         for path in self.paths():
             try:
-                realm = Realm.from_psk_file(path)
+                realm = stored_realm(path)
             except RealmFileError as error:
                 problems.append(f"cannot join a realm: {error}")
                 _logger.error("cannot join a realm", extra={"reason": str(error)})

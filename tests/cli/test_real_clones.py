@@ -25,9 +25,9 @@ def test_a_clone_is_named_renewed_and_at_last_forgotten(cli, tmp_path_factory):
     with ExitStack() as stack:
         root = tmp_path_factory.mktemp("cl")
         hub, original, copy = (stack.enter_context(Person(root, name)) for name in ("hub", "one", "two"))
-        run(hub, "realm new team")
+        run(hub, "realm new team --shared-secret")
         hub.start()
-        run(original, "realm join -", run(hub, "realm invite").out)
+        run(original, "realm join -", run(hub, "realm invite --shared-secret").out)
         run(original, "id --new")
         shutil.copytree(original.directory, copy.directory, dirs_exist_ok=True)
         original.start()

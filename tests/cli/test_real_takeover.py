@@ -30,7 +30,7 @@ def test_a_member_that_comes_while_the_first_node_is_away_names_both(tmp_path: P
                 broker.listen = f"/ip4/127.0.0.1/tcp/{free.getsockname()[1]}"
             broker.start()
         ann.run("realm", "new", "team")
-        bob.run("realm", "join", "-", data=ann.run("realm", "invite", "team").stdout)
+        bob.run("realm", "join", "-", data=ann.run("realm", "invite", "team", "--role", "admin").stdout)
         see_each_other(ann, bob)
         assert ann.json("status")["queues"]["owner"] == ann.peer_id
         ann.run("queue", "create", "jobs", "--dedup-window", "1h", "--realm", "team")

@@ -53,7 +53,7 @@ def test_three_daemons_one_killed_and_every_message_is_in_the_files(tmp_path: Pa
         for person in (ann, bob, cleo):
             person.start()
         ann.run("realm", "new", "team")
-        invite = ann.run("realm", "invite", "team").stdout
+        invite = ann.run("realm", "invite", "team", "--uses", "2").stdout
         for other in (bob, cleo):
             other.run("realm", "join", "-", data=invite)
         see_each_other(ann, bob, cleo)

@@ -103,7 +103,7 @@ def test_a_passphrase_gives_the_same_realm_elsewhere(cli: Callable[..., Any], tm
 
 
 def test_a_running_daemon_is_reported_at_once(cli: Callable[..., Any], fake: Any, home: Path) -> None:
-    joined = RealmSummary(name="team", realm_id=RealmId("3f" * 32), members_known=0, members_up=0)
+    joined = RealmSummary(name="team", realm_id=RealmId("3f" * 32), members_known=0, members_up=0, has_ledger=True)
     fake.answers |= {"join_realm": joined, "leave_realm": None}
     done = cli("realm", "new", "team", "--json")
     assert done.json["daemon"] is True

@@ -39,8 +39,9 @@ def test_a_new_reader_and_a_second_copy_get_what_came_before_the_first_removal(t
             return member
 
         server, laptop, newcomer = map(start, ("server", "laptop", "newcomer"))
-        server.run("realm", "new", "team")
-        laptop.run("realm", "join", "-", data=server.run("realm", "invite", "team").stdout)
+        shared = ["--shared-secret"] * (old != "server")
+        server.run("realm", "new", "team", *shared)
+        laptop.run("realm", "join", "-", data=server.run("realm", "invite", "team", *shared).stdout)
         see_each_other(server, laptop)
         server.run(*CAPTURE)
         for order in ORDERS:

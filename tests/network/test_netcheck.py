@@ -53,7 +53,7 @@ def join(daemons: Sequence[LabDaemon], *listen: str) -> None:
     for each in daemons:
         each.wait_started()
     daemons[0].run("realm", "new", "team")
-    invite = daemons[0].run("realm", "invite", "team").stdout
+    invite = daemons[0].run("realm", "invite", "team", "--uses", str(len(daemons))).stdout
     for each in daemons[1:]:
         each.run("realm", "join", "-", stdin=invite)
 

@@ -48,7 +48,7 @@ def test_a_home_behind_a_symmetric_router_is_reached_by_its_mapping(
             each.wait_started()
         wait_for("the mapping", lambda: bool(gateway.router.mappings))
         middle.run("realm", "new", "team")
-        invite = middle.run("realm", "invite", "team").stdout
+        invite = middle.run("realm", "invite", "team", "--uses", "2").stdout
         for each in (ann, bob):
             each.run("realm", "join", "-", stdin=invite)
         bob.background("reply", "greet", "--command", "printf 'hi from bob'")

@@ -71,7 +71,7 @@ def test_members_behind_proxies_join_through_nginx_and_every_pattern_works(lab, 
         for daemon in (hub, ann, bob):
             daemon.wait_started()
         hub.run("realm", "new", "firm")
-        invite = hub.run("realm", "invite").stdout
+        invite = hub.run("realm", "invite", "--uses", "2").stdout
         ann.run("realm", "join", stdin=invite)
         seen_at = exchange(patterns.PATTERNS, hub, ann, "nginx")
         assert re.fullmatch(r"/ip4/192\.0\.0\.65/tcp/\d+/ws", seen_at), "the hub sees the proxy's address, not nginx's"

@@ -195,8 +195,8 @@ def make(archive, root, ann, bob):
     ann.start(*traced), bob.start()
     ann.ready(), bob.ready()
     for realm in ("team", "lab"):
-        ann.command("realm", "new", realm)
-    bob.call("POST", "/v1/realms", {"invite": ann.call("POST", "/v1/realms/team/invite", {})["invite"]})
+        ann.command("realm", "new", realm, "--shared-secret")
+    bob.call("POST", "/v1/realms", {"invite": ann.call("POST", "/v1/realms/team/invite?shared_secret=1", {})["invite"]})
     meet(ann, bob)
     for node in (ann, bob):  # a stop in good order writes the peer store and the member records
         node.process.terminate()
@@ -204,7 +204,7 @@ def make(archive, root, ann, bob):
     ann.start(*traced), bob.start()
     meet(ann.ready(), bob.ready())
     expected = {"ann": ann.peer, "bob": bob.peer, "queues": [], "channels": []}
-    expected["invite"] = ann.call("POST", "/v1/realms/lab/invite", {})["invite"]
+    expected["invite"] = ann.call("POST", "/v1/realms/lab/invite?shared_secret=1", {})["invite"]
     fill_queues(ann, bob, expected)
     fill_newer(ann, bob, expected)
     fill_history(ann, expected)

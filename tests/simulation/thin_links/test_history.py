@@ -262,7 +262,7 @@ async def test_a_node_that_reconnects_often_gets_its_links(autojump_clock):
 @in_team
 async def test_a_site_uses_a_hub_of_the_previous_release_over_a_thin_link(team):
     old, site, key = imported_release(PREVIOUS_RELEASE), await team.add(), bytes(range(32))
-    host, realm = team.host(Identity(key)), old.Realm.from_invite(await site.invite()).realm
+    host, realm = team.host(Identity(key)), old.Realm.from_invite(await site.invite(shared_secret=True)).realm
     embedded = import_module(f"{old.__name__}.client").Client.embedded
     hub = await team.enter(embedded(realm, host=host, identity=old.Identity(key), data_dir=team.folder()))
     await site.connect(host.addr)

@@ -22,7 +22,7 @@ function Invite({ realm: { name: realm, kind } }) {
   const role = kind === "governed" ? [{ label: "Role", name: "role", options: ROLES }] : [];
   const ask =
     kind === "shared secret"
-      ? { text: "The invite holds the realm's secret: it works any number of times, until the realm's first rotation." }
+      ? { text: "The invite holds the realm's secret: it admits any number of admins, until the realm's first rotation." }
       : {
           text: "The invite admits one machine.",
           fields: [
@@ -34,7 +34,7 @@ function Invite({ realm: { name: realm, kind } }) {
   async function invite({ name, role, life }) {
     const reply = await (life
       ? post(path`v1/realms/${realm}/invites`, { name: name || null, role, expires_in_s: Number(life) })
-      : post(path`v1/realms/${realm}/invite`));
+      : post(path`v1/realms/${realm}/invite`, {}, { shared_secret: 1 }));
     return html`<div>
       Send this as you would a password, for <code class="command">dep2p realm join</code>:
       <pre class="secret">${reply.invite}</pre>
