@@ -47,7 +47,7 @@ async def main(name: str) -> None:
         showing = [tasks.create_task(show(client)) for show in (show_messages, show_presence)]
         async for line in typed:
             try:
-                await client.publish_reliably("chat.said", f"{name}: ".encode() + line.strip(), ttl_s=WEEK_S)
+                await client.publish_reliably("chat.said", f"{name}: ".encode() + line.strip())
             except Dep2pError as error:
                 print(f"* perhaps not sent: {error}", flush=True)
         for task in showing:

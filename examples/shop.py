@@ -22,7 +22,7 @@ async def web(client: Client, port: int) -> None:
 
     async def place(order: int) -> None:
         try:
-            await client.publish_reliably("shop.placed", str(order), ttl_s=7 * 86_400)
+            await client.publish_reliably("shop.placed", str(order))
         except DaemonUnreachableError:
             raise HTTPException(503, "try again") from None
 
@@ -62,7 +62,7 @@ async def main() -> None:
                 with closing(sqlite3.connect(path)) as db:
                     await billing(client, db)
             case ["audit"]:
-                client.on_message("shop.>", durable="audit", retry_delay_s=5, concurrency=16)(audit)
+                client.on_message("shop.>", durable="audit", concurrency=16)(audit)
                 await client.serve()
             case _:
                 sys.exit(__doc__)

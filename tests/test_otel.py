@@ -149,7 +149,10 @@ def test_without_a_provider_a_message_gets_no_header() -> None:
 @pytest.mark.real
 def test_a_blocking_client_continues_the_trace_in_its_handlers_threads() -> None:
     exporter = exported(provider := TracerProvider())
-    with MessageSpans(provider).instrument(sync.Client), sync.Client.embedded(Realm.generate("team")) as client:
+    with (
+        MessageSpans(provider).instrument(sync.Client),
+        sync.Client.embedded(Realm.generate("team"), outbox="memory") as client,
+    ):
         client.on_message("news")(lambda _message: None)
         client.on_request("order")(lambda _request: client.publish("news", b"").id)
         client.handlers_ready()
@@ -176,7 +179,9 @@ async def instrumented(kind):
                 yield node, exporter
         else:
             host = MemoryNetwork().host()
-            async with Client.embedded(Realm.generate("shop"), host=host, identity=host.identity) as client:
+            async with Client.embedded(
+                Realm.generate("shop"), host=host, identity=host.identity, outbox="memory"
+            ) as client:
                 yield client, exporter
 
 
@@ -212,7 +217,7 @@ def test_a_blocking_job_that_outlasts_its_time_is_an_error():
     exporter, host = exported(provider := TracerProvider()), MemoryNetwork().host()
     with (
         MessageSpans(provider).instrument(Client),
-        sync.Client.embedded(Realm.generate("shop"), host=host, identity=host.identity) as client,
+        sync.Client.embedded(Realm.generate("shop"), host=host, identity=host.identity, outbox="memory") as client,
     ):
         jobs = client.queues.create("jobs", {"msg_timeout_s": 1, "msg_timeout_max_s": 1})
         jobs.publish(b"go")

@@ -121,7 +121,14 @@ async def _servers(network: CarrierNetwork, plan: ThinPlan, costs: _Costs, data_
 async def _device(
     network: CarrierNetwork, plan: ThinPlan, costs: _Costs, realm: Realm, identity: Identity, data_dir: str
 ) -> None:
-    opened = partial(Node.open, realm, identity=identity, data_dir=data_dir, port_mapping="off")
+    opened = partial(
+        Node.open,
+        realm,
+        identity=identity,
+        data_dir=data_dir,
+        port_mapping="off",
+        outbox="auto" if data_dir else "memory",
+    )
     async with opened() as device:
         await _send_reading(device)
         await trio.sleep(plan.settle_s)

@@ -81,6 +81,7 @@ class VictimCommands:
             Node.open(
                 realm_of(secret),
                 data_dir=directory,
+                outbox="auto" if directory else "memory",
                 listen=() if relay else (_TCP, _QUIC),
                 relay="client" if relay else "off",
                 public_pubsub=not relay,
@@ -127,7 +128,9 @@ class VictimCommands:
     async def relay(self, secret: str) -> dict[str, object]:
         """A relay that is a member, or with "" for ``secret`` one of no realm; answers with its addresses as JSON."""
         realm = realm_of(secret) if secret else None
-        self._node = await self._stack.enter_async_context(Node.open(realm, listen=(_TCP,), relay="open"))
+        self._node = await self._stack.enter_async_context(
+            Node.open(realm, listen=(_TCP,), relay="open", outbox="memory")
+        )
         await self._tune()
         return {"text": json.dumps(self._node.listen_addrs())}
 

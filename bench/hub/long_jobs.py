@@ -219,7 +219,7 @@ class _Farm:
 @asynccontextmanager
 async def _leaf(invite: str, name: str, identity: Identity | None = None) -> AsyncGenerator[Node, None]:
     parsed = Realm.from_invite(invite)
-    async with Node.open(listen=[], port_mapping="off", identity=identity) as node:
+    async with Node.open(listen=[], port_mapping="off", identity=identity, outbox="memory") as node:
         await node.join_realm(parsed.realm.with_bootstrap(parsed.addrs).with_member_name(name))
         while not node.membership().topology.hubs():  # noqa: ASYNC110  (it is admitted within moments)
             await trio.sleep(_POLL_S)

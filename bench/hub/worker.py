@@ -45,7 +45,7 @@ class ReadingDevices:
 
     async def _run_leaf(self, invite: str, number: int, *, task_status: trio.TaskStatus[None]) -> None:
         parsed = Realm.from_invite(invite)
-        async with Node.open(listen=[], port_mapping="off") as node:
+        async with Node.open(listen=[], port_mapping="off", outbox="memory") as node:
             await node.join_realm(parsed.realm.with_bootstrap(parsed.addrs).with_member_name(f"d{number}"))
 
             async def publish(topic: str, body: bytes) -> None:

@@ -129,7 +129,7 @@ async def _learned_s(member: _Member) -> float:
 
 async def _admitted_by(invite: str, member: _Member) -> int:
     """Return 1 when the invite lets a new node in at the member."""
-    async with Node.open(Realm.from_invite(invite).realm) as accomplice:
+    async with Node.open(Realm.from_invite(invite).realm, outbox="memory") as accomplice:
         with suppress(Dep2pError):
             await accomplice.connect(member.addr)
         return sum(each.peer == accomplice.peer_id for each in (await member.client.governance().ledger()).members)
@@ -153,7 +153,9 @@ async def removal(run: Run) -> list[Result]:
         invite = await governance.invite(InviteTerms(uses=count + 1))
         for member in online[1:]:
             await _join(member, invite)
-        node = await stack.enter_async_context(Node.open(Realm.from_invite(invite).realm, limits=_LIMITS, relay="open"))
+        node = await stack.enter_async_context(
+            Node.open(Realm.from_invite(invite).realm, limits=_LIMITS, relay="open", outbox="memory")
+        )
         await node.connect(admin.addr)
         await governance.admit(node.peer_id, MemberTerms(role=Role.ADMIN), authority=authority)
         await _until("the thief's promotion", node.governance().invite)
@@ -161,9 +163,9 @@ async def removal(run: Run) -> list[Result]:
         async with _daemon(root / "away") as away:
             await _join(away, invite)
         hidden = await stack.enter_async_context(
-            Node.open(Realm.from_invite(invite).realm, listen=[], limits=_LIMITS, relay="client")
+            Node.open(Realm.from_invite(invite).realm, listen=[], limits=_LIMITS, relay="client", outbox="memory")
         )
-        caller = await stack.enter_async_context(Node.open(listen=[], limits=_LIMITS, relay="client"))
+        caller = await stack.enter_async_context(Node.open(listen=[], limits=_LIMITS, relay="client", outbox="memory"))
 
         async def hidden_learned_s() -> list[float]:
             return [each.learned_s for each in hidden.governance().ledger().removals if each.learned_s]

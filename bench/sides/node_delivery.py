@@ -98,7 +98,13 @@ class ReliableSide(NodeSide):
         limits = Limits(delivery_queue_items_max=IN_FLIGHT)
         async with (
             self._directory() as directory,
-            Node.open(realm_of(secret), listen=_LISTEN if listen else (), limits=limits, data_dir=directory) as node,
+            Node.open(
+                realm_of(secret),
+                listen=_LISTEN if listen else (),
+                limits=limits,
+                data_dir=directory,
+                outbox="disk" if directory else "memory",
+            ) as node,
         ):
             yield self.client(node, await dial(node, address))
 

@@ -36,6 +36,8 @@ class OutboxItem:
     """Whether the receiver may have handled this lost message after all, so that a replay may be a duplicate."""
     backlog: int = 0
     """How many messages wait for the same reader, from this one on. Of a long backlog, only the start is listed."""
+    ttl_s: float = 0.0
+    """The age at which a pending message expires."""
 
 
 @dataclass(frozen=True, slots=True)

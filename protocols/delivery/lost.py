@@ -2,8 +2,13 @@
 Pure."""
 
 import math
+from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Final
+
+_OVERHEAD_BYTES: Final = 256
+"""What a listed message takes besides its texts, so that the byte limit also bounds a list of empty messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +44,7 @@ class LostMessage:
     @property
     def size_bytes(self) -> int:
         """The size that counts against the list's byte limit."""
-        return len(self.head) + len(self.body) + len(self.reason)
+        return len(self.head) + len(self.body) + len(self.reason) + _OVERHEAD_BYTES
 
 
 class LostMessages:
@@ -54,7 +59,7 @@ class LostMessages:
     def __init__(self, items_max: int, bytes_max: int) -> None:
         self._items_max = items_max
         self._bytes_max = bytes_max
-        self._messages: dict[str, LostMessage] = {}
+        self._messages: OrderedDict[str, LostMessage] = OrderedDict()
         self._bytes = 0
 
     def __len__(self) -> int:
@@ -83,6 +88,10 @@ class LostMessages:
         for message in sorted(messages, key=lambda each: each.ended_us):
             forgotten += self.add(message)
         return forgotten
+
+    def get(self, message_id: str) -> LostMessage | None:
+        """Return a message; None when it is not there."""
+        return self._messages.get(message_id)
 
     def take(self, message_id: str) -> LostMessage | None:
         """Forget a message and return it; None when it is not there."""

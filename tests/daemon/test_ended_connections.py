@@ -166,7 +166,7 @@ async def prepared(daemon, kind):
             async def take(_reading):
                 pass
 
-            opening = (Node.open(daemon.realm, listen=()) for _ in range(FEW))
+            opening = (Node.open(daemon.realm, listen=(), outbox="memory") for _ in range(FEW))
             daemon.members = [await stack.enter_async_context(each) for each in opening]
         yield
 

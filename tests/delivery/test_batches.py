@@ -108,7 +108,11 @@ async def test_one_that_is_too_large_for_the_receiver_fails_alone(autojump_clock
     async with (
         pubsub_nodes(1, network=network) as (a,),
         Node.open(
-            a.realm(), host=(host := network.host()), identity=host.identity, limits=Limits(message_bytes_max=1_000)
+            a.realm(),
+            host=(host := network.host()),
+            identity=host.identity,
+            limits=Limits(message_bytes_max=1_000),
+            outbox="memory",
         ) as b,
     ):
         await a.membership().connect(b.peer_id, b.listen_addrs())

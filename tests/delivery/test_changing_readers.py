@@ -156,7 +156,7 @@ async def test_a_subscriber_that_has_ended_is_no_reader(fleet):
 @in_a_fleet
 async def test_a_subscriber_that_was_away_too_long_gets_a_gap(fleet):
     await capture(fleet.hub)
-    async with fleet.running("site", pubsub_absent_subscriber_s=20) as site:
+    async with fleet.running("site", pubsub_absent_subscriber_s=20, delivery_age_max_s=20) as site:
         await fleet.leave_subscribed("laptop", "a.>")
         for body in numbers(3):
             await (await site.publish_reliably("a.b", body)).wait()

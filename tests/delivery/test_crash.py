@@ -36,7 +36,9 @@ async def test_a_sender_that_is_killed_loses_nothing_that_it_accepted(tmp_path: 
     handled: dict[int, int] = {}
     accepted: dict[int, None] = {}
     rng = random.Random(7)
-    async with Node.open(Realm.from_psk(bytes.fromhex(SECRET), "crash"), listen=["/ip4/127.0.0.1/tcp/0"]) as node:
+    async with Node.open(
+        Realm.from_psk(bytes.fromhex(SECRET), "crash"), listen=["/ip4/127.0.0.1/tcp/0"], outbox="memory"
+    ) as node:
 
         @node.on_notify("numbers")
         async def take(notification: Notification) -> None:
@@ -176,7 +178,9 @@ async def test_a_receiver_that_is_killed_loses_nothing_and_repeats_only_what_was
     window_numbers: dict[int, int] = {}
     acknowledged: dict[int, int] = {}
     """Message, and the life of the receiver in which the sender heard of it."""
-    async with Node.open(Realm.from_psk(bytes.fromhex(SECRET), "crash"), listen=["/ip4/127.0.0.1/tcp/0"]) as node:
+    async with Node.open(
+        Realm.from_psk(bytes.fromhex(SECRET), "crash"), listen=["/ip4/127.0.0.1/tcp/0"], outbox="memory"
+    ) as node:
         receiver = Receiver(tmp_path, node)
         await receiver.start()
         [peer] = [member.peer for member in node.membership().members() if member.peer != node.peer_id]

@@ -16,6 +16,7 @@ from dep2p.errors import (
     DeliveryExpiredError,
     DeliveryFailedError,
     DeliveryQueueFullError,
+    DeliveryUnknownError,
     HandlerError,
     MessageTooLargeError,
     NoPeersSubscribedError,
@@ -143,7 +144,9 @@ async def test_a_message_that_no_app_takes_expires_and_says_so(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with pubsub_nodes(2) as (a, b):
-        receipts = [await a.send(b.peer_id, name, b"", reliable=True) for name in ("nobody", "nobody", "nothing")]
+        receipts = [
+            await a.send(b.peer_id, name, b"", reliable=True, ttl_s=300) for name in ("nobody", "nobody", "nothing")
+        ]
         for receipt in receipts:
             with trio.fail_after(310), pytest.raises(DeliveryExpiredError, match="no program there accepted it"):
                 await receipt.wait()
@@ -248,7 +251,7 @@ async def test_a_peer_that_is_away_gets_its_messages_when_it_comes(autojump_cloc
         assert {item.last_error != "" for item in a.delivery().outbox()} == {True}
         back = network.host(host.identity)
         got: list[bytes] = []
-        async with Node.open(realm, host=back, identity=back.identity) as b:
+        async with Node.open(realm, host=back, identity=back.identity, outbox="memory") as b:
 
             @b.on_notify("news")
             async def take_it(notification: Notification) -> None:
@@ -268,9 +271,16 @@ async def test_what_is_never_acknowledged_expires_or_fails(autojump_clock: MockC
     network.remove(away.peer_id)
     async with pubsub_nodes(1, network=network) as (a,):
         receipt = await a.send(away.peer_id, "news", b"", reliable=True)
-        with pytest.raises(DeliveryExpiredError, match="age"):
+        with pytest.raises(DeliveryUnknownError, match="stays in the outbox"):
             await receipt.wait()
         assert trio.current_time() == pytest.approx(300.0, abs=1.0)
+        autojump_clock.jump(30 * 86_400 - 400)
+        await trio.sleep(50)
+        assert not receipt.has_ended
+        await receipt.until_ended()
+        with pytest.raises(DeliveryExpiredError, match="age"):
+            await receipt.wait()
+        assert trio.current_time() == pytest.approx(30 * 86_400, rel=0.01)
         assert _count(a, "messages_expired") == 1
 
 
@@ -359,7 +369,7 @@ async def test_after_a_crash_of_the_sender_what_it_accepted_is_delivered_once(tm
     network, realm = MemoryNetwork(), Realm.generate("team")
     got: list[bytes] = []
     receiver, sender = network.host(), network.host()
-    async with Node.open(realm, host=receiver, identity=receiver.identity) as b:
+    async with Node.open(realm, host=receiver, identity=receiver.identity, outbox="memory") as b:
 
         @b.on_notify("news")
         async def take_it(notification: Notification) -> None:
@@ -392,7 +402,7 @@ async def test_after_a_restart_of_the_receiver_nothing_is_handled_twice(tmp_path
 
     async with AsyncExitStack() as stack:
         host = network.host()
-        a = await stack.enter_async_context(Node.open(realm, host=host, identity=host.identity))
+        a = await stack.enter_async_context(Node.open(realm, host=host, identity=host.identity, outbox="memory"))
         sent = 0
         for _ in range(4):
             again = network.host(identity)
@@ -589,7 +599,7 @@ async def test_any_critical_peer_is_enough_when_so_asked(autojump_clock: MockClo
             receipt = await topics[0].publish(b"x", reliable=True, wait_for="any")
             with trio.fail_after(5):
                 await receipt.wait()
-            strict = await topics[0].publish(b"x", reliable=True)
+            strict = await topics[0].publish(b"x", reliable=True, ttl_s=300)
             with pytest.raises(DeliveryExpiredError):
                 await strict.wait()
             nursery.cancel_scope.cancel()
@@ -609,7 +619,7 @@ async def test_a_slow_app_costs_no_tries(autojump_clock: MockClock) -> None:
 async def test_a_critical_peer_that_does_not_read_the_topic_has_not_acknowledged(autojump_clock: MockClock) -> None:
     async with pubsub_nodes(2) as nodes:
         topics = await joined(nodes)
-        receipt = await topics[0].publish(b"x", reliable=True)
+        receipt = await topics[0].publish(b"x", reliable=True, ttl_s=300)
         with pytest.raises(DeliveryExpiredError, match="no program there accepted it"):
             await receipt.wait()
         with pytest.raises(NoPeersSubscribedError, match="no peer to acknowledge"):

@@ -8,6 +8,7 @@ import trio
 from dep2p import Identity, Limits, Node, Realm
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks, run_with_clocks
+from tests.outboxes import with_outbox
 
 DAY_S = 86_400
 
@@ -24,7 +25,7 @@ class Site:
     async def serving(self, **limits):
         host = self.network.host(self.identity)
         options = {"host": host, "identity": self.identity, "data_dir": self.folder, "limits": Limits(**limits)}
-        async with Node.open(self.realm, **options) as self.server:
+        async with Node.open(self.realm, **with_outbox(options)) as self.server:
 
             @self.server.on_notify("job")
             async def handle(message):
@@ -37,7 +38,7 @@ class Site:
     @asynccontextmanager
     async def sending(self, body, *, is_transient=True):
         host = self.network.host()
-        async with Node.open(host=host, identity=host.identity) as node:
+        async with Node.open(host=host, identity=host.identity, outbox="memory") as node:
             node._is_transient = is_transient  # a node without an identity cannot be given a host
             await node.join_realm(self.realm)
             await node.connect(self.server.listen_addrs()[0])
@@ -155,7 +156,7 @@ async def test_a_default_run_reports_its_end_before_its_sockets_close(tmp_path):
         async def handle(_message):
             pass
 
-        async with Node.open(realm) as node:
+        async with Node.open(realm, outbox="memory") as node:
             await node.connect(server.listen_addrs()[0])
             while server.membership().member(node.peer_id).seq == 0:  # noqa: ASYNC110
                 await trio.sleep(0.01)

@@ -134,14 +134,16 @@ async def test_a_late_handler_of_an_earlier_numbering_does_not_overwrite_the_rec
 
         with trio.fail_after(60):
             hasty = Limits(drain_timeout_s=0.05)
-            async with Node.open(realm, host=sender, identity=sender.identity, limits=hasty) as a:
+            async with Node.open(realm, host=sender, identity=sender.identity, limits=hasty, outbox="memory") as a:
                 await a.connect(b.listen_addrs()[0])
                 await _send(a, b.peer_id, b"slow")
                 while not got:  # noqa: ASYNC110  (the other side, not a time)
                     await trio.sleep(0.001)
                 sender.kill()
             again = network.host(sender.identity)
-            async with Node.open(realm, host=again, identity=again.identity) as a:  # in memory: it counts anew
+            async with Node.open(
+                realm, host=again, identity=again.identity, outbox="memory"
+            ) as a:  # in memory: it counts anew
                 await a.connect(b.listen_addrs()[0])
                 await (await _send(a, b.peer_id, b"new")).wait()
                 may_return.set()
@@ -163,7 +165,7 @@ async def test_a_topic_message_of_an_earlier_numbering_does_not_settle_a_number_
     async with pubsub_nodes(1, network=network, realm=realm) as (b,):
         topic = await b.join("chat")
         async with topic.subscribe() as messages:
-            async with Node.open(realm, host=sender, identity=sender.identity) as a:
+            async with Node.open(realm, host=sender, identity=sender.identity, outbox="memory") as a:
                 await a.connect(b.listen_addrs()[0])
                 mine = await a.join("chat")
                 await until(lambda: bool(mine.peers()))
@@ -172,7 +174,7 @@ async def test_a_topic_message_of_an_earlier_numbering_does_not_settle_a_number_
                 await trio.sleep(1)
                 sender.kill()
             again = network.host(sender.identity)
-            async with Node.open(realm, host=again, identity=again.identity) as a:
+            async with Node.open(realm, host=again, identity=again.identity, outbox="memory") as a:
                 await a.connect(b.listen_addrs()[0])
                 receipt = await _send(a, b.peer_id, b"early")  # also number 1; its handler comes later
                 await trio.sleep(1)
@@ -197,7 +199,7 @@ async def test_a_message_that_its_receiver_cannot_take_fails_and_those_behind_it
     limits = Limits(message_bytes_max=10_000)
     async with (
         pubsub_nodes(1, network=network, realm=realm) as (a,),
-        Node.open(realm, host=small, identity=small.identity, limits=limits) as b,
+        Node.open(realm, host=small, identity=small.identity, limits=limits, outbox="memory") as b,
     ):
         got: list[int] = []
 

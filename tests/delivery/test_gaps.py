@@ -117,7 +117,7 @@ def test_a_report_keeps_its_id_and_counts_across_a_restart_until_it_is_confirmed
 
 
 @in_a_fleet
-async def test_a_reading_between_the_exit_of_a_program_and_that_of_its_node_is_a_gap(fleet):
+async def test_a_reading_between_the_exit_of_a_program_and_that_of_its_node_arrives(fleet):
     async with Site(fleet.hub).running() as site:
         client = await site.connect("device")
         async with fleet.running("reader") as reader:
@@ -129,4 +129,4 @@ async def test_a_reading_between_the_exit_of_a_program_and_that_of_its_node_is_a
         await trio.sleep(30)
         await client.publish("a", b"kept", qos=1)
         async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
-            assert await read(messages) == [Lagged(3), b"kept"]
+            assert await read(messages) == [b"missed"] * 3 + [b"kept"]

@@ -37,7 +37,7 @@ def test_newcomers_do_not_take_the_backlogs_of_browsers_that_reconnect(tmp_path,
 
 
 @pytest.mark.parametrize("options", [{}, {"durable": "mine"}], ids=str)
-def test_a_subscriber_whose_connection_broke_is_told_unless_it_has_a_durable_name(tmp_path, caplog, options):
+def test_a_subscriber_whose_connection_broke_misses_nothing(tmp_path, caplog, options):
     async def story(site):
         home, peer = await site.pair()
         async with home.client() as service, peer.client() as author, Readers() as readers:
@@ -56,7 +56,7 @@ def test_a_subscriber_whose_connection_broke_is_told_unless_it_has_a_durable_nam
         return got
 
     caplog.set_level(logging.WARNING)
-    assert run_at_a_site(story, tmp_path) == ([b"during", b"after"] if options else [b"after"])
+    assert run_at_a_site(story, tmp_path) == [b"during", b"after"]
     assert ("may lack what was published meanwhile" in caplog.text) == (not options)
 
 

@@ -258,7 +258,7 @@ async def test_an_ack_from_the_future_or_nonsense_ends_nothing_but_the_stream(
 
 
 async def test_a_peer_acknowledges_its_own_messages_only(autojump_clock: MockClock) -> None:
-    async with pubsub_nodes(3) as (a, b, hostile):
+    async with pubsub_nodes(3, limits=Limits(delivery_retries=3)) as (a, b, hostile):
         HostileReceiver(b)  # silent
         receipt = await _send(a, b, b"for b")
         HostileReceiver(hostile, encode_ack(Ack(1, [(1, 1)])))
@@ -276,7 +276,7 @@ async def test_a_peer_acknowledges_its_own_messages_only(autojump_clock: MockClo
 async def test_a_receiver_that_acknowledges_nothing_costs_a_bounded_outbox_and_is_visible(
     autojump_clock: MockClock,
 ) -> None:
-    async with pubsub_nodes(2, limits=Limits(delivery_queue_items_max=50)) as (a, b):
+    async with pubsub_nodes(2, limits=Limits(delivery_queue_items_max=50, delivery_retries=3)) as (a, b):
         hostile = HostileReceiver(b)
         receipts = [await _send(a, b, b"%d" % number) for number in range(50)]
         with trio.move_on_after(10) as scope:

@@ -13,6 +13,7 @@ from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.gossipsub.topic_types import Acknowledgement
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.testing import MemoryNetwork, run_seeded
+from tests.outboxes import with_outbox
 
 WEEK_S = 7 * 86_400
 
@@ -34,7 +35,9 @@ class Fleet:
             self.invites[name] = invite.realm.with_bootstrap(invite.addrs)
         options = {"host": self.network.host(identity), "identity": identity, "data_dir": self.folder / name}
         options["pubsub_params"] = pubsub_params
-        async with Node.open(self.invites.get(name, self.realm), limits=Limits(**limits), **options) as node:
+        async with Node.open(
+            self.invites.get(name, self.realm), limits=Limits(**limits), **with_outbox(options)
+        ) as node:
             await trio.sleep(5)
             yield node
 

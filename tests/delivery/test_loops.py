@@ -47,7 +47,7 @@ async def pair_in(folder, opening=Client.embedded):
     network, realm = MemoryNetwork(latency_s=LATENCY_S), Realm.generate("team")
     here, there = network.host(), network.host()
     async with (
-        Node.open(realm, host=there, identity=there.identity) as reader,
+        Node.open(realm, host=there, identity=there.identity, outbox="memory") as reader,
         opening(realm, host=here, identity=here.identity, data_dir=folder) as sender,
     ):
         pair = Pair(sender, reader)

@@ -19,7 +19,7 @@ from tests.pubsub.nodes import pubsub_nodes
 
 
 async def test_each_message_expires_at_its_own_time(autojump_clock: MockClock) -> None:
-    async with pubsub_nodes(2) as (a, b):
+    async with pubsub_nodes(2, limits=Limits(delivery_age_max_s=200)) as (a, b):
         began = trio.current_time()
         ended: dict[float, float] = {}
 
@@ -27,12 +27,12 @@ async def test_each_message_expires_at_its_own_time(autojump_clock: MockClock) -
             receipt = await a.send(b.peer_id, "nobody", b"", reliable=True, ttl_s=ttl_s)
             with pytest.raises(DeliveryExpiredError):
                 await receipt.wait()
-            ended[ttl_s or 300.0] = trio.current_time() - began
+            ended[ttl_s or 200.0] = trio.current_time() - began
 
         async with trio.open_nursery() as nursery:
             for ttl_s in (600.0, None, 20.0, 900.0, 1.0):
                 nursery.start_soon(send, ttl_s)
-        assert list(ended) == [1.0, 20.0, 300.0, 600.0, 900.0]
+        assert list(ended) == [1.0, 20.0, 200.0, 600.0, 900.0]
         assert all(ttl_s <= took_s <= ttl_s * 1.01 + 0.1 for ttl_s, took_s in ended.items())
 
 
@@ -58,13 +58,13 @@ async def test_a_time_to_live_that_cannot_be_is_refused(autojump_clock: MockCloc
 
 
 async def test_a_reliable_publish_expires_at_its_own_time_for_each_critical_peer(autojump_clock: MockClock) -> None:
-    async with pubsub_nodes(2) as (a, b):
+    async with pubsub_nodes(2, limits=Limits(delivery_age_max_s=200)) as (a, b):
         topic = await a.join("prices")
         began = trio.current_time()
         by_topic = await topic.publish(b"1", reliable=True, critical_peers=[b.peer_id], ttl_s=20.0)
         by_node = await a.publish_reliably("prices", b"2", critical_peers=[b.peer_id], ttl_s=600.0)
         usual = await a.publish_reliably("prices", b"3", critical_peers=[b.peer_id])
-        for published, ttl_s in ((by_topic, 20.0), (usual, 300.0), (by_node, 600.0)):
+        for published, ttl_s in ((by_topic, 20.0), (usual, 200.0), (by_node, 600.0)):
             with pytest.raises(DeliveryExpiredError):
                 await published.wait()
             assert ttl_s <= trio.current_time() - began <= ttl_s * 1.01 + 0.1
@@ -127,7 +127,7 @@ async def test_what_failed_or_expired_is_listed_with_its_reason_and_sent_again(
 async def test_a_reliable_publish_that_was_lost_is_sent_again_with_its_data(autojump_clock: MockClock) -> None:
     async with pubsub_nodes(2) as (a, b):
         topic = await a.join("prices")
-        published = await topic.publish(b"1", reliable=True, critical_peers=[b.peer_id])
+        published = await topic.publish(b"1", reliable=True, critical_peers=[b.peer_id], ttl_s=300)
         with pytest.raises(DeliveryExpiredError):
             await published.wait()
         async with (await b.join("prices")).subscribe() as reader:

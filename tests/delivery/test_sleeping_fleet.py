@@ -5,6 +5,7 @@ import trio
 
 from dep2p import Identity, InviteTerms, Limits, Node, Realm
 from dep2p.testing import MemoryNetwork, run_seeded
+from tests.outboxes import with_outbox
 
 
 async def command_a_fleet(size, folder):
@@ -12,11 +13,11 @@ async def command_a_fleet(size, folder):
     limits = Limits(connections_max=2 * size + 512, members_per_realm_max=size + 512)
 
     def opened(realm, identity, **options):
-        return Node.open(realm, host=network.host(identity), identity=identity, **options)
+        return Node.open(realm, host=network.host(identity), identity=identity, **with_outbox(options))
 
     async def device(identity, *naps):
         for nap in (*naps, None):
-            async with opened(leaves, identity) as node, node.subscribe("commands") as commands:
+            async with opened(leaves, identity, outbox="memory") as node, node.subscribe("commands") as commands:
                 if nap is not None:
                     await nap[0].wait()
                 else:

@@ -5,6 +5,7 @@ import random
 import trio
 from trio.testing import MockClock
 
+from dep2p.base.limits import Limits
 from dep2p.host.interface import ByteStream
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.messaging.incoming import Notification
@@ -31,8 +32,10 @@ async def test_large_messages_that_flow_slowly_are_sent_once_and_acknowledged(au
         assert [receipt.tries for receipt in receipts] == [1, 1, 1]
 
 
-async def test_a_receiver_that_reads_nothing_is_given_up_after_the_usual_tries(autojump_clock: MockClock) -> None:
-    async with pubsub_nodes(2) as (a, b):
+async def test_a_receiver_that_reads_nothing_is_given_up_after_the_retries_that_are_set(
+    autojump_clock: MockClock,
+) -> None:
+    async with pubsub_nodes(2, limits=Limits(delivery_retries=3, delivery_age_max_s=300)) as (a, b):
 
         async def hold(stream: ByteStream) -> None:
             await trio.sleep_forever()

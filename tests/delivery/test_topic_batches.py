@@ -22,7 +22,7 @@ async def client_and_subscriptions(folder, **limits):
     network, realm = MemoryNetwork(latency_s=0.01), Realm.generate("team")
     here, there = network.host(), network.host()
     async with (
-        Node.open(realm, host=there, identity=there.identity) as node,
+        Node.open(realm, host=there, identity=there.identity, outbox="memory") as node,
         Client.embedded(realm, host=here, identity=here.identity, data_dir=folder, limits=Limits(**limits)) as client,
         node.subscribe("a.>") as first,
         node.subscribe("b.>") as second,

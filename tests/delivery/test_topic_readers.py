@@ -34,8 +34,8 @@ async def _pair(is_behind_daemon):
     with tempfile.TemporaryDirectory(prefix="dep2p-") as folder, trio.fail_after(60):
         config = load_config(flags={"node.data_dir": folder})
         async with (
-            Node.open(realm, host=first, identity=first.identity, limits=LIMITS) as ann,
-            Node.open(realm, host=second, identity=second.identity, limits=LIMITS) as bob,
+            Node.open(realm, host=first, identity=first.identity, limits=LIMITS, outbox="memory") as ann,
+            Node.open(realm, host=second, identity=second.identity, limits=LIMITS, outbox="memory") as bob,
             open_control(bob, config) as control,
             trio.open_nursery() as nursery,
         ):

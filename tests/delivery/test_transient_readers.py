@@ -15,6 +15,7 @@ from dep2p.storage.delivery_store import DeliveryBatch, SendWindowRow
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks, run_with_clocks
 from tests.delivery.test_log import read
+from tests.outboxes import with_outbox
 
 DAY_S = 86_400
 ORDERS = [b"%d" % number for number in range(5)]
@@ -33,7 +34,7 @@ class Shop:
         host = self.network.host(self.identity)
         self.addr = host.addr = self.addr or host.addr
         options = {"data_dir": self.folder if has_disk else None, "limits": Limits(**limits)}
-        async with Node.open(self.realm, host=host, identity=self.identity, **options) as self.server:
+        async with Node.open(self.realm, host=host, identity=self.identity, **with_outbox(options)) as self.server:
 
             @self.server.on_message("orders.*")
             async def archive(_order):
@@ -48,7 +49,7 @@ class Shop:
         host = self.network.host()
         self.hosts[host.peer_id] = host
         host.listen_addrs = list  # nobody can dial it
-        async with Node.open(host=host, identity=host.identity, bootstrap=[self.addr], **options) as node:
+        async with Node.open(host=host, identity=host.identity, bootstrap=[self.addr], **with_outbox(options)) as node:
             node._is_transient = is_transient  # a node without an identity cannot be given a host
             await node.join_realm(self.realm, addrs=[self.addr])
             yield node
@@ -348,7 +349,7 @@ def test_runs_that_come_and_go_are_no_reconnection(play, caplog):
     async def story(shop):
         host = shop.network.host()
         shop.addr = host.addr
-        async with Node.open(host=host, identity=host.identity) as node:
+        async with Node.open(host=host, identity=host.identity, outbox="memory") as node:
             node._is_transient = True
             await node.join_realm(shop.realm)
             async with node.subscribe("orders.*"):
@@ -383,7 +384,7 @@ def test_a_run_that_is_killed_with_a_message_under_way_is_forgotten_with_that_lo
     async def story(shop):
         async with shop.serving() as server:
             async with shop.subscribed() as (node, _orders):
-                await server.publish_reliably("orders.new", b"unread")
+                await server.publish_reliably("orders.new", b"unread", ttl_s=300)
                 await trio.sleep(1)
                 await shop.cut(node)
                 shop.hosts[node.peer_id].kill()

@@ -16,13 +16,14 @@ from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem
 from dep2p.embedded.options import EmbeddedOptions
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 
 REALM = Realm.from_psk(b"k" * 32, "team")
 
 
 def in_memory(realm=REALM, network=None, **options):
     host = (network or MemoryNetwork()).host()
-    return Client.embedded(realm, host=host, identity=host.identity, **options)
+    return Client.embedded(realm, host=host, identity=host.identity, **with_outbox(options))
 
 
 def test_it_takes_the_options_of_a_node():
@@ -33,7 +34,7 @@ def test_it_takes_the_options_of_a_node():
 @pytest.mark.real
 def test_two_nodes_of_one_program_exchange_every_kind_of_message(run):
     async def main():
-        async with Client.embedded(REALM) as server:
+        async with Client.embedded(REALM, outbox="memory") as server:
 
             @server.on_request("echo")
             async def echo(request):
@@ -48,7 +49,7 @@ def test_two_nodes_of_one_program_exchange_every_kind_of_message(run):
             await server.handlers_ready()
             await server.queues.of().create("jobs")
             peer = await server.peer_id()
-            async with Client.embedded(REALM, bootstrap=await server.listen_addrs()) as client:
+            async with Client.embedded(REALM, bootstrap=await server.listen_addrs(), outbox="memory") as client:
                 assert await client.request(peer, "echo", b"x" * 900_000) == b"x" * 900_000
                 async with client.stream(peer, "upper") as stream:
                     await stream.send(b"a" * 400_000)
@@ -174,7 +175,7 @@ def test_a_client_of_the_directory_learns_that_an_embedded_node_has_it(tmp_path)
 def test_errors_of_the_start_come_out_as_they_are(run, tmp_path):
     async def fails(kind, text, realm=REALM, **options):
         with pytest.raises(kind, match=text):
-            async with Client.embedded(realm, **options):
+            async with Client.embedded(realm, **with_outbox(options)):
                 pytest.fail("the node has started")
 
     async def main():

@@ -21,7 +21,7 @@ async def test_the_new_handler_gets_the_message_that_the_old_one_could_not_finis
     async def corrected(message):
         await handled.send(message.body)
 
-    async with opened(REALM, host=host, identity=host.identity) as node:
+    async with opened(REALM, host=host, identity=host.identity, outbox="memory") as node:
         await node.queues.of().create("events", {"capture": "orders"})
         node.on_message("orders", durable="audit", retry_delay_s=3)(broken)
         await node.publish_reliably("orders", b"17")
@@ -29,4 +29,4 @@ async def test_the_new_handler_gets_the_message_that_the_old_one_could_not_finis
         node.on_message("orders", durable="audit", retry_delay_s=3, replace=True)(corrected)
         with trio.fail_after(60):
             assert await bodies.receive() == b"17"
-    assert "the replaced handler 'orders' did not finish" in caplog.text
+    assert "did not finish" not in caplog.text, "the old handler leaves its message between two retries"

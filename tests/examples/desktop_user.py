@@ -44,7 +44,7 @@ async def exchange_notes(window, admin, text):
 
 
 async def use(app, window):
-    async with Client.embedded(Realm.generate("board")) as admin:
+    async with Client.embedded(Realm.generate("board"), outbox="memory") as admin:
         await join(window, "hello", "invite")
         invite = await admin.governance().invite()
         await join(window, invite)

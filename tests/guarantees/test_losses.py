@@ -1,12 +1,20 @@
 """What docs/reference/guarantees.md says of each loss: what arrives, who is told, and what prevents it."""
 
 import random
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, DeliveryFailedError, Limits, MemberTerms, NoPeersSubscribedError, RightSet
+from dep2p import (
+    AccessDeniedError,
+    DeliveryFailedError,
+    HandlerError,
+    Limits,
+    MemberTerms,
+    NoPeersSubscribedError,
+    RightSet,
+)
 from dep2p.client import FeedEndedError
 from tests.guarantees.world import DAY_S, GAP, HOUR_S, in_a_firm, read, warnings_of
 
@@ -100,17 +108,18 @@ async def test_a_message_waits_for_an_absent_capture_for_its_time_to_live(firm, 
             async with hub.subscribe("orders", durable="billing") as orders:
                 assert await read(orders, 10) == [b"first"]
         await firm.pass_time(span_s)  # it still counts as a reader
-        usual = await sender.publish_reliably("orders", b"usual")
-        lasting = await sender.publish_reliably("orders", b"lasting", ttl_s=7 * DAY_S)
+        brief = await sender.publish_reliably("orders", b"brief", ttl_s=300)
+        lasting = await sender.publish_reliably("orders", b"lasting")
         await firm.pass_time(span_s)
         async with firm.running("hub") as hub, hub.subscribe("orders", durable="billing") as orders:
+            await lasting.receipts[0].until_ended()
             await lasting.wait()
             if span_s < 300:
-                await usual.wait()
-                assert [each for each in await read(orders) if each != GAP] == [b"usual", b"lasting"]
+                await brief.wait()
+                assert [each for each in await read(orders) if each != GAP] == [b"brief", b"lasting"]
             else:
                 with pytest.raises(DeliveryFailedError):
-                    await usual.wait()
+                    await brief.wait()
                 *gaps, last = await read(orders)
                 assert (set(gaps), last) == ({GAP}, b"lasting")
                 assert "failed" in await warnings_of(sender)
@@ -143,7 +152,7 @@ async def test_a_durable_name_gets_all_that_the_capture_still_keeps(firm, span_s
 
 @pytest.mark.parametrize("retry_delay_s", [None, 5])
 @in_a_firm
-async def test_a_durable_handler_that_raises_loses_its_message_unless_it_retries(firm, caplog, retry_delay_s):
+async def test_a_durable_handler_that_raises_gets_its_message_again(firm, caplog, retry_delay_s):
     async with firm.running("hub") as hub:
         await capture(hub)
         calls = []
@@ -156,13 +165,13 @@ async def test_a_durable_handler_that_raises_loses_its_message_unless_it_retries
 
         await publish(hub, b"order")
         await trio.sleep(30)
-        assert calls == [b"order"] * (2 if retry_delay_s else 1) and "no database" in caplog.text
-        assert ("drops" in await warnings_of(hub)) == (retry_delay_s is None)
+        assert calls == [b"order"] * 2 and "no database" in caplog.text
+        assert not await warnings_of(hub)
 
 
 @pytest.mark.parametrize(("kind", "bodies"), [(dict, [{"id": 1}]), (bytes, [b"not json", b'{"id": 1}'])])
 @in_a_firm
-async def test_a_durable_handler_skips_a_body_that_does_not_fit_its_type(firm, caplog, kind, bodies):
+async def test_a_durable_handler_sets_a_body_aside_that_does_not_fit_its_type(firm, caplog, kind, bodies):
     async with firm.running("hub") as hub:
         await capture(hub)
         calls = []
@@ -175,7 +184,9 @@ async def test_a_durable_handler_skips_a_body_that_does_not_fit_its_type(firm, c
             await publish(hub, body)
         await trio.sleep(30)
         assert calls == bodies
-        assert ("drops" in await warnings_of(hub)) == ("orders" in caplog.text) == (kind is dict)
+        (name,) = await hub.queues.of().durables("archive")
+        assert name.set_aside == ("orders" in caplog.text) == (kind is dict)
+        assert not await warnings_of(hub)
 
 
 @in_a_firm
@@ -215,20 +226,22 @@ async def test_a_full_history_drops_its_oldest_messages(firm):
             assert "drops" in await warnings_of(hub)
 
 
+@pytest.mark.parametrize("is_limited", [False, True])
 @in_a_firm
-async def test_a_silent_capture_uses_up_the_retries_unless_the_time_to_live_is_longer(firm):
-    async with firm.running("sender") as sender, firm.running("hub") as hub:
+async def test_a_silent_capture_uses_up_only_retries_that_are_set(firm, is_limited):
+    limits = Limits(delivery_retries=3) if is_limited else Limits()
+    async with firm.running("sender", limits=limits) as sender, firm.running("hub") as hub:
         await capture(hub)
         await publish(sender, b"first")
         firm.network.partition(*(each.peer_id for each in firm.hosts.values()))  # the connection stays open
         usual = await sender.publish_reliably("orders", b"usual")
         lasting = await sender.publish_reliably("orders", b"lasting", ttl_s=HOUR_S)
-        with pytest.raises(DeliveryFailedError, match="attempts are used up"):
-            await usual.wait()
-        await trio.sleep(120)
-        assert "failed" in await warnings_of(sender)
+        await trio.sleep(240)
+        assert ("failed" in await warnings_of(sender)) == is_limited
         firm.network.heal()
         await lasting.wait()
+        with pytest.raises(DeliveryFailedError, match="attempts are used up") if is_limited else nullcontext():
+            await usual.wait()
 
 
 @in_a_firm
@@ -302,7 +315,9 @@ async def test_a_subscriber_that_was_cut_off_gets_all_that_has_not_expired(firm,
     [
         (20, None, b"order"),
         (55 * 60, None, b"order"),
-        (65 * 60, None, GAP),
+        (65 * 60, None, b"order"),
+        (29 * DAY_S, None, b"order"),
+        (40 * DAY_S, None, GAP),
         (65 * 60, 2 * HOUR_S, b"order"),
         (6 * DAY_S, DAY_S, GAP),
         (6 * DAY_S, 7 * DAY_S, b"order"),
@@ -311,7 +326,7 @@ async def test_a_subscriber_that_was_cut_off_gets_all_that_has_not_expired(firm,
     ],
 )
 @in_a_firm
-async def test_an_offline_subscriber_is_a_reader_for_an_hour_or_the_time_to_live(firm, span_s, ttl_s, item):
+async def test_an_offline_subscriber_is_a_reader_for_the_time_to_live(firm, span_s, ttl_s, item):
     async with firm.running("sender") as sender, firm.running("desk") as desk:
         desk.on_message("orders")(ignore)
         async with firm.running("laptop") as laptop, laptop.subscribe("orders"):
@@ -325,7 +340,7 @@ async def test_an_offline_subscriber_is_a_reader_for_an_hour_or_the_time_to_live
 
 
 @in_a_firm
-async def test_an_offline_subscriber_gets_its_gap_once_the_sender_is_up_too(firm):
+async def test_an_offline_subscriber_gets_its_message_once_the_sender_is_up_too(firm):
     async with firm.running("desk") as desk:
         desk.on_message("orders")(ignore)
         async with firm.running("sender") as sender:
@@ -336,7 +351,7 @@ async def test_an_offline_subscriber_gets_its_gap_once_the_sender_is_up_too(firm
         async with firm.running("laptop") as laptop, laptop.subscribe("orders") as orders:
             assert await read(orders) == []
             async with firm.running("sender"):
-                assert await read(orders) == [GAP]
+                assert await read(orders) == [b"order"]
 
 
 @in_a_firm
@@ -407,3 +422,20 @@ async def test_a_reliable_send_and_a_queued_job_wait_for_their_absent_receiver(f
             async with (await worker.queues.find("jobs")).consumer("jobs", "workers", handle):
                 await trio.sleep(10)
         assert got == [b"note", b"job"]
+
+
+@in_a_firm
+async def test_a_durable_handler_gives_a_message_up_by_a_handler_error(firm, caplog):
+    async with firm.running("hub") as hub:
+        await capture(hub)
+        calls = []
+
+        @hub.on_message("orders", durable="billing")
+        async def refuse(message):
+            calls.append(message.body)
+            raise HandlerError("no such customer")
+
+        await publish(hub, b"order")
+        await firm.pass_time(2 * HOUR_S)
+        assert calls == [b"order"] and "no such customer" in caplog.text
+        assert not await warnings_of(hub)

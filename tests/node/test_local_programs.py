@@ -287,7 +287,7 @@ async def test_the_node_itself_is_no_member_connection_and_no_peer(autojump_cloc
 async def test_realms_of_one_node_stay_apart(autojump_clock: MockClock) -> None:
     host = MemoryNetwork().host()
     red, blue = Realm.generate("red"), Realm.generate("blue")
-    async with Node.open(red, host=host, identity=host.identity, limits=Limits()) as node:
+    async with Node.open(red, host=host, identity=host.identity, limits=Limits(), outbox="memory") as node:
         await node.join_realm(blue)
 
         @node.on_request("colour", realm="red")

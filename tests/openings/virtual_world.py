@@ -90,7 +90,9 @@ class VirtualWorld:
     async def member(self, identity=None):
         """Open a further node."""
         host = self.network.host(identity)
-        async with Node.open(self.realm, host=host, identity=host.identity, bootstrap=self.peer.listen_addrs()) as node:
+        async with Node.open(
+            self.realm, host=host, identity=host.identity, bootstrap=self.peer.listen_addrs(), outbox="memory"
+        ) as node:
             await self.program.connect(node.listen_addrs()[0])
             yield node
 
@@ -101,7 +103,7 @@ async def virtual_world(opening):
 
     def member(kind):
         host = network.host()
-        return kind(realm, host=host, identity=host.identity)
+        return kind(realm, host=host, identity=host.identity, outbox="memory")
 
     async with trio.open_nursery() as nursery:
         async with AsyncExitStack() as stack:

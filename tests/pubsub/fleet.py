@@ -6,6 +6,7 @@ import trio
 
 from dep2p import InviteTerms, Node, Realm
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 from tests.pubsub.nodes import host_of, until
 
 
@@ -20,7 +21,9 @@ class Fleet:
         if self.is_governed:
             realm = Realm.from_invite(await self.hubs[0].governance().invite(InviteTerms(), known)).realm
         return await self._stack.enter_async_context(
-            Node.open(realm, host=host, identity=host.identity, bootstrap=known, **self._options, **options)
+            Node.open(
+                realm, host=host, identity=host.identity, bootstrap=known, **self._options, **with_outbox(options)
+            )
         )
 
     def hub_of(self, leaf):

@@ -8,6 +8,7 @@ from dep2p import CaughtUp, Node, Realm
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.memory import MemoryConnection
+from tests.outboxes import with_outbox
 
 ROUND_TRIP_S = 0.1
 OPENINGS = {"node": Node.open, "client": Client.embedded}
@@ -21,7 +22,7 @@ class LooseMembers(AsyncExitStack):
     async def open(self, opening="node", **options):
         host = self.network.host()
         member = await self.enter_async_context(
-            OPENINGS[opening](self.realm, host=host, identity=host.identity, **options)
+            OPENINGS[opening](self.realm, host=host, identity=host.identity, **with_outbox(options))
         )
         self.hosts[member] = host
         return member

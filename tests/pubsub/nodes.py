@@ -8,6 +8,7 @@ import trio
 
 from dep2p import Lagged, Node, Realm, Subscription, Topic, TopicMessage
 from dep2p.testing import MemoryHost, MemoryNetwork
+from tests.outboxes import with_outbox
 
 
 @asynccontextmanager
@@ -24,7 +25,7 @@ async def pubsub_nodes(
             known = [addr for node in made for addr in node.listen_addrs()]
             made.append(
                 await stack.enter_async_context(
-                    Node.open(realm, host=host, identity=host.identity, bootstrap=known, **options)
+                    Node.open(realm, host=host, identity=host.identity, bootstrap=known, **with_outbox(options))
                 )
             )
         yield made

@@ -7,6 +7,7 @@ import trio
 
 from dep2p import InviteTerms, Node, Realm, TopicMessage
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 
 
 class Star:
@@ -18,7 +19,7 @@ class Star:
     async def add(self, host=None, **options):
         host = host or self.network.host()
         return await self._stack.enter_async_context(
-            Node.open(self.realm, host=host, identity=host.identity, **options)
+            Node.open(self.realm, host=host, identity=host.identity, **with_outbox(options))
         )
 
     async def read(self, node, topic, bodies=None, **options):

@@ -26,7 +26,9 @@ async def publisher_and_device(**limits):
         @asynccontextmanager
         async def device():
             host = network.host(identity)
-            async with Node.open(realm, host=host, identity=identity, bootstrap=publisher.listen_addrs()) as node:
+            async with Node.open(
+                realm, host=host, identity=identity, bootstrap=publisher.listen_addrs(), outbox="memory"
+            ) as node:
                 yield node
             host.kill()
 
@@ -143,7 +145,7 @@ async def test_in_a_large_realm_a_publisher_finds_subscribers_that_are_no_neighb
 
         def member():
             host = network.host()
-            return Node.open(realm, host=host, identity=host.identity, bootstrap=hub.listen_addrs())
+            return Node.open(realm, host=host, identity=host.identity, bootstrap=hub.listen_addrs(), outbox="memory")
 
         async with member() as device, member() as first, member() as second:
             async with first.subscribe("s.*") as one, second.subscribe("s.*") as other, device.subscribe("x" * 300):

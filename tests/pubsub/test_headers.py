@@ -94,7 +94,7 @@ async def test_headers_that_are_not_allowed_are_refused_before_anything_is_sent(
 
 async def test_the_public_network_has_no_headers(autojump_clock: Clock) -> None:
     host = MemoryNetwork().host()
-    async with Node.open(host=host, identity=host.identity, public_pubsub=True) as node:
+    async with Node.open(host=host, identity=host.identity, public_pubsub=True, outbox="memory") as node:
         topic = await node.join("chat", public=True)
         for on_no_peers in ("error", "queue", "ok"):
             with pytest.raises(NotInRealmError, match="headers need a realm"):

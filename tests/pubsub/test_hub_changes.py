@@ -11,6 +11,7 @@ from dep2p import AccessDeniedError, Identity, InviteTerms, Lagged, MemberTerms,
 from dep2p.protocols.netcheck.state import NetworkState, RelayService
 from dep2p.protocols.realm import hub_choice
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 from tests.pubsub.nodes import until
 
 
@@ -38,7 +39,9 @@ class Site:
 
     async def start(self, host, realm, **options):
         async def run(task_status):
-            async with Node.open(realm, host=host, identity=host.identity, **self.options, **options) as node:
+            async with Node.open(
+                realm, host=host, identity=host.identity, **self.options, **with_outbox(options)
+            ) as node:
                 task_status.started(node)
                 await trio.sleep_forever()
 

@@ -221,7 +221,7 @@ async def test_patterns_are_bounded(autojump_clock: Clock) -> None:
 
 async def test_the_public_network_has_names_only(autojump_clock: Clock) -> None:
     host = MemoryNetwork().host()
-    async with Node.open(host=host, identity=host.identity, public_pubsub=True) as node:
+    async with Node.open(host=host, identity=host.identity, public_pubsub=True, outbox="memory") as node:
         with pytest.raises(ValueError, match="patterns match topics of realms"):
             async with node.subscribe("a.*", public=True):
                 pass

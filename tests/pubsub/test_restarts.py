@@ -40,7 +40,7 @@ async def restarted(network: MemoryNetwork, old: Node, known: Node) -> AsyncGene
     identity = host_of(old).identity
     host_of(old).vanish()
     host = network.host(identity)
-    async with Node.open(REALM, host=host, identity=identity, bootstrap=known.listen_addrs()) as node:
+    async with Node.open(REALM, host=host, identity=identity, bootstrap=known.listen_addrs(), outbox="memory") as node:
         yield node
 
 

@@ -13,6 +13,7 @@ from dep2p.errors import NoPeersSubscribedError
 from dep2p.host.interface import PeerConnected
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.proxy import FaultProxy
+from tests.outboxes import with_outbox
 from tests.pubsub.nodes import until
 from tests.pubsub.test_hub_changes import hubs_of, open_site, two_hubs
 from tests.pubsub.test_topologies import echo, realm_of
@@ -113,7 +114,9 @@ async def test_a_leaf_that_publishes_and_stops_has_sent_its_message(autojump_clo
         got, host = await site.read(hub, "flow"), site.network.host()
         invite = Realm.from_invite(await hub.governance().invite(InviteTerms(is_leaf=True)))
         site.network.latency_s = latency_s
-        async with Node.open(invite.realm.with_bootstrap(invite.addrs), host=host, identity=host.identity) as device:
+        async with Node.open(
+            invite.realm.with_bootstrap(invite.addrs), host=host, identity=host.identity, outbox="memory"
+        ) as device:
             await device.publish("flow", b"0", on_no_peers=on_no_peers)
         await trio.sleep(0.01)
         assert got == [0]
@@ -148,7 +151,7 @@ async def test_a_leaf_that_finds_no_hub_says_so_soon(autojump_clock, caplog, is_
     hub, host = network.host(), network.host()
     network.partition(hub.peer_id, host.peer_id) if is_silent else hub.kill()
     async with Node.open(
-        Realm.generate("farm"), host=host, identity=host.identity, bootstrap=[hub.addr], leaf=True
+        Realm.generate("farm"), host=host, identity=host.identity, bootstrap=[hub.addr], leaf=True, outbox="memory"
     ) as leaf:
         with pytest.raises(NoPeersSubscribedError), trio.fail_after(8 if is_silent else 0.2):
             await leaf.publish("flow", b"0")
@@ -224,13 +227,17 @@ async def test_a_round_trip_of_three_seconds_works_on_real_hosts():
     identity = Identity.generate()
     realm = Realm.governed("farm", admin=identity.peer_id, authority=Identity.generate())
     options = {"port_mapping": "off", "lossy_paths": "off"}
-    async with Node.open(realm, identity=identity, **options) as hub, FaultProxy.open() as link, open_site() as site:
+    async with (
+        Node.open(realm, identity=identity, **with_outbox(options)) as hub,
+        FaultProxy.open() as link,
+        open_site() as site,
+    ):
         link.delay_s, link.bytes_per_s = 1.5, 8_000
         port = await link.forward("127.0.0.1", int(hub.listen_addrs()[0].split("/")[4]))
         invite = Realm.from_invite(await hub.governance().invite(InviteTerms(is_leaf=True)))
         invited = replace(invite.realm, bootstrap=(f"/ip4/127.0.0.1/tcp/{port}/p2p/{hub.peer_id}",))
         got = await site.read(hub, "flow")
-        async with Node.open(invited, listen=[], **options) as device:
+        async with Node.open(invited, listen=[], **with_outbox(options)) as device:
             await exchange(hub, device, got)
         assert link.counters["connections"] == 1
 

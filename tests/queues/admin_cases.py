@@ -73,6 +73,8 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "locate_channel": {"queue": "jobs", "channel": "b", "claim": "1.1", "is_named": True},
     "durables": {"queue": "jobs", "after": ""},
     "reset_durable": {"queue": "jobs", "durable": "d", "to": 0.0},
+    "set_aside": {"queue": "jobs", "durable": "d"},
+    "drop_set_aside": {"queue": "jobs", "durable": "d", "ids": ["00"]},
     "delete_durable": {"queue": "jobs", "durable": "d"},
     "move": {"queue": "jobs", "partition": 1, "node": PEER},
     "replace": {"queue": "jobs", "partition": 1, "node": PEER},

@@ -20,6 +20,7 @@ from dep2p.realm.handshake_responder import FEATURES
 from dep2p.realm.records_file import StoredRecord, load_records, save_records
 from dep2p.testing import MemoryNetwork
 from dep2p.types import peer_id_bytes
+from tests.outboxes import with_outbox
 
 ENDED_RUN, DEVICE, SERVER = ("transient",), ("leaf",), ()
 """The marks in the records of three kinds of member."""
@@ -76,7 +77,7 @@ class Crowd:
         host = self.network.host()
         options |= {"bootstrap": self.network.find(hub.peer_id).listen_addrs(), "limits": self.limits}
         try:
-            async with Node.open(host=host, identity=host.identity, **options) as node:
+            async with Node.open(host=host, identity=host.identity, **with_outbox(options)) as node:
                 node._is_transient = True  # a node without an identity cannot be given a host
                 await node.join_realm(self.realm)
                 yield node

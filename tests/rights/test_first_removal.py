@@ -13,6 +13,7 @@ from dep2p.types import peer_id_bytes
 from tests.history.capture.test_repair import add_copy, cut_off, stored
 from tests.history.capture.test_rights import read_bodies
 from tests.history.retained.test_retained import kept, read
+from tests.outboxes import with_outbox
 
 STORE = MemberTerms(rights=RightSet.parse("queue-host,subscribe"))
 
@@ -23,7 +24,9 @@ class Team:
 
     async def start(self, *known, realm=None, **options):
         host, addrs = self.network.host(), [addr for each in known for addr in each.listen_addrs()]
-        opening = Node.open(realm or self._realm, host=host, identity=host.identity, bootstrap=addrs, **options)
+        opening = Node.open(
+            realm or self._realm, host=host, identity=host.identity, bootstrap=addrs, **with_outbox(options)
+        )
         node = await self._stack.enter_async_context(opening)
         await trio.sleep(5)
         return node
@@ -138,7 +141,7 @@ async def test_a_copy_that_may_not_publish_vouches_only_for_a_removed_author(aut
 async def test_a_governed_realm_has_no_time_without_certificates(autojump_clock):
     host = MemoryNetwork().host()
     realm = Realm.governed("team", admin=host.peer_id, authority=Identity.generate())
-    async with Node.open(realm, host=host, identity=host.identity) as admin:
+    async with Node.open(realm, host=host, identity=host.identity, outbox="memory") as admin:
         assert not could_publish(admin.membership(), Identity.generate().peer_id, "a", 1.0, admin.peer_id)
 
 

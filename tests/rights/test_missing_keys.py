@@ -36,7 +36,9 @@ async def leaf_that_misses_a_rotation(*, is_noticed):
 
         async def start(realm, host):
             sealed = SealedNames(topics=["pay"], messages=["pay"])
-            return await stack.enter_async_context(Node.open(realm, identity=host.identity, host=host, sealed=sealed))
+            return await stack.enter_async_context(
+                Node.open(realm, identity=host.identity, host=host, sealed=sealed, outbox="memory")
+            )
 
         async def handle(message):
             got.append(message.body)

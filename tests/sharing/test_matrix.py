@@ -81,11 +81,9 @@ def cells():
             yield pytest.param(opening, row, column, id=name, marks=list(marks_of(opening, row)))
 
 
-def confirms_early(opening, row, column):
-    """The two limits that the manual states. Readers that never wait together look like one that changes its task."""
-    if opening == "node":
-        return row is rows.listen and column is columns.pool_of_three
-    return column is columns.pool_meets_a_backlog
+def confirms_early(opening, column):
+    """The limit that the manual states. Readers that never wait together look like one that changes its task."""
+    return opening != "node" and column is columns.pool_meets_a_backlog
 
 
 @pytest.mark.parametrize(("opening", "row", "column"), list(cells()))
@@ -97,7 +95,7 @@ def test_a_cell_is_right_or_warns_once(play, warned, opening, row, column):
     try:
         play(opening, scenario)
     except AssertionError as error:
-        is_limit = isinstance(error, ConfirmedEarlyError) and confirms_early(opening, row, column)
+        is_limit = isinstance(error, ConfirmedEarlyError) and confirms_early(opening, column)
         is_reported = may_warn and warned(SECOND_READER) and not isinstance(error, LostError)
         # Programs cancel such a reader later, and an error would fail their task group first.
         outlasts = row is rows.accepted_stream and column is columns.closed_while_one_waits and warned(STILL_READS)

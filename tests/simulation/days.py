@@ -72,6 +72,25 @@ def first_message(draft):
     draft.send(sender, at_s + pause_s + 10, count=1)
 
 
+def database_outage(draft):
+    """A durable handler without options calls its daemon, and fails for a while, often across a restart."""
+    rng, at_s, lasts_s = draft.rng, draft.moment_s(), draft.rng.choice([4, 20, 40])
+    source, target = draft.machines(2)
+    sender = draft.publisher(source)
+    draft.reader("capture", rng.choice([source, target]), sender)
+    reader = draft.reader("durable", target, sender, has_database=True)
+    draft.step(at_s, "stuck", reader, lasts_s)
+    _keep_sending(draft, sender, at_s - 1, lasts_s + 6, 3)
+    if kind := rng.choice([None, *_RESTARTS]):
+        draft.step(at_s + rng.uniform(0, lasts_s + 4), kind, target, rng.choice([1, 4]))
+
+
+def defaults(draft):
+    """No sender sets a time to live, so the contract excuses no expiry within 30 days."""
+    for sender in draft.plan.senders:
+        draft.alter(sender, ttl_s=None)
+
+
 def asking_device(draft):
     """A new device subscribes and asks at once, and a client of another site answers."""
     source, target = draft.machines(2)

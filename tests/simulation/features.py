@@ -88,6 +88,7 @@ FEATURES = {
     "hung-program": Feature(days.hung_program, rules=("seats",), share=0.05),
     "slow-handler": Feature(days.slow_handler, rules=("true-failures",), share=0.1),
     "concurrent-handler": Feature(days.concurrent_handler, share=0.15),
+    "database-outage": Feature(days.database_outage, share=0.3),
     "scripts": Feature(scripts, rules=("seats",), share=0.08),
     "loop": Feature(workloads.loop, share=0.1),
     "transient": Feature(transient.add_to, share=0.1),
@@ -95,11 +96,12 @@ FEATURES = {
     "newcomers": Feature(gateways.newcomers, rules=("seats",), share=0.08),
     "table-changes": Feature(gateways.table_changes, share=0.6),
     "asking-device": Feature(days.asking_device, share=0.05),
-    # These three change the steps of all the others.
+    # These change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),
     "calm-day": Feature(days.calm_day, share=0.08),
     "slow-day": Feature(slow_days.slow_day, rules=("seats",), share=0.04),
+    "defaults": Feature(days.defaults, share=0.5),
     # It comes last, because it leaves out the plans that need a realm without a ledger.
     "first-rotation": Feature(actions.rotate_first, rules=("exact-removal",), share=0.2),
 }

@@ -80,3 +80,7 @@ def message_in(body):
         return message if body == body_of(message, int(size)) else ("damaged", 0)
     except ValueError:
         return "damaged", 0
+
+
+class DatabaseDownError(Exception):
+    """What a plan makes a handler raise. Its program logs it, which is no fault of the product."""

@@ -1,23 +1,15 @@
-"""`check` says what the sessions of an MQTT site miss while that site is down."""
+"""The sessions of an MQTT site get what programs publish while that site is down."""
 
 import pytest
-import trio
 
-from tests.simulation.plan import Actor
-from tests.simulation.scripted import play
+from tests.simulation.plan import DAY_S, Actor, Step
+from tests.simulation.test_simulation import history_of
 
 
-@pytest.mark.parametrize("kill", [False, True])
-@pytest.mark.parametrize(
-    ("machines", "down", "kind"), [(3, 1, "members_down"), (3, 2, "members_down"), (2, 1, "cut_off")]
-)
-def test_the_finding_of_a_site_that_is_down_says_what_it_misses(machines, down, kind, kill):
-    async def script(stage):
-        await stage.world.stop_node(down, kill=kill)
-        await trio.sleep(60)
-        (finding,) = await stage.findings(0)
-        assert finding.kind == kind
-        assert ("miss programs' reliable publishes" in finding.todo) == (down == 1)
-        assert ("A longer `ttl_s` prevents that" in finding.todo) == (down == 1)
-
-    play(script, machines, readers=(Actor("device", "mqtt1", 1, "topic0"),))
+@pytest.mark.parametrize("days", [0.5, 25])
+def test_a_site_that_is_off_for_long_misses_no_reliable_publish(days):
+    readers = Actor("device", "mqtt1", 1, "topic"), Actor("desk", "program", 0, "topic")
+    steps = Step(1, "absence", 1, lasts_s=40, amount=int(days * DAY_S)), Step(38, "send", 0, "s", count=3)
+    history = history_of(Actor("s", "publish", 0, "topic"), readers, *steps)
+    got = [each.message[1] for each in history.events if (each.who, each.what) == ("device", "got")]
+    assert got == [1, 2, 3, 4], "the last is the probe after healing"

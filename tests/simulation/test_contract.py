@@ -38,7 +38,7 @@ def overflowed(count):
 
 
 def rules_broken(events, faults, **shape):
-    senders, readers = (Actor("s", "publish", 0, "topic0"),), (Actor("r", "program", 1, "topic0"),)
+    senders, readers = (Actor("s", "publish", 0, "topic0", ttl_s=300),), (Actor("r", "program", 1, "topic0"),)
     usual = {"machines": 3, "hubs": 3, "senders": senders, "readers": readers, "options": tuple(RULES)}
     history = History(Plan(0, **usual | shape))
     set_up = (-2, "r", "subscribed"), (-1, "operator", "began")
@@ -356,3 +356,8 @@ def test_only_a_restore_of_a_member_that_keeps_a_value_excuses_an_older_one(writ
 @pytest.mark.parametrize(("machine", "rules"), [(0, []), (1, []), (2, ["false failure"])])
 def test_a_member_of_the_previous_release_suspends_the_named_rules_only_where_it_takes_part(machine, rules):
     assert rules_broken([FIRST, SECOND, ACKNOWLEDGED[0], UNKNOWN], [], old_machines=(machine,)) == rules
+
+
+def test_an_outage_excuses_no_loss_of_a_message_without_a_time_to_live():
+    senders = (Actor("s", "publish", 0, "topic0"),)
+    assert rules_broken([SECOND, GAP, reported()], [LONG_OUTAGE], senders=senders) == ["needless loss"]

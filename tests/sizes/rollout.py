@@ -9,6 +9,7 @@ import trio
 
 from dep2p import Dep2pError, Limits, Node, Realm
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 
 MIB = 1 << 20
 RAISED = 8 * MIB
@@ -40,7 +41,9 @@ class Rollout:
         if self.folder is not None:
             options["data_dir"] = self.folder / realm.member_name
         limits = Limits(message_bytes_max=limit)
-        opening = Node.open(realm, host=host, identity=host.identity, bootstrap=known, limits=limits, **options)
+        opening = Node.open(
+            realm, host=host, identity=host.identity, bootstrap=known, limits=limits, **with_outbox(options)
+        )
         self.nodes.append(await self.stack.enter_async_context(opening))
         await trio.sleep(2)
         return self.nodes[-1]

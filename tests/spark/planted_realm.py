@@ -15,6 +15,7 @@ from dep2p import Dep2pError, GossipParams, Identity, Limits, Node, Realm, Trace
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks, on_machine, run_with_clocks
 from tests.fast_loop import fast_loop
+from tests.outboxes import with_outbox
 from tests.simulation.virtual import _Scheduler
 
 NAMES = tuple("ash birch cedar dogwood elm fir ginkgo hazel ivy juniper".split())
@@ -188,7 +189,7 @@ class _World:
             options["pubsub_params"] = GossipParams(d=0, d_lo=0, d_hi=0, d_score=0, d_out=0)
         with on_machine(NAMES.index(name)), trio.CancelScope() as life:
             realm = dataclasses.replace(self._realm, member_name=name)
-            async with Node.open(realm, **options) as node, trio.open_nursery() as programs:
+            async with Node.open(realm, **with_outbox(options)) as node, trio.open_nursery() as programs:
                 self._nodes[name], self._ends[name] = node, (life, programs.cancel_scope)
                 await _Programs(self, name, node, programs).start()
                 task_status.started()

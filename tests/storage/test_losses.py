@@ -230,7 +230,7 @@ async def test_a_node_delivers_the_sound_messages_of_a_damaged_outbox(harm: str,
             db.execute("update lanes set next_number = next_number + 4")
     again, got = network.host(identity=first.identity), []
     async with (
-        Node.open(realm, host=other, identity=other.identity) as bob,
+        Node.open(realm, host=other, identity=other.identity, outbox="memory") as bob,
         Node.open(realm, host=again, identity=first.identity, data_dir=tmp_path) as ann,
     ):
 

@@ -275,10 +275,10 @@ def test_payloads_are_typed_by_the_annotations_of_plain_handlers(client, me):
 
 
 def test_a_node_runs_inside_the_program():
-    with Client.embedded(Realm.generate("inside"), listen=["/ip4/127.0.0.1/tcp/0"]) as client:
+    with Client.embedded(Realm.generate("inside"), listen=["/ip4/127.0.0.1/tcp/0"], outbox="memory") as client:
         serve_echo(client, "echo")
         assert client.request(client.peer_id(), "echo", b"a") == b"a"
-    with pytest.raises(TypeError, match="has no option lisen"), Client.embedded(lisen=[]):
+    with pytest.raises(TypeError, match="has no option lisen"), Client.embedded(lisen=[], outbox="memory"):
         pass
 
 

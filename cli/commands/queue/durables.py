@@ -13,7 +13,7 @@ from dep2p.cli.framework.render import duration, table
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
-    from dep2p.client import Client, DurableInfo
+    from dep2p.client import Client, DurableInfo, SetAsideInfo
 
 DurableArgument = Annotated[str, typer.Argument(help="The durable name, or its id from `ls`.", metavar="NAME")]
 
@@ -35,6 +35,8 @@ def list_durables(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> 
         for each in found:
             if each.is_overtaken:
                 run.say(f"retention has removed messages that {each.name!r} had not handled; LAG leaves them out")
+            if each.set_aside:
+                run.say(f"{each.name!r} has set aside {each.set_aside:,}: see `dep2p queue durable failed`")
 
 
 def _row(each: "DurableInfo") -> list[str]:
@@ -86,6 +88,51 @@ def remove(
     _report(run, queue, durable, "deleted")
 
 
+@with_target
+def list_failed(run: Invocation, queue: QueueArgument, durable: DurableArgument, *, at: QueueTarget) -> None:
+    """List the messages that a durable name has set aside, because its handler has failed on them."""
+
+    async def body(client: "Client") -> "list[SetAsideInfo]":
+        return await (await at.queues(client)).set_aside(queue, durable)
+
+    found = run.with_calls(body)
+    if run.json:
+        run.emit({"messages": found})
+    elif not found:
+        run.say("no messages are set aside")
+    else:
+        run.print(table(["ID", "TOPIC", "AGE", "BODY"], list(map(_failed_row, found))))
+
+
+def _failed_row(each: "SetAsideInfo") -> list[str]:
+    age = duration(max(0.0, time.time() - each.stored_s)) if each.stored_s else ""
+    return [printable(each.id), printable(each.topic) or "(not in this copy)", age, printable(each.excerpt)]
+
+
+@with_target
+def drop(
+    run: Invocation,
+    queue: QueueArgument,
+    durable: DurableArgument,
+    ids: Annotated[list[str] | None, typer.Argument(help="Ids from `failed`; all without one.", metavar="ID")] = None,
+    yes: YesOption = False,
+    *,
+    at: QueueTarget,
+) -> None:
+    """Give up messages that a durable name has set aside. Its handler does not get them again."""
+    if not ids:
+        ask(run, f"give up all messages that {printable(durable)} has set aside?", yes=yes)
+
+    async def body(client: "Client") -> int:
+        return await (await at.queues(client)).drop_set_aside(queue, durable, ids or None)
+
+    count = run.with_calls(body)
+    if run.json:
+        run.emit({"queue": queue, "durable": durable, "dropped": count})
+    else:
+        run.say(f"dropped: {count:,}")
+
+
 def _report(run: Invocation, queue: str, durable: str, done: str) -> None:
     if run.json:
         run.emit({"queue": queue, "durable": durable})
@@ -98,6 +145,8 @@ def register_durables(queue: typer.Typer) -> None:
     durable = group(queue, "durable", "The positions of durable subscriptions in a capturing queue.")
     notes = "A subscription that is using the name ends with an error when it next saves its position."
     command(durable, "ls", examples=[("dep2p queue durable ls readings --realm team", "")])(list_durables)
+    command(durable, "failed", examples=[("dep2p queue durable failed readings archive --realm team", "")])(list_failed)
+    command(durable, "drop", examples=[("dep2p queue durable drop readings archive --realm team", "")])(drop)
     command(
         durable,
         "reset",

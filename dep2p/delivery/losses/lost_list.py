@@ -67,7 +67,8 @@ class LostList:
                 self._drops.lose("messages_lost_forgotten")
 
     def _chosen(self, message_id: str | None, peer: str | None) -> list[LostMessage]:
-        return [each for each in self.all() if message_id in (None, each.id) and peer in (None, each.peer)]
+        found = self.all() if message_id is None else [self._latest.get(message_id)]
+        return [each for each in found if each is not None and peer in (None, each.peer)]
 
     def _chosen_shelves(self, message_id: str | None, peer: str | None) -> list[str]:
         return [each for each in self._shelved if message_id is None and peer in (None, each)]

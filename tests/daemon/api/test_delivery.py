@@ -53,8 +53,8 @@ def pair(served: Served, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
         identities = [Identity.generate() for _ in range(2)]
         hosts = [network.host(identity) for identity in identities]
         async with (
-            Node.open(realm, identity=identities[0], host=hosts[0]) as ours,
-            Node.open(realm, identity=identities[1], host=hosts[1]) as other,
+            Node.open(realm, identity=identities[0], host=hosts[0], outbox="memory") as ours,
+            Node.open(realm, identity=identities[1], host=hosts[1], outbox="memory") as other,
         ):
             ours.remember(other.peer_id, hosts[1].listen_addrs())
 

@@ -136,7 +136,7 @@ async def test_a_hub_counts_what_it_captures_asks_no_leaf_and_reports_a_refused_
 
         def device(name):
             host, realm = network.host(), Realm.from_invite(invite).realm.with_member_name(name)
-            return Node.open(realm, host=host, identity=host.identity, bootstrap=hub.listen_addrs())
+            return Node.open(realm, host=host, identity=host.identity, bootstrap=hub.listen_addrs(), outbox="memory")
 
         for name in ("sensors", "commands"):
             await hub.queues.of().create(name, {"capture": f"{name}.>"})
@@ -185,7 +185,9 @@ async def test_the_certificate_that_is_served_counts_rather_than_its_file(tmp_pa
         (tmp_path / "new").replace(chain)
 
     issue(key, -1)
-    opening = Node.open(listen=["/ip4/127.0.0.1/tcp/0/tls/ws"], wss_cert_file=chain, wss_key_file=key_file)
+    opening = Node.open(
+        listen=["/ip4/127.0.0.1/tcp/0/tls/ws"], wss_cert_file=chain, wss_key_file=key_file, outbox="memory"
+    )
     async with opening as hub, open_control(hub, CONFIG) as control:
         monitor = service.NodeMonitor(control)
         for renewed_with, levels in ((Ed25519PrivateKey.generate(), ["fail"]), (key, [])):

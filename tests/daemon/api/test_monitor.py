@@ -264,7 +264,10 @@ def test_a_member_with_several_late_readers_is_named_once_and_this_node_as_such(
 
     readers = [oldest("own", 360, 2), oldest("12D3", 420, 1), oldest("own", 600, 3), oldest("own", 5, 7)]
     [finding] = attention_of(NodeCondition(peer="own", members=[member("up")], readers=readers))
-    assert finding.text == "Reliable messages are waiting for this node (5 for 10 min), …12D3 (1 for 7 min)"
+    assert (
+        finding.text
+        == "Reliable messages will soon expire while waiting for this node (5 for 10 min), …12D3 (1 for 7 min)"
+    )
     assert "restart a program that hangs" in finding.todo
 
 
@@ -284,10 +287,10 @@ async def test_messages_that_wait_for_a_hung_handler_of_their_own_node_name_this
             await trio.sleep_forever()
 
         await trio.sleep(5)
-        await ann.publish_reliably("jobs", b"x", ttl_s=3_600)
+        await ann.publish_reliably("jobs", b"x", ttl_s=480)
         await trio.sleep(400)
         view = await NodeMonitor(control).view(MonitorQuery())
-        assert any("are waiting for this node (1 for " in each.text for each in view.attention), view.attention
+        assert any("while waiting for this node (1 for " in each.text for each in view.attention), view.attention
 
 
 def test_an_observer_sees_neither_log_nor_settings_nor_payloads_and_makes_no_login(served: Served) -> None:

@@ -57,6 +57,8 @@ CALLS: Final[dict[str, Call]] = {
     "delete_schedule": Call("DELETE", f"{QUEUE}/schedules/s"),
     "durables": Call("GET", f"{QUEUE}/durables"),
     "reset_durable": Call("POST", f"{QUEUE}/durables/reset", body=("durable", "to")),
+    "set_aside": Call("GET", f"{QUEUE}/durables/set-aside", query=("durable",)),
+    "drop_set_aside": Call("POST", f"{QUEUE}/durables/drop", body=("durable", "ids")),
     "delete_durable": Call("POST", f"{QUEUE}/durables/delete", body=("durable",)),
     "move": Call("POST", f"{QUEUE}/move", body=("partition", "node")),
     "replace": Call("POST", f"{QUEUE}/replace", body=("partition", "node", "force")),

@@ -21,7 +21,7 @@ async def client(monkeypatch):
     monkeypatch.setattr(service, "thread_time", lambda: 0.0)
     monkeypatch.setattr(service, "free_bytes", plenty)
     host = MemoryNetwork().host()
-    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as opened:
+    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity, outbox="memory") as opened:
         yield opened
 
 

@@ -227,7 +227,9 @@ async def test_a_birth_message_arrives_although_its_site_has_only_just_started(a
             await trio.sleep(5)
             delay_streams(monkeypatch, 0.5, to=home)
             host, bootstrap = members.network.host(), members.hosts[home].listen_addrs()
-            starting = Node.open(members.realm, host=host, identity=host.identity, leaf=leaf, bootstrap=bootstrap)
+            starting = Node.open(
+                members.realm, host=host, identity=host.identity, leaf=leaf, bootstrap=bootstrap, outbox="memory"
+            )
             async with starting as node, Site(node).running() as site:
                 edge = await site.connect("edge")
                 await edge.publish("spBv1.0/plant/NBIRTH/edge", b"birth")

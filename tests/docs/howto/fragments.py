@@ -17,6 +17,7 @@ from dep2p import Realm
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork
 from tests.docs.howto.pages import HOWTO
+from tests.outboxes import with_outbox
 
 WAIT_S = 100
 
@@ -76,7 +77,7 @@ async def subscribed(publisher, topic):
 
 def embedded(network, realm=None, **options):
     host = network.host()
-    return Client.embedded(realm, host=host, identity=host.identity, **options)
+    return Client.embedded(realm, host=host, identity=host.identity, **with_outbox(options))
 
 
 def with_clients(test):

@@ -110,7 +110,7 @@ async def test_a_durable_subscriber_reads_a_captured_topic(ann, bob):
     async with running("history", "HistoryGap", client=ann) as printed:
         await until(lambda: bob.publish_reliably("sensors.hall", b"20"))
         assert await printed.receive() == ("sensors.hall", await bob.peer_id(), b"20")
-    async with running("history", "retry_delay_s", client=ann) as printed:
+    async with running("history", "storing", client=ann) as printed:
         assert await printed.receive() == ("storing", b"20")
 
 

@@ -8,6 +8,7 @@ from dep2p import Identity, Node, NotInFlightError, Realm
 from dep2p.client import Client
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 
 ROUND_S = 7
 """Enough for the copies to compare once."""
@@ -26,7 +27,7 @@ class Hubs:
         stopping, stopped = self._stops[host.peer_id] = trio.Event(), trio.Event()
 
         async def run(task_status):
-            async with Node.open(self._joinable(), **self._arguments(host), **options) as node:
+            async with Node.open(self._joinable(), **self._arguments(host), **with_outbox(options)) as node:
                 task_status.started(node)
                 await stopping.wait()
             host.kill()
@@ -44,7 +45,7 @@ class Hubs:
 
     @asynccontextmanager
     async def client(self):
-        async with Client.embedded(self._joinable(), **self._arguments(self.network.host())) as client:
+        async with Client.embedded(self._joinable(), **with_outbox(self._arguments(self.network.host()))) as client:
             self.clients.append(client)
             await trio.sleep(2)
             yield client

@@ -12,7 +12,7 @@ from tests.history.capture.test_repair import network as network
 @pytest.mark.parametrize(("ttl_s", "between"), [(2, "gap"), (3_600, b"between")])
 async def test_a_message_before_a_restart_arrives_or_is_a_gap(autojump_clock, network, tmp_path, ttl_s, between):
     realm, own, host = Realm.generate("test"), network.host(), network.host()
-    async with Node.open(realm, host=own, identity=own.identity) as hub:
+    async with Node.open(realm, host=own, identity=own.identity, outbox="memory") as hub:
         realm = realm.with_bootstrap(hub.listen_addrs())
         async with Node.open(realm, host=host, identity=host.identity, data_dir=tmp_path) as device:
             await add_copy(hub)

@@ -26,7 +26,7 @@ async def test_aged_jobs_that_were_removed_without_a_record_stay_finished(
     autojump_clock, network, tmp_path, kept, lost_notes
 ):
     realm, hub, host = Realm.generate("test"), network.host(), network.host()
-    async with Node.open(realm, host=hub, identity=hub.identity) as archive:
+    async with Node.open(realm, host=hub, identity=hub.identity, outbox="memory") as archive:
         realm = realm.with_bootstrap(archive.listen_addrs())
         async with Node.open(realm, host=host, identity=host.identity, data_dir=tmp_path) as worker:
             await add_copy(archive)

@@ -10,11 +10,12 @@ from dep2p import HandlerError, Identity, Realm, TopicMessage, sync
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
 from tests.history.capture.test_capture import all_of
+from tests.outboxes import with_outbox
 
 
 async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
     host = MemoryNetwork().host()
-    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as client:
+    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity, outbox="memory") as client:
         with pytest.raises(NotCapturedError, match=r"--realm team --capture 'sensors\.>'"):
             async with client.subscribe("sensors.>", since_s=60):
                 pass
@@ -51,7 +52,9 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
 @asynccontextmanager
 async def capturing_client(backlog=0, **options):
     host = MemoryNetwork().host()
-    async with Client.embedded(Realm.generate("team"), host=host, identity=host.identity, **options) as client:
+    async with Client.embedded(
+        Realm.generate("team"), host=host, identity=host.identity, **with_outbox(options)
+    ) as client:
         await client.queues.of("team").create("readings", {"capture": "sensors.>"})
         for number in range(backlog):
             await client.publish("sensors.a", b"%d" % number)
@@ -64,8 +67,8 @@ async def two_clients(**options):
     network, realm = MemoryNetwork(), Realm.generate("team")
     one, two = network.host(), network.host()
     async with (
-        Client.embedded(realm, host=one, identity=one.identity, **options) as first,
-        Client.embedded(realm, host=two, identity=two.identity, **options) as second,
+        Client.embedded(realm, host=one, identity=one.identity, **with_outbox(options)) as first,
+        Client.embedded(realm, host=two, identity=two.identity, **with_outbox(options)) as second,
     ):
         await second.connect((await first.listen_addrs())[0])
         await trio.sleep(1)
@@ -129,7 +132,7 @@ async def test_a_handler_with_a_retry_delay_gets_its_message_until_it_returns_or
 @pytest.mark.real
 def test_a_blocking_reader_saves_its_progress_within_a_backlog():
     host = MemoryNetwork().host()
-    with sync.Client.embedded(Realm.generate("team"), host=host, identity=host.identity) as client:
+    with sync.Client.embedded(Realm.generate("team"), host=host, identity=host.identity, outbox="memory") as client:
         queues = client.queues.of("team")
         queues.create("readings", {"capture": "a"})
         for number in range(500):
@@ -166,7 +169,7 @@ async def test_a_durable_handler_needs_attention_only_while_it_is_stuck(autojump
         assert await findings() == []
 
 
-async def test_messages_that_a_durable_handler_skips_are_a_loss(autojump_clock):
+async def test_messages_on_which_a_durable_handler_keeps_failing_are_set_aside_and_reported(autojump_clock):
     async with capturing_client(6) as client:
 
         async def handle(message):
@@ -175,9 +178,10 @@ async def test_messages_that_a_durable_handler_skips_are_a_loss(autojump_clock):
 
         client.on_message("sensors.>", durable="x")(handle)
         client.on_message("sensors.>", since_s=60)(handle)
-        await trio.sleep(5)
-        assert [each.count for each in (await client.status()).losses] == [3]
-        assert any("durable handler raised" in each.text for each in (await client.admin.monitor()).attention)
+        await trio.sleep(400)
+        assert [each.excerpt for each in await client.queues.of("team").set_aside("readings", "x")] == ["1", "3", "5"]
+        assert not (await client.status()).losses
+        assert any("durable subscription is stuck" in each.text for each in (await client.admin.monitor()).attention)
 
 
 @pytest.mark.parametrize("unread", [0, 3])
@@ -185,8 +189,10 @@ async def test_what_ended_unread_with_its_only_capture_is_a_loss_of_the_durable_
     realm, network = Realm.generate("team"), MemoryNetwork()
     hub_host, desk_host = network.host(), network.host()
     async with (
-        Client.embedded(realm, host=hub_host, identity=hub_host.identity) as hub,
-        Client.embedded(realm, host=desk_host, identity=desk_host.identity, bootstrap=await hub.listen_addrs()) as desk,
+        Client.embedded(realm, host=hub_host, identity=hub_host.identity, outbox="memory") as hub,
+        Client.embedded(
+            realm, host=desk_host, identity=desk_host.identity, bootstrap=await hub.listen_addrs(), outbox="memory"
+        ) as desk,
     ):
 
         async def publish(body):
@@ -211,7 +217,7 @@ async def test_what_ended_unread_with_its_only_capture_is_a_loss_of_the_durable_
 
 
 @pytest.mark.parametrize("failure", ["its own", "of a request", "of the body"])
-async def test_only_a_handlers_own_handler_error_skips_without_a_loss(autojump_clock, failure):
+async def test_only_a_handlers_own_handler_error_gives_its_message_up(autojump_clock, failure):
     async with two_clients() as (client, other):
         await client.queues.of("team").create("readings", {"capture": "sensors.>"})
 
@@ -227,6 +233,8 @@ async def test_only_a_handlers_own_handler_error_skips_without_a_loss(autojump_c
 
         await other.handlers_ready()
         await client.publish_reliably("sensors.a", b"x" if failure == "of the body" else b"1")
-        await trio.sleep(3)
-        assert [each.lag for each in await client.queues.of("team").durables("readings")] == [0]
-        assert len((await client.status()).losses) == (failure != "its own")
+        await trio.sleep(70)
+        assert [(each.lag, each.set_aside) for each in await client.queues.of("team").durables("readings")] == [
+            (0, failure != "its own")
+        ]
+        assert not (await client.status()).losses

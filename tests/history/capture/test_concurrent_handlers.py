@@ -24,13 +24,13 @@ async def realm(request):
 
     @asynccontextmanager
     async def program():
-        async with request.param(secret, host=network.host(identity), identity=identity) as member:
+        async with request.param(secret, host=network.host(identity), identity=identity, outbox="memory") as member:
             await member.connect(hub.listen_addrs()[0])
             await trio.sleep(3)
             yield member
 
     host = network.host()
-    async with Node.open(secret, host=host, identity=host.identity) as hub:
+    async with Node.open(secret, host=host, identity=host.identity, outbox="memory") as hub:
         await hub.queues.of().create("orders", {"capture": "shop.>"})
         for number in range(COUNT):
             await hub.publish(f"shop.{number % 5}", b"%d" % number)

@@ -87,7 +87,7 @@ async def test_a_name_that_starts_over_on_a_stale_copy_misses_nothing_silently(a
             assert isinstance(items[0], HistoryGap) and "durable reset" in items[0].reason
 
 
-async def test_a_skip_is_recorded_on_a_node_too(autojump_clock):
+async def test_a_message_is_set_aside_on_a_node_too(autojump_clock):
     async with fleet(1) as (node,):
 
         @node.on_message("sensors.>", durable="app")
@@ -95,5 +95,6 @@ async def test_a_skip_is_recorded_on_a_node_too(autojump_clock):
             raise ConnectionError
 
         await reliably(node, numbered(0, 2))
-        await trio.sleep(5)
-        assert [each.count for each in node.losses.unacknowledged] == [2]
+        await trio.sleep(90)
+        assert [each.set_aside for each in await node.queues.of().durables("readings")] == [2]
+        assert not node.losses.unacknowledged

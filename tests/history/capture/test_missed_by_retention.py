@@ -42,7 +42,12 @@ async def test_messages_that_the_other_copy_has_removed_are_a_recorded_loss(auto
             await hubs.stop(second)
             first = await hubs.start(first)
             await publish(app, range(8, 8 + newer), 2)
+            if newer:  # in a race with repair, the first copy could still fetch them
+                await hubs.stop(first)
             await hubs.start(second)
+            if newer:
+                await publish(app, range(38, 50), 0.5)
+                first = await hubs.start(first)
             await trio.sleep(90)
         assert 7 not in got
         assert "before its channels could get them" in causes(first)

@@ -169,7 +169,7 @@ async def test_history_of_a_removed_author_ends_at_its_removal_whatever_date_it_
     hosts = [network.host() for _ in range(3)]
 
     def start(host, realm, *addrs):
-        return Node.open(realm, host=host, identity=host.identity, bootstrap=addrs)
+        return Node.open(realm, host=host, identity=host.identity, bootstrap=addrs, outbox="memory")
 
     async with start(hosts[0], Realm.governed("test", admin=hosts[0].peer_id, authority=Identity.generate())) as admin:
         invite = Realm.from_invite(await admin.governance().invite(InviteTerms(uses=2))).realm, *admin.listen_addrs()

@@ -86,7 +86,7 @@ async def test_a_restart_is_a_gap_only_if_nobody_kept_the_messages(
     autojump_clock, network, tmp_path, is_reliable, copies
 ):
     realm, own, host = Realm.generate("test"), network.host(), network.host()
-    async with Node.open(realm, host=own, identity=own.identity) as node:
+    async with Node.open(realm, host=own, identity=own.identity, outbox="memory") as node:
         realm = realm.with_bootstrap(node.listen_addrs())
 
         async def keep(host, *, task_status):

@@ -25,28 +25,28 @@ def lost_message(number: int, *, peer: str = "bob", body: bytes = b"", ended_us:
 
 
 def test_the_oldest_is_forgotten_for_a_new_one() -> None:
-    lost = LostMessages(items_max=2, bytes_max=100)
+    lost = LostMessages(items_max=2, bytes_max=1_000)
     assert [lost.add(lost_message(number)) for number in (1, 2)] == [[], []]
     assert lost.add(lost_message(3)) == [lost_message(1)]
     assert [each.id for each in lost.all()] == ["bob:2", "bob:3"]
 
 
 def test_a_message_that_is_larger_than_the_bound_is_not_kept() -> None:
-    lost = LostMessages(items_max=5, bytes_max=100)
+    lost = LostMessages(items_max=5, bytes_max=356)
     lost.add(lost_message(1))
     large = lost_message(2, body=bytes(101))
     assert lost.add(large) == [lost_message(1), large] and len(lost) == 0
 
 
 def test_a_number_that_is_lost_again_replaces_the_first_one() -> None:
-    lost = LostMessages(items_max=5, bytes_max=100)
+    lost = LostMessages(items_max=5, bytes_max=356)
     lost.add(lost_message(1, body=bytes(60)))
     assert lost.add(lost_message(1, body=bytes(61))) == []
-    assert [each.size_bytes for each in lost.all()] == [61]
+    assert [each.size_bytes for each in lost.all()] == [256 + 61]
 
 
 def test_a_restart_keeps_the_latest_ones() -> None:
-    lost = LostMessages(items_max=2, bytes_max=100)
+    lost = LostMessages(items_max=2, bytes_max=1_000)
     stored = [lost_message(number, ended_us=10 - number) for number in (1, 2, 3)]
     assert lost.restore(stored) == [stored[2]]
     assert [each.number for each in lost.all()] == [2, 1]

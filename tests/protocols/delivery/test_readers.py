@@ -163,10 +163,8 @@ def test_a_row_outlasts_a_reboot_but_not_its_program():
     first.update([row], 0)
     stored = first.update([], 100)
     assert stored == (row.in_state(RowState.CLOSED),) and first.update([], first.next_change_s()) == ()
-    assert [address([TopicMember("ann", list(stored), is_up, 0)], 60).readers for is_up in (True, False)] == [
-        [],
-        ["ann"],
-    ]
+    found = [address([TopicMember("ann", list(stored), is_up, 0)], 60) for is_up in (True, False)]
+    assert [(each.readers, each.closing) for each in found] == [(["ann"], ["ann"]), (["ann"], [])]
     second = OwnRows(stored, 0, shutdown_s=15, return_s=60)
     assert second.update([], 30) == (row,) and second.update([], second.next_change_s()) == ()
 

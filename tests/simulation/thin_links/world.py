@@ -9,6 +9,7 @@ import trio
 
 from dep2p import Node, Realm
 from dep2p.client import Client
+from tests.outboxes import with_outbox
 from tests.simulation.thin_links.link import ThinNetwork
 
 
@@ -36,7 +37,7 @@ class ThinWorld:
         options = dict(host=host, identity=host.identity, data_dir=self.folder()) | options
         bootstrap = [each.addr for each in self.hosts.values()][:1]
         with patch.object(Node, "__init__", autospec=True, side_effect=Node.__init__) as made:
-            client = await self.enter(Client.embedded(realm or self.realm, bootstrap=bootstrap, **options))
+            client = await self.enter(Client.embedded(realm or self.realm, bootstrap=bootstrap, **with_outbox(options)))
         self.nodes[client] = made.call_args.args[0]
         self.hosts[client] = host
         return client

@@ -1,12 +1,14 @@
-"""Lists, resets and deletes the durable names of a capturing queue.
+"""Lists, resets and deletes the durable names of a capturing queue, and keeps what they have set aside.
 
 A reset or deletion is a save under a higher epoch. It therefore ends a subscription that holds the name, and outranks
 the earlier positions at other capturing members.
 """
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from dep2p.base.topic_patterns import has_wildcard, matcher
 from dep2p.errors import ProtocolError, QueueMessageNotFoundError
@@ -16,13 +18,15 @@ from dep2p.history.capture.positions.saved_positions import PositionNote, SavedP
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.capture.wire import SavedPosition, decode, encode
-from dep2p.protocols.queues.operations.durables import DurableInfo, DurablePage
+from dep2p.protocols.queues.aging.retention import HELD_NOTE, held_note
+from dep2p.protocols.queues.operations.durables import DurableInfo, DurablePage, SetAsideInfo, SetAsideList
 from dep2p.protocols.queues.queue import Queue
 from dep2p.queues.broker.engine import QueueEngine
 from dep2p.queues.broker.log_reader import LogReader
 
 _PAGE_NAMES: Final = 256
 _COUNTED_MAX: Final = 20_000
+_EXCERPT_BYTES: Final = 60
 _READ_ITEMS: Final = 1_024
 _READ_BYTES: Final = 1 << 20
 
@@ -51,6 +55,10 @@ class DurableNames:
         self._log = queue.logs[queue.partition_ids[0]]
         self._positions = positions
         self._log_id = log_id
+        self._offsets: dict[bytes, int] = {}
+        """The offsets of the messages that are set aside, by key; 0 for one that this copy lacks."""
+        self._searched_until = 0
+        self._holding = trio.Lock()
         self.messages_read: int = 0
         """How many messages have been read from the log in order to count lags, as a measure of that work's cost."""
 
@@ -101,6 +109,7 @@ class DurableNames:
                 lag=lag,
                 is_lag_partial=is_partial,
                 is_overtaken=await self._is_overtaken(topic, position),
+                set_aside=len(self._positions.set_aside.get(name_id, ())),
             )
             found.append(NameBacklog(info, search_after, position.fruitless_runs))
         return found
@@ -158,6 +167,58 @@ class DurableNames:
         epoch = max(note.saved.epoch + 1, wall_us // 1_000)
         self._positions.overwrite(name_id, note, SavedPosition(epoch, int(to is not None), encode(position)), wall_us)
         await self._engine.flush()
+
+    async def hold_set_aside(self) -> None:
+        """Tell retention, with the next commit, which messages the names have set aside."""
+        if self._copy.is_building or not (self._positions.set_aside or HELD_NOTE in self._queue.notes):
+            return
+        async with self._holding:
+            await self._copy.update()
+            end, known = self._copy.indexed, self._offsets
+            found: dict[bytes, int] = {}
+            for key in [key for each in self._positions.set_aside.values() for key in each.values()]:
+                is_known = key in known and (known[key] or end == self._searched_until)
+                found[key] = known[key] if is_known else await self._copy.paged(self._copy.seq_of, key)
+            self._offsets, self._searched_until = found, end
+            note = held_note({seq for seq in found.values() if seq})
+            if note != self._queue.notes.get(HELD_NOTE) and not self._queue.is_deleted:
+                self._queue.set_note(HELD_NOTE, note)
+                self._engine.changed()
+
+    async def set_aside(self, durable: str) -> SetAsideList:
+        """Describe the messages that a name has set aside, oldest first. Raises as `move` does."""
+        name_id, _ = self._find(durable)
+        await self.hold_set_aside()
+        found: list[SetAsideInfo] = []
+        for message_id, key in self._positions.set_aside.get(name_id, {}).items():
+            seq = self._offsets.get(key, 0)
+            page = await self._engine.inspector.page(self._log, seq, 1, 1) if seq else []
+            if page and page[0].seq == seq and (envelope := captured_envelope(page[0])):
+                topic, stored_s = identify(envelope)[2], first_stored_us(page[0]) / 1e6
+                start = page[0].body[:_EXCERPT_BYTES].decode(errors="replace")
+                found.append(SetAsideInfo(id=message_id.hex(), topic=topic, stored_s=stored_s, excerpt=start))
+            else:
+                found.append(SetAsideInfo(id=message_id.hex(), topic="", stored_s=0.0, excerpt=""))
+        return SetAsideList(messages=tuple(found))
+
+    async def drop_set_aside(self, durable: str, ids: Sequence[str] | None) -> int:
+        """Give up some or all messages that a name has set aside, and return how many. Its subscription goes on.
+
+        Raises QueueMessageNotFoundError for an unknown name or id.
+        """
+        name_id, note = self._find(durable)
+        listed = {each.hex(): each for each in self._positions.set_aside.get(name_id, ())}
+        if unknown := [each for each in ids or () if each not in listed]:
+            raise QueueMessageNotFoundError(
+                f"the durable name {durable[:80]!r} has not set aside the message {unknown[0][:80]!r}: see "
+                "`dep2p queue durable failed`"
+            )
+        if chosen := [listed[each] for each in dict.fromkeys(listed if ids is None else ids)]:
+            saved = replace(note.saved, count=note.saved.count + 1, dropped=(*note.saved.dropped, *chosen))
+            self._positions.overwrite(name_id, note, saved, self._engine.wall_us())
+            await self.hold_set_aside()
+        await self._engine.flush()
+        return len(chosen)
 
     async def _position_at(self, to: str | float) -> Position:
         """Return the position for a reset to ``to``: an exact offset in this copy, and a time for other copies."""

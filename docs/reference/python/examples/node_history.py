@@ -1,6 +1,6 @@
 """Begin with the last values, or resume a durable subscription (node).
 
-Shows: HistoryGap, HistoryOptions, DurableInfo
+Shows: HistoryGap, HistoryOptions, DurableInfo, SetAsideInfo
 """
 
 import trio
@@ -23,6 +23,8 @@ async def main() -> None:
                     print("messages are missing:", item.reason)
         for saved in await ann.queues.of().durables("readings"):
             print(saved.name, saved.topic)  # archive sensors.>
+        failed = await ann.queues.of().set_aside("readings", "archive")  # what its handler keeps failing on
+        print([each.excerpt for each in failed])  # []
 
 
 trio.run(main)
