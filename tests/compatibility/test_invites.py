@@ -4,7 +4,10 @@ import signal
 from contextlib import ExitStack
 
 import pytest
+import trio
 
+from dep2p.client import Client
+from dep2p.errors import GovernanceError
 from tests.cli.test_real_daemons import DEP2P, Person, see_each_other
 from tests.compatibility.test_first_removal import COMMITS, PREVIOUS_RELEASE, python_of
 
@@ -55,3 +58,26 @@ def test_a_realm_and_an_invite_of_the_previous_release_still_admit(start, old):
     for guest in guests:
         guest.run("realm", "join", "-", data=invite)
     see_each_other(ann, *guests)
+
+
+def test_a_plain_invite_of_the_previous_command_line_begins_no_ledger(start, old):
+    ann = start("ann")
+    ann.program = old
+    ann.run("realm", "new", "team")
+    refused = ann.run("realm", "invite", "team", expect=None)
+    assert refused.returncode and "--shared-secret" in refused.stderr
+    ann.program = DEP2P
+    assert ann.run("realm", "invite", "team", "--shared-secret").stdout.startswith("dep2p-invite-v1:")
+
+
+def test_a_plain_call_gets_no_unlimited_invite_from_the_previous_daemon(start, old):
+    ann = start("ann", old)
+    ann.run("realm", "new", "team")
+
+    async def program():
+        async with Client.open(data_dir=ann.directory) as client:
+            with pytest.raises(GovernanceError, match="shared_secret=True"):
+                await client.invite()
+            assert (await client.invite(shared_secret=True)).startswith("dep2p-invite-v1:")
+
+    trio.run(program)
