@@ -115,3 +115,15 @@ async def test_a_publish_on_either_side_waits_for_the_admission(autojump_clock, 
                 with trio.fail_after(10):
                     await author.publish("chat", b"hello")
                     assert (await anext(aiter(messages))).body == b"hello"
+
+
+async def test_a_publish_does_not_wait_for_an_admission_that_takes_the_full_time(autojump_clock, tmp_path):
+    laptops = Laptops(tmp_path, is_governed=True)
+    await laptops.meet_and_part()
+    async with laptops.open(1) as bob, bob.subscribe("readings"):
+        await trio.sleep(100)
+        async with laptops.open(2):
+            for _ in range(20):
+                with trio.fail_after(4):
+                    await bob.publish("readings", b"21.5")
+                await trio.sleep(1)
