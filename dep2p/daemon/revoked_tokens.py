@@ -41,8 +41,17 @@ def remember_revoked(data_dir: Path, marks: Iterable[str]) -> None:
         give_to_owner(data_dir / RECORD, data_dir)
 
 
+def count_issued(data_dir: Path) -> None:
+    """Count a new token in the record of a node that has one. Raises StoreError, ``OSError``."""
+    record = record_if_readable(data_dir)
+    if record.peer_id:
+        update_record(data_dir, tokens_issued=record.tokens_issued + 1)
+        give_to_owner(data_dir / RECORD, data_dir)
+
+
 def replace_owner_token(path: Path, data_dir: Path) -> None:
     """Write a new owner's token, and remember the old one as revoked. Raises StoreError, ``OSError``."""
     if old := mark_of_owner_token(path):
         remember_revoked(data_dir, [old])
+    count_issued(data_dir)
     replace_private_file(path, entropy.token_urlsafe(32).encode() + b"\n")

@@ -1,6 +1,7 @@
 """What a restore and a renewal do to tokens, blocks and ledgers."""
 
 import os
+import shutil
 
 import pytest
 import trio
@@ -110,3 +111,15 @@ def test_the_key_of_an_authority_stays_out_of_the_data_directory(cli, home, tmp_
     assert "backup" in cli(*new, "--authority-key", str(home / "firm.authority")).err
     assert not home.exists()
     assert cli(*new, "--authority-key", str(tmp_path / "firm.authority")).code == 0
+
+
+def test_a_later_backup_keeps_its_tokens_over_an_older_copy_of_the_directory(cli, node, back_up, tmp_path):
+    shutil.copytree(node, snapshot := tmp_path / "snapshot")
+    issue(node, "device")
+    assert cli("token", "new").code == 0
+    friday, owner = back_up("friday.tar"), (node / "control.token").read_text()
+    shutil.rmtree(node)
+    snapshot.rename(node)
+    assert cli("restore", friday, "--yes").code == 0
+    assert tokens(node) == ["app", "device"]
+    assert (node / "control.token").read_text() == owner
