@@ -101,7 +101,12 @@ class Paths:
         plan = self._plan
         if fault.step.kind == "thin-link":  # it goes on working
             return False
-        overlapping = self.during(fault.began_s - HEALING_S, fault.ended_s)
+        # Members that have restarted during its previous outage had no time to meet, if this one follows at once.
+        recent = self.during(fault.began_s - HEALING_S, fault.began_s)
+        since_s = min(
+            [fault.began_s, *(each.began_s for each in recent if self._hit(each.step) & self._hit(fault.step))]
+        )
+        overlapping = self.during(since_s - HEALING_S, fault.ended_s)
         failed = set().union(*(self._hit(each.step) for each in overlapping))
         working = self._between(machines) - failed
         if not working and not (have_met and not failed & machines):
