@@ -19,6 +19,18 @@ PARTS = {
     "examples": ["tests/examples"],
 }
 BROKEN: dict[str, str] = {
+    **dict.fromkeys(
+        (
+            "tests/docs/howto/test_fragments.py::test_a_durable_subscriber_reads_a_captured_topic",
+            "tests/docs/howto/test_fragments.py::test_messages_are_delivered_reliably",
+            "tests/docs/howto/test_fragments.py::test_a_web_application_ends_with_its_subscriber",
+            "tests/docs/howto/test_fragments.py::test_the_way_that_loses_nothing",
+            "tests/docs/howto/test_fragments.py::test_several_messages_are_handled_at_once",
+            "tests/docs/howto/test_fragments.py::test_equal_peers_each_read_everything",
+            "tests/examples/test_real_desktop.py::test_a_user_joins_leaves_is_removed_and_starts_anew",
+        ),
+        "Open a node that sends reliably with a `data_dir`",
+    ),
     "tests/docs/test_python_examples.py::test_a_program_of_nodes_runs_as_written[node_realms.py]": "shared_secret=True",
     "tests/docs/test_python_examples.py::test_a_program_of_a_client_runs_as_written[client_members.py]": (
         "shared_secret=True"
