@@ -68,20 +68,23 @@ class LeavingAnswer:
 class LeavingJobs:
     """The jobs that wait for one stream."""
 
-    def __init__(self, stream: ByteStream, start: Callable[[Callable[[], Awaitable[None]]], None]) -> None:
-        """``start`` runs a function for as long as the stream is served."""
+    def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
-        self._start = start
         self._leaving = deque[LeavingDeliveries | LeavingAnswer]()
         self._is_renewing = False
 
-    def add(self, leaving: LeavingDeliveries | LeavingAnswer) -> None:
-        """Renew these jobs until the stream has passed their ``end_bytes``, which the caller must set."""
+    def add(
+        self, leaving: LeavingDeliveries | LeavingAnswer, start: Callable[[Callable[[], Awaitable[None]]], None]
+    ) -> None:
+        """Renew these jobs until the stream has passed their ``end_bytes``, which the caller must set.
+
+        ``start`` runs a function for as long as the stream is served. Keeping it would make a cycle with its link.
+        """
         self._forget_left()
         self._leaving.append(leaving)
         if not self._is_renewing:
             self._is_renewing = True
-            self._start(self._renew)
+            start(self._renew)
 
     def _forget_left(self) -> None:
         while self._leaving and self._leaving[0].end_bytes <= self._stream.sent_bytes:
