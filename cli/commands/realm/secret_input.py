@@ -41,8 +41,8 @@ def read_passphrase(run: Invocation, file: Path | None) -> str:
     if passphrase.strip() and (found := _unseen_in(passphrase)):
         run.warn(
             f"warning: the passphrase has {' and '.join(found)}. That is part of the secret, so the same words without "
-            "it give a different realm. If you did not mean that, leave this realm (`dep2p realm leave`), correct the "
-            "passphrase (in a file: one line, UTF-8 without BOM) and run this command again"
+            "it give a different realm. If you did not mean that, leave this realm (`dep2p realm leave NAME`), correct "
+            "the passphrase (in a file: one line, UTF-8 without BOM) and run this command again"
         )
     return passphrase
 
