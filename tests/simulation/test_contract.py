@@ -361,3 +361,15 @@ def test_a_member_of_the_previous_release_suspends_the_named_rules_only_where_it
 def test_an_outage_excuses_no_loss_of_a_message_without_a_time_to_live():
     senders = (Actor("s", "publish", 0, "topic0"),)
     assert rules_broken([SECOND, GAP, reported()], [LONG_OUTAGE], senders=senders) == ["needless loss"]
+
+
+@pytest.mark.parametrize(("back_s", "is_late"), [(9, True), (59, False)])
+def test_a_message_is_behind_a_backlog_only_while_its_program_runs(back_s, is_late):
+    senders = Actor("s", "mqtt1", 0, "topic0"), Actor("bulk", "mqtt1", 0, "topic1")
+    readers = Actor("r", "program", 1, "topic0"), Actor("other", "program", 1, "topic1")
+    large = "bulk", 1
+    events = [(-2, "other", "subscribed"), (0, "bulk", "tried", large, 5_000_000), (0, "bulk", "accepted", large)]
+    events += [(0, "r", "interrupted"), (back_s, "r", "subscribed"), (30, "other", "got", large)]
+    events += [(60, "r", "got", ONE), (60, "r", "got", TWO)]
+    faults = [Fault(Step(0, "deploy", 1, "r"), 0, back_s)]
+    assert ("behind a backlog" in rules_broken(events, faults, senders=senders, readers=readers)) == is_late
