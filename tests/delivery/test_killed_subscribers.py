@@ -72,7 +72,7 @@ async def test_each_run_of_a_script_under_a_timeout_begins_with_a_current_value(
 
 
 @at_a_site
-async def test_at_most_a_minute_of_messages_piles_up_for_it_before_a_thin_link(site):
+async def test_nothing_piles_up_for_it_before_a_thin_link(site):
     home, peer = await site.pair()
     site.network.bytes_per_s = 8_000
     async with peer.client() as author, home.client() as script, Readers() as readers:
@@ -82,9 +82,34 @@ async def test_at_most_a_minute_of_messages_piles_up_for_it_before_a_thin_link(s
             await send(author, os.urandom(20_000))
             await trio.sleep(1)
         got = await readers.start(script.subscribe("news", keep_seat=False))
-        with trio.fail_after(60 * 20_000 / 8_000 - 70 + 4.5):
+        with trio.fail_after(4.5):
             await send(author, b"x")
-    assert got[-1] == b"x" and len(got) <= 60 - 70 * 8_000 // 20_000 + 2
+    assert got == [b"x"]
+
+
+async def restart_behind(site, bytes_per_s, latency_s, catching_up_s):
+    home, peer = await site.pair()
+    bodies = [os.urandom(20_000) for _ in range(20)]
+    async with peer.client() as author, Readers() as readers:
+        await readers.start(author.subscribe("news"))
+        await read_until_killed(home, keep_seat=True)
+        site.network.bytes_per_s, site.network.latency_s = bytes_per_s, latency_s
+        for body in bodies:
+            await send(author, body)
+            await trio.sleep(1)
+        async with home.client() as service, service.subscribe("news", keep_seat=True) as news:
+            with trio.fail_after(catching_up_s):
+                assert [(await anext(news)).body for _ in bodies] == bodies
+
+
+@at_a_site
+async def test_it_gets_all_over_a_thin_link_if_it_is_back_in_time(site):
+    await restart_behind(site, bytes_per_s=8_000, latency_s=0.01, catching_up_s=40)
+
+
+@at_a_site
+async def test_it_gets_all_over_a_long_link_if_it_is_back_in_time(site):
+    await restart_behind(site, bytes_per_s=1_000_000, latency_s=1.5, catching_up_s=15)
 
 
 @at_a_site
