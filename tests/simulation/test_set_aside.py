@@ -256,3 +256,22 @@ def test_a_retry_delay_keeps_the_order_and_a_handler_error_gives_a_message_up():
 
     play(script)
     assert (database.rows, refused) == ([1, 2, 3, 4], [b"0"])
+
+
+def test_messages_that_always_fail_neither_fill_a_capture_nor_stop_its_other_readers():
+    broken, healthy = Database(bad=range(0, 60, 2)), Database()
+
+    async def script(stage):
+        async with shop_of(stage, items_max=10, retention_s=600) as shop, audit(stage, broken.store):
+            shop.on_message("orders", durable="billing")(healthy.store)
+            await shop.handlers_ready()
+            await place(shop, range(2), 70)
+            await place(shop, range(2, 60), 3)
+            await stage.pass_days(0.1)
+            assert await set_aside(shop) == sorted(broken.bad)
+            with trio.fail_after(5):
+                await (await shop.publish_reliably("orders", b"61")).wait()
+            await trio.sleep(5)
+
+    play(script)
+    assert healthy.rows == [*range(60), 61] and broken.rows == list(range(1, 62, 2))

@@ -58,6 +58,31 @@ def test_a_sensor_and_a_display_reach_each_other_for_longer_than_one_time_to_liv
     play(script, 3, **GOVERNED_LEAVES)
 
 
+def test_without_a_time_to_live_a_long_sleeper_gets_a_message_after_its_authors_next_wake():
+    async def script(stage):
+        await capture(stage, "readings.>")
+        got = await read_and_sleep(stage, 2)
+        await stage.stop(1)
+        for number in range(3):
+            await stage.pass_days(0.25)
+            await wake_and_publish(stage, 1, number, None)
+            await stage.pass_days(0.25)
+            await stage.start(2)
+            got += await read_and_sleep(stage, 2)
+        assert got[:2] == [0, 1]
+
+    play(script, 3, hubs=1, topology="leaves")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("old", [0, 1, 2], ids=["holder", "sender", "receiver"])
+def test_devices_that_take_turns_reach_each_other_beside_the_previous_release(old):
+    async def script(stage):
+        await take_turns(stage, 1, 2, rounds=2, gap_days=0.001, ttl_s=None if old != 1 else DAY_S)
+
+    play(script, 3, hubs=1, topology="leaves", old_machines=(old,))
+
+
 def hubs_of(stage, machine):
     return {each.peer for each in stage.world.network.by_number[machine].connections()}
 
