@@ -5,7 +5,8 @@ import os
 import pytest
 import trio
 
-from dep2p import DeliveryExpiredError, DeliveryUnknownError
+from dep2p import DeliveryExpiredError, DeliveryQueueFullError, DeliveryUnknownError
+from tests.simulation.fleet import Fleet
 from tests.simulation.scripted import DAY_S, play
 
 
@@ -159,6 +160,31 @@ def test_waiting_is_no_finding_until_a_message_is_about_to_expire():
             assert ["will soon expire" in each.text for each in await stage.findings(0)] == [True]
 
     play(script)
+
+
+@pytest.mark.parametrize("limit", [f"delivery_disk_bytes_max = {8 << 20}", "delivery_queue_items_max = 5"])
+@pytest.mark.parametrize("is_down", [True, False], ids=["no member", "no handler"])
+def test_an_absent_readers_full_backlog_holds_up_a_call_for_five_minutes_at_most(monkeypatch, limit, is_down):
+    usual = Fleet.settings
+    monkeypatch.setattr(Fleet, "settings", lambda fleet, number: f"{usual(fleet, number)}\nlimits.{limit}")
+    accepted, got = [], []
+
+    async def script(stage):
+        if is_down:
+            await stage.stop(1)
+        async with stage.program(0, "camera") as camera:
+            with trio.fail_after(320), pytest.raises(DeliveryQueueFullError):
+                for number in range(30):
+                    await camera.send(stage.peers[1], "pictures", b"%500000d" % number, reliable=True)
+                    accepted.append(number)
+        if is_down:
+            await stage.start(1)
+        async with stage.program(1, "archive") as archive:
+            archive.on_notify("pictures")(keeping(got))
+            await trio.sleep(90)
+
+    play(script)
+    assert got == accepted != []
 
 
 def test_only_a_command_with_a_time_to_live_does_not_run_late():
