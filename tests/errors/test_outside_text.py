@@ -223,6 +223,7 @@ _PATHS_CHECKED = {
         ),
         "an entry of a listing of the table",
     ),
+    "aside / name": "one of the three fixed files of the control API",
     "checkpoint / name": "one of the five fixed directories of an earlier release",
     "cache_dir / f'spark-{key}.jsa'": "hex digits of a digest",
 }
