@@ -230,7 +230,9 @@ def _usage_error(error: Any, args: list[str], *, json: bool) -> int:
     message = message.split(". Did you mean")[0].split(" (Possible options")[0].rstrip(".")
     if path in _FORMS_FOR_MOSQUITTO and _MOSQUITTO_OPTION.search(message):
         tries = [_FORMS_FOR_MOSQUITTO[path], *tries]
-    elif forms := [form for (at, start), form in _FORMS_FOR_ERRORS.items() if at == path and message.startswith(start)]:
+    elif forms := [
+        form for (at, start), form in _FORMS_FOR_ERRORS.items() if at == path and f"{message} ".startswith(f"{start} ")
+    ]:
         tries = [*forms, *tries]
     elif nearest is not None and not nearest.startswith("-") and type(error).__name__ == "NoSuchOption":
         tries = [f"{path} … {nearest} …   (a positional argument: give its value without an option name)", *tries]
