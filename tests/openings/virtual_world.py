@@ -27,7 +27,7 @@ class VirtualDaemon:
 
     async def start(self, *bootstrap):
         self._host = self._network.host(self._identity)
-        options = {"host": self._host, "identity": self._identity, "bootstrap": bootstrap}
+        options = {"host": self._host, "identity": self._identity, "bootstrap": bootstrap, "outbox": "memory"}
         self._task = NodeTask(self._realm, options, lambda: None)
         self._nursery.start_soon(self._task.run)
         await self._task.started.wait()

@@ -1,6 +1,7 @@
 """Devices that are never awake together reach each other, and pay next to nothing for those that never return."""
 
 import os
+from functools import partial
 
 import pytest
 import trio
@@ -124,9 +125,9 @@ def test_the_first_publish_of_a_returning_laptop_finds_a_reader_that_came_and_we
 
 @pytest.mark.parametrize("days", [pytest.param(0, marks=pytest.mark.long), 40])
 def test_a_wake_costs_a_few_bytes_for_each_reader_that_is_gone(days):
-    displays = range(2, 8)
+    displays, costs = range(2, 8), []
 
-    async def script(stage):
+    async def script(readers, stage):
         network = stage.world.network
 
         async def wake_bytes(topic):
@@ -148,15 +149,17 @@ def test_a_wake_costs_a_few_bytes_for_each_reader_that_is_gone(days):
         await capture(stage, "site.>")
         await stage.stop(1, *displays)
         await wake_bytes("site.alarm")
-        alone = await usual_wake_bytes()
-        for each in displays:
+        for each in readers:
             await stage.start(each)
             await read_and_sleep(stage, each, "site.alarm", for_s=5)
         await stage.pass_days(1)
         await wake_bytes("site.alarm")
         await stage.pass_days(days, 8)
-        assert await usual_wake_bytes() - alone < 20 * len(displays)
-        await stage.start(1, 2)
-        assert await read_and_sleep(stage, 2, "site.alarm", for_s=120) == ["gap"]
+        costs.append(await usual_wake_bytes())
+        if readers:
+            await stage.start(1, 2)
+            assert await read_and_sleep(stage, 2, "site.alarm", for_s=120) == (["gap"] if days else [1])
 
-    play(script, 8, **GOVERNED_LEAVES)
+    for readers in (), displays:  # in realms of the same age, since 40 days add some 60 bytes even without readers
+        play(partial(script, readers), 8, **GOVERNED_LEAVES)
+    assert costs[1] - costs[0] < 20 * len(displays)

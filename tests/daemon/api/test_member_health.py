@@ -87,7 +87,7 @@ async def test_a_growing_backlog_costs_few_records_and_an_unchanged_state_none(a
         await trio.sleep(300)
         assert {record_of(site, hub).statement.groups} == reports
         for _ in range(40):
-            await site.delivery().send(hub.peer_id, "salaries", b"", ttl_s=86_400)
+            await site.delivery().send(hub.peer_id, "salaries", b"", ttl_s=1_300)  # the first is about to expire
             await trio.sleep(30)
             reports.add(record_of(site, hub).statement.groups)
         row = row_of(site, hub)
