@@ -1,4 +1,4 @@
-"""A `decoded` loop that passes over an invalid message says so, and a durable name counts that as a loss."""
+"""A `decoded` loop that passes over an invalid message says so, and a durable name sets it aside."""
 
 import logging
 from logging.handlers import BufferingHandler
@@ -31,11 +31,15 @@ async def test_an_unread_invalid_message_is_logged_ever_more_rarely_and_fails_no
 
 
 @covers(Subscription="decoded")
-async def test_a_durable_name_records_only_an_unread_one_as_lost(program, folder):
-    losses = folder / "node" / "losses.json"
-    await (await program.queues.of()).create("kept", {"capture": "kept.>"})
+async def test_a_durable_name_sets_aside_only_an_unread_one(program, folder):
+    queues = await program.queues.of()
+    await queues.create("kept", {"capture": "kept.>"})
     assert await warnings_of_a_loop(program, "kept.a", reads_errors=True, durable="careful") == 0
-    assert not losses.exists()
     assert await warnings_of_a_loop(program, "kept.b", reads_errors=False, durable="careless") == 2
-    await until(losses.exists)
-    assert "ignores its InvalidMessage" in losses.read_text()
+
+    async def has_all_three():
+        return [each.topic for each in await queues.set_aside("kept", "careless")] == ["kept.b"] * 3
+
+    await until(has_all_three)
+    assert await queues.set_aside("kept", "careful") == []
+    assert not (folder / "node" / "losses.json").exists()

@@ -199,7 +199,8 @@ async def test_durable_names_are_listed_reset_and_deleted(program):
     await queues.delete("logged")
     await program.queues.create("unlogged")
     own = program.queues
-    for call in (own.durables("unlogged"), own.reset_durable("unlogged", "a"), own.delete_durable("unlogged", "a")):
+    of_a_name = own.reset_durable, own.delete_durable, own.set_aside, own.drop_set_aside
+    for call in (own.durables("unlogged"), *(each("unlogged", "a") for each in of_a_name)):
         with pytest.raises(ValueError, match="captures no topics"):
             await call
 
