@@ -23,7 +23,7 @@ class Moment(dt.datetime):
 
 _LEAVES = [
     (int, [0, -7, 2**62]),
-    (float, [1.5, 1e300, 0.1]),
+    (float, [1.5, 1e300, 0.1, float("inf")]),
     (bool, [True, False]),
     (str, ["", "grüß", "two words", "123", "null", '"quoted"']),
     (bytes, [b"", b"GIF8", b"abc", b"hello", b"\xff\x00\xfe", b"null"]),
@@ -117,10 +117,10 @@ def typed_values(seed, count):
 def warnings_due(sent, got, field=""):
     """Return words of the warning that each difference needs. Equal values need none."""
     if got is None and sent is not None and field:
-        return {"private" if field.startswith("_") else "other name"}
+        return {UNEXCUSED if field.startswith("_") else "other name"}
     if type(sent).__name__.startswith(tuple(_CLASSES)):
         if type(sent) is not type(got):
-            return {"Literal field"}
+            return {UNEXCUSED}
         parts = [(getattr(sent, name), getattr(got, name), name) for name in type(sent).__annotations__]
     elif isinstance(sent, list | tuple | dict) and type(sent) is type(got) and len(sent) == len(got):
         parts = [(sent[key], got[key], "item") for key in (sent if type(sent) is dict else range(len(sent)))]
@@ -129,5 +129,5 @@ def warnings_due(sent, got, field=""):
     elif isinstance(sent, str | bytes) and not field:
         return {"read as JSON"}
     else:
-        return {{bytes: "base64", pydantic.SecretStr: "asterisks"}.get(type(sent), UNEXCUSED)}
+        return {"base64" if type(sent) is bytes else UNEXCUSED}
     return set().union(*itertools.starmap(warnings_due, parts))
