@@ -151,13 +151,24 @@ def test_a_misfit_costs_only_its_own_value(spark, is_lenient):
         assert (reading.n, reading[name], bool(error)) == wanted, member[:50]
     if is_lenient:
         assert (nested.reading.meta.at.timestamp(), nested.error) == (1767225600, None)
-        assert (nan.reading.n, nan.error) == (7, "the field b is not of the type tinyint")
-        assert math.isnan(nan.reading["wärme"])
     else:
         assert "--lenient" in rows[0].error
         assert (nested.reading.n, nested.reading.meta.at) == (7, None)
         assert nested.error == "the field meta.at is not of the type timestamp"
-        assert nan.reading is noticed.reading is None
+    for row in (nan, noticed):
+        assert (row.reading.n, row.error) == (7, "the field b is not of the type tinyint")
+    assert math.isnan(nan.reading["wärme"])
+
+
+def test_a_spelling_that_spark_refuses_keeps_the_reading_and_takes_no_namesake(spark):
+    bodies = ['{"t": 21.5, "n": 87.0}', '{"t": 19.5, "n": "low"}', '{"T": 1767225600, "n": 87.0}', '{"n": 87.0} {}']
+    assert landed(spark, "t double, n int", bodies, False) == [
+        ((21.5, 87), None),
+        ((19.5, None), "the field n is not of the type int"),
+        ((None, 87), "the field t has its name in another case, which needs --lenient"),
+        ((None, 87), "the body has several values, and only the first is read"),
+    ]
+    assert landed(spark, "int", ["87.0"], False) == [(87, None)]
 
 
 def test_a_list_of_records_and_a_bare_value_are_checked_too(spark):

@@ -40,7 +40,7 @@ def land(
     ] = "string",
     lenient: Annotated[
         bool,
-        typer.Option("--lenient", help="Keep the fields that fit, convert spellings, and let --schema gain fields."),
+        typer.Option("--lenient", help="Match names in any case, convert all spellings, and let --schema gain fields."),
     ] = False,
     once: Annotated[bool, typer.Option("--once", help="End when the stored messages are in the table.")] = False,
     every: Annotated[
@@ -194,7 +194,7 @@ def register_land(queue: typer.Typer) -> None:
         queue,
         "land",
         examples=[
-            ("dep2p queue land readings lake --realm team --schema 'celsius double' --lenient", ""),
+            ("dep2p queue land readings lake --realm team --schema 'celsius double'", ""),
             ("dep2p queue land readings s3://farm/lake --realm team --once --every 1d", "from a nightly timer"),
         ],
         notes="The table has the job's position, so the job can resume on any machine (docs/howto/spark.md). Needs "
