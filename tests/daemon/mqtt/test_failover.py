@@ -103,6 +103,31 @@ async def test_a_user_moves_between_leaves_through_their_hub(autojump_clock, use
         assert updated_sites(one) == [hub.node.peer_id]
 
 
+async def test_a_user_of_the_same_name_and_another_password_ends_no_session(autojump_clock, tmp_path, users, caplog):
+    caplog.set_level("INFO", "dep2p")
+    (tmp_path / "south").write_text(password_line("ha", "south"))
+    async with (
+        open_nodes(2) as nodes,
+        Site(nodes[0], **users).running() as north,
+        Site(nodes[1], password_file=str(tmp_path / "south")).running() as south,
+    ):
+        first = await north.connect("bridge", **HA, **PERSISTENT)
+        await trio.sleep(5)
+        await south.connect("bridge", **(HA | {"password": "south"}))
+        assert not await first.read(14, wait_s=5) and "copy one password file" in caplog.text
+
+
+async def test_a_namesake_at_a_third_leaf_neither_ends_nor_hides_a_users_session(autojump_clock, users):
+    async with hub_and_leaves(3, MemoryNetwork(), **users) as (_hub, one, stranger, other):
+        stranger.server.site.broker.failover.digest_of = lambda _login: b"another line"
+        first = await one.connect("door", **HA, **PERSISTENT)
+        await trio.sleep(1)
+        namesake = await stranger.connect("door", **HA, **PERSISTENT)
+        assert not await first.read(14, wait_s=5)
+        await other.connect("door", **HA, **PERSISTENT)
+        assert await first.end_reason() == 0x8E and not await namesake.read(14, wait_s=5)
+
+
 async def test_what_a_moved_client_leaves_behind_is_counted_under_that_cause(autojump_clock):
     async with open_pair() as (one, other):
         await one.subscriber("set", "door", **PERSISTENT)
