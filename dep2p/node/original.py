@@ -1,7 +1,8 @@
 """Keeps a restored copy of a node from starting while its original runs.
 
 Members use a peer's newest connection, so the copy would take the original's messages. A node therefore records its
-addresses, and a copy asks there before it dials any member.
+addresses, and a copy asks there before it dials any member. A start without a network, as in a drill, proves nothing,
+so the copy asks at each start until it has met a member.
 """
 
 import logging
@@ -17,9 +18,10 @@ from dep2p.base.limits import Limits
 from dep2p.base.seams import threads
 from dep2p.config.node_record import record_if_readable, update_record
 from dep2p.errors import ConfigError, PeerNotFoundError, StoreError
-from dep2p.host.interface import Host, HostEvent, ListenAddrsChanged
+from dep2p.host.interface import Connection, Host, HostEvent, ListenAddrsChanged
 from dep2p.identity import Identity
 from dep2p.node.host_factory import NetworkOptions, libp2p_host
+from dep2p.realm.interface import RealmGate
 from dep2p.types import PeerId
 
 _ORIGINAL_TIMEOUT_S: Final = 5.0
@@ -28,16 +30,41 @@ _logger = logging.getLogger("dep2p.storage")
 
 
 async def refuse_running_original(data_dir: Path | None, peer: PeerId, limits: Limits, network: NetworkOptions) -> None:
-    """Raise ConfigError if this is a restored node's first start, and another node proves that it has the same key."""
-    if data_dir is None or not (record := record_if_readable(data_dir)).restored:
+    """Raise ConfigError if a restored node has met no member yet, and another node proves that it has the same key."""
+    if data_dir is None:
         return
-    addrs = [*record.addrs, *network.advertise]  # a backup of 0.11.0 or earlier has only the settings
+    record = record_if_readable(data_dir)
+    # A backup of 0.11.0 or earlier has only the settings.
+    addrs = (*record.addrs, *network.advertise) if record.restored else record.original_addrs
     if addrs and (found := await _answering_addr(peer, addrs, limits, network)):
         raise ConfigError(
             f"this node was restored from a backup, and its original still runs at {found}: stop that first, or this "
             "copy would take its messages",
             "D3010",
         )
+    if addrs and record.restored:
+        await _update(data_dir, original_addrs=addrs)
+
+
+def forget_original_at_first_member(data_dir: Path, gate: RealmGate, nursery: trio.Nursery) -> None:
+    """End the search for a restored node's original once a member of this realm has connected."""
+    is_searching = bool(record_if_readable(data_dir).original_addrs)
+
+    def on_verified(_connection: Connection) -> None:
+        nonlocal is_searching
+        if is_searching and not nursery.cancel_scope.cancel_called:
+            is_searching = False
+            nursery.start_soon(partial(_update, data_dir, original_addrs=()))
+
+    if is_searching:
+        gate.subscribe_verified(on_verified)
+
+
+async def _update(data_dir: Path, **addresses: tuple[str, ...]) -> None:
+    try:
+        await threads.run_sync(partial(update_record, data_dir, **addresses))
+    except (OSError, StoreError) as error:
+        _logger.warning("cannot record addresses, so a restored copy of this node may not find its original: %s", error)
 
 
 async def _answering_addr(peer: PeerId, addrs: Sequence[str], limits: Limits, network: NetworkOptions) -> str | None:
@@ -67,10 +94,7 @@ def record_new_addrs(data_dir: Path, host: Host, nursery: trio.Nursery) -> Calla
 
     async def write() -> None:
         async with in_order:
-            try:
-                await threads.run_sync(partial(update_record, data_dir, addrs=tuple(host.listen_addrs())))
-            except (OSError, StoreError) as error:
-                _logger.warning("cannot record the node's addresses, so a restored copy may not find it: %s", error)
+            await _update(data_dir, addrs=tuple(host.listen_addrs()))
 
     def on_event(event: HostEvent) -> None:
         if isinstance(event, ListenAddrsChanged) and not nursery.cancel_scope.cancel_called:

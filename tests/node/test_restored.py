@@ -34,8 +34,16 @@ async def test_a_copy_starts_only_when_no_node_proves_its_key(tmp_path, is_recor
                 async with real_node(copy, advertise=[] if is_recorded else [addr]):
                     pass
             assert refused.value.code == "D3010"
-    async with real_node(tmp_path / "stranger", addr), real_node(copy) as moved:
+    async with real_node(copy, advertise=[] if is_recorded else [addr]):  # a drill, while the original is out of reach
+        pass
+    async with real_node(tmp_path / "one", addr):
+        with pytest.raises(ConfigError, match="its original still runs"):
+            async with real_node(copy):
+                pass
+    async with real_node(tmp_path / "stranger", addr) as member, real_node(copy) as moved:
         assert moved.peer_id == original.peer_id
+        await moved.connect(member.listen_addrs()[0])
+        await until(lambda: not read_record(copy).original_addrs)
     async with real_node(tmp_path / "one", addr), real_node(copy, advertise=[addr]):
         assert not read_record(copy).restored, "an ordinary restart asks nobody"
 
