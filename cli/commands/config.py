@@ -51,10 +51,10 @@ def check_config(
     config = run.config(file=given)
     warnings = list(config.warnings)
     if HAS_NODE and not file_only:
-        from dep2p.daemon.preflight import certificate_warnings, check_start, store_warnings
+        from dep2p.daemon.preflight import certificate_warnings, check_start
 
         check_start(config)
-        warnings += certificate_warnings(config) + store_warnings(config)
+        warnings += certificate_warnings(config)
     for text in warnings:
         run.advise(text)
     where = None if config.file is None else str(config.file)

@@ -34,7 +34,6 @@ from dep2p.host.libp2p_import import import_libp2p
 from dep2p.identity import Identity
 from dep2p.node.host_factory import optional_path
 from dep2p.node.validation import split_addr
-from dep2p.storage.address_checks import ignored_part
 from dep2p.storage.factory import open_url
 
 _Ports = dict[str, tuple[str, int]]
@@ -74,11 +73,6 @@ def certificate_warnings(config: Config) -> list[str]:
         if file not in ("", "auto") and (dates := read_certificate_dates(Path(file).expanduser()))
     }
     return [each.text for each in certificate_findings(certificates, time.time())]
-
-
-def store_warnings(config: Config) -> list[str]:
-    """Return what a daemon would log about the address of its queues."""
-    return [warning] if (warning := ignored_part(config.queues.store)) else []
 
 
 def _check_files(config: Config) -> None:

@@ -21,24 +21,23 @@ def refuse_unexpanded(store: str) -> None:
         )
 
 
-def ignored_part(url: str) -> str:
-    """Return a warning if an address tries to name a store of its own within a database; otherwise ""."""
+def refuse_ignored_part(url: str) -> None:
+    """Raises ``ValueError`` if an address tries to name a store of its own within a database."""
     scheme, _, rest = url.partition("://")
     place, _, query = rest.partition("?")
     parameters = parse_qs(query)
     if scheme.startswith("postgres"):
         found = _SEARCH_PATH.search(" ".join(parameters.get("options", ())))
         if found and found[1] != "dep2p":
-            return _warning("its search_path is ignored, and the queues are in the schema dep2p", "a database")
+            raise _ignored("a search_path, but queues are always in the schema dep2p", "a database")
     elif scheme.startswith("redis") and "db" not in parameters:
         number = unquote(place.partition("/")[2]).replace("/", "")
         if number and not number.isdecimal():
-            return _warning("its path is no number, so the queues are in database 0", "a number")
-    return ""
+            raise _ignored("a path that is no number, which Redis would take for database 0", "a number")
 
 
-def _warning(cause: str, own: str) -> str:
-    return (
-        f"[queues] store: {cause}. One database holds one store, and another node that names it takes these queues "
-        f"over when this one stops. Give each deployment {own} of its own"
+def _ignored(part: str, own: str) -> ValueError:
+    return ValueError(
+        f"[queues] store has {part}. Remove it to keep the queues where they are. One database holds one store, so "
+        f"give each deployment {own} of its own"
     )

@@ -9,6 +9,7 @@ from dep2p.base.loading.distributions import extra_advice
 from dep2p.base.text.database_urls import without_driver
 from dep2p.base.text.secret_text import SecretText
 from dep2p.errors import StoreError
+from dep2p.storage.address_checks import refuse_ignored_part
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.replication import HOSTS_MAX, address_of_each_host
 from dep2p.storage.shared_store import LEASE_S, SharedStores
@@ -76,7 +77,7 @@ def open_shared(url: str, sync: Sync, peer: str, *, replicas: int = 0, lease_s: 
 
 
 def _check_address(scheme: str, url: str) -> None:
-    """Refuse addresses that a driver would quote in its errors, with the password in them."""
+    """Refuse addresses that a driver would quote in its errors, with the password in them, or would misread."""
     rest = url.partition("://")[2]
     who, at, where = rest.rpartition("@")
     hosts = address_of_each_host(f"{scheme}://{where}")
@@ -92,6 +93,7 @@ def _check_address(scheme: str, url: str) -> None:
             f"{scheme}://USER:PASSWORD@HOST:PORT/NAME, and @ : / ? # % & and spaces in a password as %40 %3A %2F %3F "
             "%23 %25 %26 %20"
         )
+    refuse_ignored_part(url)
 
 
 def _no_driver(name: str, extra: str) -> StoreError:

@@ -1,10 +1,12 @@
 """A store's address: what is malformed is refused before a driver can quote it, with its password, in an error."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from dep2p import Node, QueueSettings
 from dep2p.cli import tree
-from dep2p.storage.address_checks import ignored_part
+from dep2p.storage.address_checks import refuse_ignored_part
 from dep2p.storage.factory import open_shared, open_url
 from dep2p.storage.recorded_stores import RecordedStores
 
@@ -84,25 +86,30 @@ def test_only_the_start_of_a_daemon_refuses_an_unexpanded_variable(run):
         *((url, False) for url in ("redis://db", "redis://db/", "redis://db/3/", "redis://db/staging?db=3", "a.db")),
     ],
 )
-def test_an_address_that_names_a_store_within_a_database_gets_a_warning(url, is_ignored):
-    assert ("One database holds one store" in ignored_part(url)) is is_ignored
+def test_an_address_that_names_a_store_within_a_database_is_refused(url, is_ignored):
+    with pytest.raises(ValueError, match="One database holds one store") if is_ignored else nullcontext():
+        refuse_ignored_part(url)
 
 
-def test_config_check_gives_that_warning_and_passes(run):
+def test_config_check_refuses_it_too(run):
     status, said = run("redis://127.0.0.1:1/staging", "config", "check")
-    assert status == 0 and "database 0" in said
+    assert status == 2 and "database 0" in " ".join(said.split())
 
 
 @pytest.mark.real
-async def test_a_node_gives_that_warning_and_keeps_its_store(running_servers, caplog):
+async def test_a_node_refuses_it_and_finds_its_queues_without_that_part(running_servers):
+    def node_on(store, **settings):
+        return Node.open(queues=QueueSettings(store=store, **settings), listen=[], port_mapping="off")
+
     url = running_servers("postgres").url
-    for store in (url, url.replace(":", "+psycopg2:", 1) + "?options=-csearch_path%3Dstaging"):
-        async with Node.open(queues=QueueSettings(store=store), listen=[], port_mapping="off") as node:
-            if store == url:
-                await node.queues.create("of-production")
-            else:
-                await node.queues.delete("of-production")
-    assert caplog.text.count("One database holds one store") == 1
+    async with node_on(url) as node:
+        await node.queues.create("of-production")
+    for standby in (False, True):
+        with pytest.raises(ValueError, match="Remove it to keep the queues"):
+            async with node_on(f"{url}?options=-csearch_path%3Dstaging", standby=standby):
+                pass
+    async with node_on(url.replace(":", "+psycopg2:", 1)) as node:
+        await node.queues.delete("of-production")
 
 
 @pytest.mark.parametrize(
