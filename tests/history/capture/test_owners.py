@@ -158,7 +158,7 @@ def test_names_of_0_3_0_and_invented_tokens_change_no_owner_s_limit(monkeypatch)
 
     def save(owner, name, token=""):  # each call counts the stored notes anew, as a restart does
         request = SimpleNamespace(durable=name, topic="t", token=token, saved=saved)
-        saved_positions.SavedPositions(queue).put(owner, request, 2)
+        saved_positions.SavedPositions(queue, 1 << 20).put(owner, request, 2)
 
     reader, administrator = saved_positions.PositionOwner("r", False), saved_positions.PositionOwner("a", True)
     for name in "ab":
