@@ -65,7 +65,7 @@ def _sealed(parts: PublisherParts, drafts: Sequence[TopicDraft]) -> list[TopicDr
 def _share_lanes(parts: PublisherParts, audience: Audience, drafts: Sequence[TopicDraft]) -> bool:
     """Whether all drafts go to the same lanes as the first, so that they can share one entry."""
     # Each job chooses its worker, and this node's programs get a message early only if no other waits for them.
-    if audience.groups or audience.is_provisional or parts.own in audience.readers:
+    if audience.groups or parts.own in audience.readers:
         return False
     if audience.is_from_client:  # a client stays in its lane while it has a message there
         return True

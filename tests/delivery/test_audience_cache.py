@@ -1,0 +1,117 @@
+"""A topic's readers are found again only when they change."""
+
+from unittest.mock import patch
+
+import trio
+
+from dep2p.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.delivery.readers.known import KnownReaders
+from dep2p.delivery.types import TopicDraft
+from dep2p.gossipsub.headers import NO_HEADERS
+from dep2p.gossipsub.topic_types import Acknowledgement
+from tests.delivery.test_client_lanes import publish as publish_for_client
+from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+
+TOPICS = [f"a.{each}" for each in range(20)]
+
+
+def counted(name):
+    return patch.object(AudienceFinder, name, autospec=True, side_effect=getattr(AudienceFinder, name))
+
+
+async def publish_round(node, body):
+    for topic in TOPICS:
+        await node.publish_reliably(topic, body)
+    await trio.sleep(2)
+
+
+async def capture(node):
+    await node.queues.of("fleet").create("history", {"capture": "a.>"})
+    await trio.sleep(5)
+
+
+@in_a_fleet
+async def test_quiet_topics_keep_their_readers_while_one_of_them_sleeps(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway") as gateway:
+        await fleet.leave_subscribed("laptop", "a.>")
+        with counted("of_program") as of_program, counted("of_client") as of_client:
+            for body in numbers(4):
+                await publish_round(gateway, body)
+                await publish_for_client(gateway, "sensor", "a.0", body)
+        assert (of_program.call_count, of_client.call_count) == (len(TOPICS), 1)
+
+
+@in_a_fleet
+async def test_a_reader_that_joins_a_steady_gateway_gets_every_later_reading(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway", is_leaf=True) as gateway, fleet.running("other", is_leaf=True) as other:
+        for node in (other, fleet.hub, gateway):
+            for _ in range(2):
+                await publish_round(gateway, b"steady")
+                await publish_for_client(gateway, "sensor", "a.0", b"steady")
+            await trio.sleep(2)
+            async with node.subscribe("a.*") as messages:
+                await publish_for_client(gateway, "sensor", "a.0", b"new")
+                await publish_round(gateway, b"new")
+                assert await read(messages, 2) == [b"new"] * (1 + len(TOPICS))
+
+
+@in_a_fleet
+async def test_a_reader_that_becomes_unreachable_without_an_event_is_noticed(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway") as gateway:
+        await publish_round(gateway, b"")
+        assert (await gateway.publish_reliably("a.0", b"")).result.sent_to == (fleet.hub.peer_id,)
+        with (
+            patch.object(KnownReaders, "is_up", lambda known, member: member == known.own),
+            counted("of_program") as of,
+        ):
+            await trio.sleep(1)
+            await gateway.publish_reliably("a.0", b"")
+        assert of.call_count == 1
+
+
+@in_a_fleet
+async def test_an_absent_subscriber_stops_getting_its_own_copy_when_its_time_is_up(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway", pubsub_absent_subscriber_s=100) as gateway:
+        await fleet.leave_subscribed("laptop", "a.>")
+        assert len((await gateway.publish_reliably("a.0", b"")).receipts) == 2
+        await trio.sleep(100)
+        assert len((await gateway.publish_reliably("a.0", b"")).receipts) == 1
+
+
+@in_a_fleet
+async def test_a_node_that_is_cut_off_appends_a_batch_as_one_entry_and_backfills_each_topic(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("laptop") as laptop, fleet.running("reader") as reader:
+        await fleet.cut(laptop, fleet.hub, reader)
+        for each in list(laptop.host.connections()):
+            await laptop.host.disconnect(each.peer)
+        await trio.sleep(5)
+        async with reader.subscribe("a.7") as messages:
+            drafts = [TopicDraft(topic, body, NO_HEADERS) for body in numbers(3) for topic in TOPICS]
+            (appended,) = laptop.delivery().topics.append_ready(drafts, Acknowledgement(None, "all", WEEK_S), None)
+            assert appended.entry.items == len(drafts) and appended.entry.audience.is_provisional
+            await appended.entry.stored()
+            fleet.network.heal()
+            assert await read(messages, 300) == numbers(3)
+        for each in appended.published:
+            await each.wait()
+        assert (await fleet.hub.queues.of("fleet").info("history")).kept == len(drafts)
+
+
+@in_a_fleet
+async def test_a_leaf_that_is_cut_off_batches_messages_for_readers_that_it_has_never_learnt(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("laptop", is_leaf=True) as laptop:
+        await fleet.cut(laptop, fleet.hub)
+        await publish_round(laptop, b"first")
+        drafts = [TopicDraft(topic, b"second", NO_HEADERS) for topic in TOPICS]
+        (appended,) = laptop.delivery().topics.append_ready(drafts, Acknowledgement(None, "all", None), None)
+        await appended.entry.stored()
+        fleet.network.heal()
+        for each in appended.published:
+            await each.wait()
+        assert (await fleet.hub.queues.of("fleet").info("history")).kept == 2 * len(TOPICS)
