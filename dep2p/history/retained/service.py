@@ -1,6 +1,6 @@
 """The retained values of one realm. The rest of this package is loaded when the node first meets a value."""
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import cached_property
 from itertools import islice
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from dep2p.history.capture.last_values import Version
     from dep2p.history.retained.exchange import ValueExchange
     from dep2p.history.retained.value_copy import ValueCopy
+    from dep2p.history.retained.write_batches import WriteBatches
     from dep2p.history.retained.writing import SendLive, UnconfirmedValues
     from dep2p.protocols.capture.retained_wire import KeeperRequest
     from dep2p.queues.broker.engine import QueueEngine
@@ -220,10 +221,20 @@ class RetainedValues:
         write = ValueWrite(self._keepers, topic, body, checked, expiry_s, send_plainly)
         async with self._writing:
             try:
-                return await write.to_keepers()
+                return await write.to_keepers(self._batches)
             finally:
                 if write.unconfirmed is not None and self._nursery is not None:
                     self._unconfirmed.add(*write.unconfirmed, self._nursery)
+
+    @cached_property
+    def _batches(self) -> "WriteBatches":
+        from dep2p.history.retained.write_batches import WriteBatches
+
+        return WriteBatches(self._keepers, self._running, self._note_held)
+
+    def _note_held(self, peer: PeerId, messages: Sequence[RpcMessage]) -> None:
+        if self._kept is not None:
+            self._kept[1].note_held(peer, messages)
 
     @cached_property
     def _unconfirmed(self) -> "UnconfirmedValues":
@@ -322,6 +333,11 @@ class RetainedValues:
         except Dep2pError as error:
             raise HandlerError(str(error)) from None
 
+    def _require(self, peer: PeerId, kind: RightKind, topics: list[str]) -> None:
+        for topic in topics if peer != self._keepers.own else ():
+            if denial := self._membership.rights.denial(peer, kind, topic):
+                raise denial
+
     async def _perform(self, peer: PeerId, request: "KeeperRequest") -> Struct:
         from dep2p.protocols.capture import retained_wire as wire
 
@@ -330,10 +346,10 @@ class RetainedValues:
             return request
         if isinstance(request, wire.DescribeValues) and request.wants_news and peer != self._keepers.own:
             self._watchers[peer] = True
-        if isinstance(request, wire.PrepareValue | wire.ReadValues) and peer != self._keepers.own:
-            kind = RightKind.SUBSCRIBE if isinstance(request, wire.ReadValues) else RightKind.PUBLISH
-            if denial := self._membership.rights.denial(peer, kind, request.topic):
-                raise denial
+        if isinstance(request, wire.ReadValues):
+            self._require(peer, RightKind.SUBSCRIBE, [request.topic])
+        elif isinstance(request, wire.PrepareValue):
+            self._require(peer, RightKind.PUBLISH, [request.topic, *(topic for topic, _ in request.more)])
         if self._kept is None:
             is_reading = isinstance(request, wire.DescribeValues | wire.ReadValues)
             if is_reading and not self._keepers.announced():

@@ -12,6 +12,7 @@ from dep2p.gossipsub.headers import MessageHeaders
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.history.capture.last_values import NEVER_MS, LastValues, Version, life_ms, stamp_of
 from dep2p.history.retained.site_tags import lost_site_tag
+from dep2p.history.retained.token_index import TokenIndex
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.retained_wire import ValueRow
 
@@ -75,6 +76,7 @@ class ValueTable:
         self._on_forgotten = on_forgotten
         self._index = LastValues[Version](operator.le)
         self._values: dict[int, KeptValue] = {}
+        self._tokens = TokenIndex()
         self._swept_ms = -NEVER_MS
         self._next_end_ms = NEVER_MS
         self._forgotten_ms = -NEVER_MS
@@ -122,19 +124,35 @@ class ValueTable:
         self._count(value, 1)
         if replaced := self._index.add(self.end, value.topic, value.version):
             self._remove(replaced)
+        else:
+            self._tokens.add(value.topic)
 
     def discard(self, topic: str) -> None:
         """Forget a topic's value without a trace, so that an earlier one can come back."""
         self._remove(self._index.of(topic))
         self._index.discard(topic)
+        if self._tokens.count > 2 * len(self._values):
+            self._tokens = TokenIndex()
+            for each in self._values.values():
+                self._tokens.add(each.topic)
 
     def changed(self, topic: str, after: int, count: int) -> tuple[Iterator[tuple[int, KeptValue]], int]:
-        """Look at ``count`` changes after a number. Return those of a topic or pattern, and where to go on."""
+        """Return up to ``count`` changes of a topic or pattern after a number, and where to go on."""
         if has_wildcard(topic):
-            seqs, end = self._index.find(after, self.end, count, matcher(topic))
+            seqs, end = self._matching(topic, after, count)
         else:
             seqs, end = [seq for seq in [self._index.of(topic)] if seq > after], self.end
         return zip(seqs, map(self._values.__getitem__, seqs), strict=True), end
+
+    def _matching(self, pattern: str, after: int, count: int) -> tuple[list[int], int]:
+        """Search the topics that have the pattern's rarest token, or else the changes, whichever costs less."""
+        is_wanted, topics = matcher(pattern), self._tokens.candidates(pattern)
+        # Each page searches all those topics again, whereas the pages share one pass over the changes.
+        changes = min(self.end - after, len(self._values))
+        if topics is None or len(topics) * (1 + len(topics) // max(1, count)) >= changes:
+            return self._index.find(after, self.end, count, is_wanted)
+        seqs = sorted({seq for seq in map(self._index.of, filter(is_wanted, topics)) if seq > after})
+        return seqs[:count], self.end if len(seqs) <= count else seqs[count - 1]
 
     def _count(self, value: KeptValue, sign: int) -> None:
         if sign > 0 and not value.is_dead:

@@ -19,11 +19,11 @@ from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.history.capture.envelope import envelope_of
-from dep2p.history.capture.sources import ask_all
 from dep2p.history.retained.checks import stamp_max, wall_ms
 from dep2p.history.retained.keepers import Keepers
 from dep2p.history.retained.table import KeptValue, stored_size
 from dep2p.history.retained.value_copy import ValueCopy
+from dep2p.history.retained.write_batches import WriteBatches
 from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues, ValuePrepared, ValuesPut
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
@@ -83,17 +83,13 @@ class ValueWrite(Generic[_Result]):
         copy.store(KeptValue.of(message, envelope_of(message), wall_ms()), own, message, is_live=True)
         return result
 
-    async def to_keepers(self) -> _Result:
+    async def to_keepers(self, batches: WriteBatches) -> _Result:
         """Have the best keepers commit the value. Raises PeerNotFoundError, QueueFullError, StoreError."""
-        keepers = self._keepers
-        prepared = await keepers.ask_best(self._request.topic, self._request, ValuePrepared)
-        result, message = await self._publish(prepared)
+        prepared, ticks = await batches.prepare(self._request)
+        result, message = await self._publish(prepared, next(ticks))
         self.unconfirmed = message, trio.current_time()
-        await trio.lowlevel.checkpoint()  # concurrent publishes share a signature
-        keepers.pubsub.complete(message)
-        put = PutValues([(0, envelope_of(message), message.data)])
-        peers = [peer for peer, each in prepared.items() if not each.refusal]
-        replies, errors = await ask_all(peers, lambda peer: keepers.ask(peer, put, ValuesPut))
+        peers = tuple([peer for peer, each in prepared.items() if not each.refusal])
+        replies, errors = await batches.put(message, peers)
         if not replies:
             why = one_line(str(errors[0]))
             raise StoreError(f"the message was published, but no keeper confirmed it as a value ({why}): publish again")
@@ -109,13 +105,13 @@ class ValueWrite(Generic[_Result]):
                 "remove values with `dep2p publish TOPIC '' --retain`"
             )
 
-    async def _publish(self, prepared: Mapping[PeerId, ValuePrepared]) -> tuple[_Result, RpcMessage]:
+    async def _publish(self, prepared: Mapping[PeerId, ValuePrepared], tick_us: int = 0) -> tuple[_Result, RpcMessage]:
         self._require_room(prepared, "nothing was published")
         # Of three clocks, one wrong one is outvoted. Of two, the best keeper's counts, as it does for other authors.
         clocks = [each.now_us for each in prepared.values()]
         clocks += [] if self._keepers.own in prepared else [int(time.time() * 1e6)]
         now_us = statistics.median_low(clocks) if len(clocks) > 2 else clocks[0]
-        stamp = min(max(now_us, *(each.stamp + 1 for each in prepared.values())), stamp_max())
+        stamp = min(max(now_us + tick_us, *(each.stamp + 1 for each in prepared.values())), stamp_max())
         retaining = self._keepers.pubsub.retaining
         while stamp in retaining:
             stamp += 1

@@ -99,7 +99,7 @@ async def test_each_unconfirmed_value_is_retried_only_while_its_author_has_the_r
             with pytest.raises(StoreError, match="no keeper confirmed"):
                 await leaf.publish(topic, b"true", retain=True)
 
-        with patch("dep2p.history.retained.writing.ask_all", return_value=({}, [TimeoutError()])):
+        with patch("dep2p.history.retained.write_batches.ask_all", return_value=({}, [TimeoutError()])):
             async with trio.open_nursery() as nursery:
                 for topic in "abc":
                     nursery.start_soon(publish, topic)
