@@ -30,8 +30,10 @@ from bench.log.answer import answer
 from bench.log.backlog import backlog
 from bench.log.benchmark import log_rates
 from bench.log.fleet import fleet
+from bench.log.quiet import quiet_topics
 from bench.log.subscribers import subscribers
 from bench.mqtt.benchmark import mqtt_rates
+from bench.queues.benchmark import single_job
 from bench.upgrade.releases import export_commit
 
 _ROOT: Final = Path(__file__).parents[1]
@@ -56,6 +58,8 @@ _PARTS: Final = {
     "idle": _Part(idle_costs, runs=1),
     "subscribers": _Part(subscribers, runs=4),
     "fleet": _Part(fleet, runs=4),
+    "quiet": _Part(quiet_topics, runs=3),
+    "single": _Part(single_job, runs=3),
     "mqtt": _Part(partial(mqtt_rates, name="sites", brokers=2, levels=[1]), runs=4),
     "backlog": _Part(backlog, runs=1),
     "hub": _Part(_hub, runs=2),

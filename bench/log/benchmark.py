@@ -23,7 +23,8 @@ from bench.harness.servers import missing, nats_can_sync
 from bench.log.answer import answer
 from bench.log.backlog import backlog
 from bench.log.fleet import fleet
-from bench.log.stage import WORKER, create_capture, reached
+from bench.log.quiet import quiet_topics
+from bench.log.stage import create_capture, reached, started_pair
 from bench.log.subscribers import subscribers
 from bench.log.worker import BODY_BYTES
 from bench.mqtt.benchmark import open_flow
@@ -39,7 +40,8 @@ async def log(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
-    return [*await log_rates(run), *await answer(run), *await subscribers(run), *await fleet(run), *await backlog(run)]
+    parts = log_rates, answer, subscribers, fleet, quiet_topics, backlog
+    return [result for part in parts for result in await part(run)]
 
 
 async def log_rates(run: Run) -> list[Result]:
@@ -48,11 +50,11 @@ async def log_rates(run: Run) -> list[Result]:
     async with AsyncExitStack() as stack, run.crew() as crew:
         site, hub = await daemons(stack, 2)
         await create_capture(hub.data_dir, site.data_dir)
-        pair = await _pair(crew, "daemon", hub.data_dir, site.data_dir, (site.pid, hub.pid))
+        pair = await started_pair(crew, "daemon", hub.data_dir, site.data_dir, (site.pid, hub.pid))
         sides = [pair]
         if run.has_peers:
             url, pid = started_nats(stack)
-            sides.append(await _pair(crew, "nats", url, url, (pid,)))
+            sides.append(await started_pair(crew, "nats", url, url, (pid,)))
         for call, tasks in product(_CALLS, _TASKS):
             ours, theirs = await ours_and_theirs(run, [partial(_measure, each, call, tasks, run) for each in sides])
             results.append(Result(f"log/{call}/{tasks}", "msg/s", "JetStream", ours, theirs))
@@ -70,20 +72,13 @@ async def log_rates(run: Run) -> list[Result]:
 
 async def _synced_rates(run: Run, stack: AsyncExitStack, crew: Crew, pair: Pair) -> list[Result]:
     url, pid = started_nats(stack, syncs=True)
-    sides = pair, await _pair(crew, "nats", url, url, (pid,))
+    sides = pair, await started_pair(crew, "nats", url, url, (pid,))
     peer = "JetStream, synced" if nats_can_sync() else "JetStream before 2.10, which cannot sync"
     results: list[Result] = []
     for tasks in _TASKS:
         ours, theirs = await alternate(run, [partial(_measure, each, "captured", tasks, run) for each in sides])
         results.append(Result(f"log/captured/{tasks}/synced", "msg/s", peer, ours, theirs))
     return results
-
-
-async def _pair(crew: Crew, way: str, reader_at: str, publisher_at: str, pids: tuple[int, ...]) -> Pair:
-    reader, publisher = [await crew.start(way, role, WORKER) for role in ("server", "client")]
-    await reader.call("serve", place=reader_at)
-    await publisher.call("connect", place=publisher_at)
-    return Pair(reader, publisher, pids)
 
 
 async def _device(stack: AsyncExitStack, port: int) -> trio.abc.SendStream:

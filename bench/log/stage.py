@@ -4,7 +4,8 @@ from typing import Final
 
 import trio
 
-from bench.harness.processes import Worker, WorkerError
+from bench.harness.compare import Pair
+from bench.harness.processes import Crew, Worker, WorkerError
 from bench.log.worker import BODY_BYTES, PATTERN
 from dep2p.client import Client
 
@@ -27,6 +28,14 @@ async def create_capture(hub: str, site: str) -> None:
         await here.connect((await there.listen_addrs())[0])
         await there.queues.of("bench").create("readings", {"capture": PATTERN})
     await trio.sleep(_SPREAD_S)
+
+
+async def started_pair(crew: Crew, way: str, reader_at: str, publisher_at: str, pids: tuple[int, ...]) -> Pair:
+    """Start a durable reader and a publisher. ``pids`` are the processes between them."""
+    reader, publisher = [await crew.start(way, role, WORKER) for role in ("server", "client")]
+    await reader.call("serve", place=reader_at)
+    await publisher.call("connect", place=publisher_at)
+    return Pair(reader, publisher, pids)
 
 
 async def reached(reader: Worker, count: int) -> float:

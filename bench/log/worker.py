@@ -106,6 +106,19 @@ class LogProgram:
         await asyncio.gather(*[one_after_another(f"sensors.{each}.temp") for each in range(tasks)])
         return {"count": count, "began_s": began_s}
 
+    async def sweep(self, topics: int, tasks: int, seconds: float) -> dict[str, float]:
+        """Publish to so many topics in turn, at least once to each. Each task waits for its receipt."""
+        publish, body, count, began_s = self._calls["captured"], bytes(range(BODY_BYTES)), 0, time.monotonic()
+
+        async def one_after_another() -> None:
+            nonlocal count
+            while count < topics or time.monotonic() < began_s + seconds:
+                count += 1
+                await publish(f"sensors.{count % topics}.temp", body)
+
+        await asyncio.gather(*[one_after_another() for _ in range(tasks)])
+        return {"count": count, "began_s": began_s}
+
     async def reach(self, count: int, poll_s: float = 0.002) -> dict[str, float]:
         """Wait until so many further messages have been handled, or none comes any more."""
         before, quiet_s = -1, 0.0

@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from bench.harness import servers
@@ -33,7 +34,7 @@ class _Sides:
 
 
 async def queue(run: Run) -> list[Result]:
-    """queue/publish, queue/consume, queue/fanout and queue/p2p; 1 KiB, durable before it is acknowledged."""
+    """queue/publish, queue/consume, queue/single, queue/fanout and queue/p2p; 1 KiB, durable before the answer."""
     with _servers() as addresses:
         return await _queue(run, addresses)
 
@@ -83,6 +84,7 @@ async def _queue(run: Run, addresses: dict[str, str]) -> list[Result]:
             results.append(Result(f"queue/{what}/floor", "1/s", "64 trio tasks, one write and fsync", plain, floor))
             results.append(Result(f"queue/{what}/batches", "1/s", "dep2p, one message a call", batched, plain))
             results.append(Result(f"queue/{what}/retention", "1/s", "dep2p without retention", retained, plain))
+        results += await _single(run, crew, sides.peers)
         [fanout, one, all_of_it] = await alternate(
             run, [mine("publish", channels=CHANNELS), mine("publish"), mine("consume", channels=CHANNELS)]
         )
@@ -92,6 +94,28 @@ async def _queue(run: Run, addresses: dict[str, str]) -> list[Result]:
         [over, within] = await alternate(run, [lambda: sample(through, "through", seconds=seconds), mine("consume")])
         results.append(Result("queue/p2p", "1/s", "dep2p in process", over, within))
     return results
+
+
+async def single_job(run: Run) -> list[Result]:
+    """queue/single without the peers, for `bench.versus`."""
+    async with run.crew() as crew:
+        return await _single(run, crew, {})
+
+
+async def _single(run: Run, crew: Crew, peers: dict[str, Worker]) -> list[Result]:
+    """Measure a worker with one job in flight, which is the default of ``consume``."""
+    worker, seconds = await crew.start("dep2p", "single", "bench.queues.single_worker"), run.effort.seconds
+    measures = [partial(sample, each, "run_peer_singly", seconds=seconds) for each in peers.values()]
+    ours, *theirs = await alternate(run, [partial(sample, worker, "work", seconds=seconds), *measures])
+    results = [
+        Result(f"queue/single/{name}" if at else "queue/single", "1/s", _single_title(name), ours, samples)
+        for at, (name, samples) in enumerate(zip(peers, theirs, strict=True))
+    ]
+    return results or [Result("queue/single", "1/s", "no peer", ours, ours if run.has_peers else [])]
+
+
+def _single_title(name: str) -> str:
+    return PEERS[name].title.partition(", 64")[0] + _durability(name)
 
 
 async def queue_scale(run: Run) -> list[Result]:

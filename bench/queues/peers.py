@@ -209,6 +209,17 @@ def missing(kind: PeerKind, addresses: dict[str, str]) -> str:
     return ""
 
 
+def work_singly(peer: Peer, seconds: float, body_bytes: int) -> tuple[int, float]:
+    """Take and acknowledge waiting messages one at a time. Return their number, and the seconds without publishing."""
+    done, elapsed_s = 0, 0.0
+    while elapsed_s < seconds:
+        peer.publish([bytes(body_bytes)] * GROUP)
+        began_s = time.perf_counter()
+        done += sum(peer.consume(1) for _ in range(GROUP))
+        elapsed_s += time.perf_counter() - began_s
+    return done, elapsed_s
+
+
 def run_for(peer: Peer, what: str, seconds: float, body_bytes: int, group: int) -> tuple[int, float, list[float]]:
     """Messages, seconds and the latencies of calls. ``what`` is ``publish``, ``consume`` (both, in turn)."""
     bodies = [bytes([number % 251]) * body_bytes for number in range(group)]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from bench.queues.peers import PEERS, Peer, run_for
+from bench.queues.peers import PEERS, Peer, run_for, work_singly
 from dep2p.daemon.gc import tune_gc
 from dep2p.node.node import Node
 from dep2p.protocols.queues.message import NewMessage
@@ -477,6 +477,12 @@ class Commands:
         self._group = PEERS[kind].group
         self._stack.callback(self._peer.close)
         return {}
+
+    async def run_peer_singly(self, seconds: float) -> dict[str, object]:
+        """Consume with one message in flight."""
+        assert self._peer is not None
+        count, elapsed_s = work_singly(self._peer, seconds, BODY_BYTES)
+        return {"count": count, "elapsed_s": elapsed_s}
 
     async def run_peer(self, what: str, seconds: float) -> dict[str, object]:
         """Publish, or publish and consume."""

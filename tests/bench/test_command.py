@@ -35,7 +35,15 @@ NAMES = {
     "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
     | {f"log/captured/{tasks}/synced" for tasks in (1, 64)}
     | {"log/subscriber/64", "log/subscriber/ten"}
-    | {"log/answer", "log/fleet/64", "log/mqtt-captured", "log/backlog-memory", "log/backlog-start", "log/lost"},
+    | {
+        "log/answer",
+        "log/fleet/64",
+        "log/quiet-topics",
+        "log/mqtt-captured",
+        "log/backlog-memory",
+        "log/backlog-start",
+        "log/lost",
+    },
     "hub": {f"hub/{each}" for each in ("readings", "written", "stored", "growth", "copy", "replay", "busy-receipt")}
     | {f"hub/busy-receipt/{each}" for each in ("copy", "replay", "rebuild")}
     | {f"hub/growth/{each}" for each in ("start", "memory", "rare")},

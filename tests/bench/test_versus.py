@@ -13,6 +13,8 @@ _ROWS = {
     "log": ["log/captured/64", "log/captured/1", "log/accepted/64", "log/accepted/1", "log/mqtt-captured"],
     "subscribers": ["log/subscriber/64", "log/subscriber/ten"],
     "fleet": ["log/fleet/64"],
+    "quiet": ["log/quiet-topics"],
+    "single": ["queue/single"],
     "answer": ["log/answer"],
     "mqtt": ["mqtt/sites/qos1"],
     "hub": ["hub/replay", "hub/copy"],
