@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import anyio
 import pytest
 
+from dep2p import Backoff
 from dep2p.cli.commands.queue import worker
 from dep2p.cli.commands.queue.consume import _finish
 from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
@@ -56,7 +57,7 @@ def test_a_store_that_does_not_answer_ends_no_command_and_not_the_worker(tmp_pat
     plan = WorkerPlan(
         command=[sys.executable, "-c", wait],
         jobs=1,
-        requeue_delay_s=0,
+        retry=Backoff(0, 0),
         reject_status=None,
         timeout_s=600,
         drain_timeout_s=0,
@@ -93,7 +94,7 @@ def test_a_command_that_runs_out_of_time_is_reported_with_the_remedy(has_own_tim
     plan = WorkerPlan(
         command=[sys.executable, "-c", "import time; time.sleep(600)"],
         jobs=1,
-        requeue_delay_s=0,
+        retry=Backoff(0, 0),
         reject_status=None,
         timeout_s=0.01,
         drain_timeout_s=0,

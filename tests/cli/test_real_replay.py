@@ -39,9 +39,12 @@ def test_a_restored_daemon_replays_and_knows_its_ids(tmp_path: Path) -> None:
         assert ann.json("queue", "seek", "jobs", "w", "--to", "1h", "--yes")["messages"] == 2
         ann.run("queue", "create-channel", "jobs", "audit", "--from", first["id"])
         assert ann.run("queue", "consume", "jobs", "audit", "--count", "2", "--raw").stdout == "billbill"
-        assert "drops 2 unfinished" in ann.run("queue", "seek", "jobs", "w", "--to", "end", expect=2).stderr
+        ahead = ("queue", "seek", "jobs", "w", "--to", "2100-01-01T00:00", "--yes")
+        assert "--drop-unfinished" in ann.run(*ahead, expect=2).stderr
         assert ann.json("queue", "seek", "jobs", "w", "--to", "end", "--keep-unfinished", "--yes")["messages"] == 2
         assert ann.json("queue", "seek", "jobs", "w", "--to", "end", "--yes")["dropped"] == 2
+        assert ann.json("queue", "seek", "jobs", "w", "--to", "start", "--yes")["messages"] == 2
+        assert ann.json(*ahead, "--drop-unfinished")["dropped"] == 2
         assert "six fields" in ann.run("queue", "schedule", "set", "jobs", "s", "go", "--cron", "0 0 8 * * *").stderr
         assert "earlier ids" not in ann.run("queue", "expand", "jobs", "2").stderr
         ann.run("realm", "new", "team")

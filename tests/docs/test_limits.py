@@ -290,7 +290,7 @@ async def consumers_of_one_member(pair, most):
 @limit("reference/python/queues.md", "| `dead_items_max` | `int` | `N` |", long=True)
 async def dead_letters(pair, most):
     queues, count = pair.bob.queues, most * 6 // 10
-    name = await queue(queues, "failing")
+    name = await queue(queues, "failing", {"dead_items_max": most})
     async with queues.consume(name, "workers", max_in_flight=1_000) as messages:
         before = (await queues.info(name)).dead
         for _ in range(count // 1_000):

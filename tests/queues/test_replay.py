@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from dep2p.api.control.queues import PublishedMessage
-from dep2p.errors import QueueAccessError, QueueMessageNotFoundError
+from dep2p.errors import ProtocolError, QueueAccessError, QueueMessageNotFoundError
 from dep2p.protocols.queues.admin import MessageInfo
 from dep2p.queues.api.queues import Queues
 from dep2p.queues.broker import log_reader
@@ -160,6 +160,9 @@ async def test_a_seek_counts_or_keeps_older_delayed_jobs(autojump_clock, caplog,
         await queues.publish_many("jobs", [b"99"] * 3, delay_s=200)
         ids = await history(queues)
         assert (await queues.seek_and_report("jobs", "w", ids[10], dry_run=True)).dropped == 3
+        with pytest.raises((ValueError, ProtocolError), match=r"3 in all.*--keep-unfinished.*--drop-unfinished"):
+            await queues.seek("jobs", "w", ids[10])
+        assert await drained(queues, "w") == []
         assert await queues.seek("jobs", "w", ids[10], keep_unfinished=keeps) == (5 if keeps else 2)
         assert await drained(queues, "w") == [10, 11]
         await trio.sleep(200)

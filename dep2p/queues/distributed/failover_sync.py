@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from dep2p.protocols.queues.admin import AccessChange, CreateQueue
+from dep2p.protocols.queues.chosen_options import chosen_of
 from dep2p.protocols.queues.options import portable_options
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
@@ -44,7 +45,7 @@ def who_of(who: Who, nodes: Sequence[str]) -> str | tuple[str, ...]:
 def create_shard(queue: Queue, location: ShardLocation, access: AccessChange) -> CreateQueue:
     """Return the request that makes a shard of a queue, or sets the access of one that is there."""
     options = {**portable_options(queue.options), "partitions": 1}
-    return CreateQueue(queue=location.shard, options=options, access=access)
+    return CreateQueue(queue=location.shard, options=options, chosen=chosen_of(queue), access=access)
 
 
 class FailoverGroupSync:

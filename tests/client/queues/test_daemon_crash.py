@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from bench.history.virtual import simulate
-from dep2p import Identity
+from dep2p import Backoff, Identity
 from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
 from dep2p.client.queues.consumer import Keepalives
 from dep2p.protocols.queues.options import QueueOptions
@@ -44,7 +44,7 @@ def test_a_program_that_does_not_report_loses_them_after_the_grace_period(monkey
 
 class _EndlessCommand(CommandWorker):
     def __init__(self, messages):
-        plan = WorkerPlan(command=(), jobs=1, requeue_delay_s=0, reject_status=None, timeout_s=900, drain_timeout_s=0)
+        plan = WorkerPlan(command=(), jobs=1, retry=Backoff(0, 0), reject_status=None, timeout_s=900, drain_timeout_s=0)
         super().__init__(SimpleNamespace(warn=lambda _text: None), plan, messages, Counter())
         self.began, self.ended = trio.Event(), trio.Event()
 

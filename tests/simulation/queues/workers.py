@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import trio
 
 from dep2p.cli.commands.queue.worker import CommandWorker, WorkerPlan
-from dep2p.client import RetryMessage
+from dep2p.client import Backoff, RetryMessage
 from dep2p.errors import NotInFlightError
 from tests.simulation.queues.history import Job, Outcome, Run
 from tests.simulation.queues.plan import INVISIBLE_S, RETRY_S
@@ -111,7 +111,7 @@ class _Commands(CommandWorker):
         plan = WorkerPlan(
             command=(),
             jobs=program.worker.slots,
-            requeue_delay_s=RETRY_S,
+            retry=Backoff(RETRY_S, RETRY_S),
             reject_status=None,
             timeout_s=900,
             drain_timeout_s=25,
