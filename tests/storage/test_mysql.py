@@ -28,8 +28,8 @@ class Database:
         self.admin.change(f"use {self.name}")
         self.url = url.rpartition("/")[0] + f"/{self.name}"
 
-    def opened(self, user="dep2p", lease_s=3_600, parameters=""):
-        store = MysqlStore(self.url.replace("dep2p@", f"{user}@") + parameters, lease_s=lease_s)
+    def opened(self, user="dep2p", lease_s=3_600, parameters="", **options):
+        store = MysqlStore(self.url.replace("dep2p@", f"{user}@") + parameters, lease_s=lease_s, **options)
         self._stack.callback(store.close)
         store.open()
         return store
@@ -94,12 +94,15 @@ def test_a_user_needs_create_for_the_first_start_only_and_a_missing_right_is_nam
 
 
 @real
-def test_a_read_only_server_is_refused_and_one_that_does_not_flush_is_named(database, caplog):
+def test_a_read_only_server_is_refused_and_so_is_one_that_does_not_flush(database):
     with database.setting("read_only", 1), pytest.raises(StoreError, match="read-only"):
         database.opened()
     with database.setting("innodb_flush_log_at_trx_commit", 2):
+        with pytest.raises(StoreError, match=r'commit 2. Set `innodb_flush_log_at_trx_commit = 1`.*"interval"$'):
+            database.opened()
+        database.opened(is_synced=False).close()
+    with database.setting("innodb_flush_log_at_trx_commit", 3):
         database.opened()
-    assert "innodb_flush_log_at_trx_commit 2" in caplog.text
 
 
 @real

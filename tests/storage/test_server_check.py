@@ -1,16 +1,20 @@
 """Each server works, or is refused before the first write with the cause. A check that cannot run says so."""
 
 import contextlib
+import re
 
 import psycopg
 import pytest
 import redis
 
+from bench.harness.replicated import ServerPair, command
 from dep2p.errors import StoreError
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
+from dep2p.storage.postgres.primary import PostgresServers
 from dep2p.storage.postgres.store import PostgresStore
 from dep2p.storage.redis.store import RedisStore
 from dep2p.storage.server_check import version_finding
+from tests.examples.programs import wait_for
 from tests.services import servers
 
 real = pytest.mark.real
@@ -59,9 +63,60 @@ def test_a_redis_cluster_is_refused_also_without_info(rights):
 def test_eviction_and_persistence_are_named_without_config(caplog):
     options = ["--rename-command", "CONFIG", "", "--maxmemory", "64mb", "--maxmemory-policy", "allkeys-lru"]
     with _running(servers.redis(*options, "--appendonly", "no")) as server:
-        assert _works(RedisStore(server.url)) == {"eviction": "warn", "persistence": "warn"}
+        with pytest.raises(StoreError, match=r"allkeys-lru.*noeviction.*appendonly no.*sync = \"interval\"$"):
+            RedisStore(server.url).open()
+        assert _works(RedisStore(server.url, is_synced=False)) == {"eviction": "warn", "persistence": "warn"}
     assert "maxmemory-policy allkeys-lru" in caplog.text
     assert "appendonly no" in caplog.text
+
+
+@real
+def test_the_remedy_for_a_redis_without_a_log_works_and_keeps_its_queues():
+    with _running(servers.redis("--appendonly", "no", "--appendfsync", "everysec")) as server:
+        with contextlib.closing(RedisStore(server.url, is_synced=False)) as store:
+            store.open()
+            store.commit(StoreBatch(definitions={"kept": b"1"}))
+        with pytest.raises(StoreError, match="CONFIG SET") as raised:
+            RedisStore(server.url).open()
+        with redis.from_url(server.url) as admin:
+            for name, value in re.findall(r"`(\S+) (\S+)`", str(raised.value)):
+                admin.config_set(name, value)
+            wait_for("the first log", lambda: not admin.info()["aof_rewrite_in_progress"])
+        with contextlib.closing(RedisStore(server.url)) as store:
+            store.open()
+            assert store.load()["kept"] == b"1"
+
+
+@real
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_a_postgres_without_fsync_is_refused_with_remedies_that_work(replicas):
+    with _running(servers.postgres()) as server, psycopg.connect(server.url, autocommit=True) as admin:
+
+        def set_fsync(value):
+            admin.execute(f"alter system set fsync = {value}")
+            admin.execute("select pg_reload_conf()")
+            wait_for("the setting", lambda: admin.execute("show fsync").fetchone() == (value,))
+
+        set_fsync("off")
+        ending = '"interval" and replicas = 0$' if replicas else '"interval"$'
+        with pytest.raises(StoreError, match=f"fsync off. Set `fsync = on`.*{ending}"):
+            PostgresStore(PostgresServers(server.url, replicas)).open()
+        assert _works(PostgresStore(server.url, is_synced=False)) == {"persistence": "warn"}
+        set_fsync("on")
+        assert _works(PostgresStore(server.url)) == {}
+
+
+@real
+def test_a_redis_with_replicas_is_told_all_that_another_sync_needs():
+    with contextlib.ExitStack() as stack:
+        pair = ServerPair("redis")
+        stack.callback(pair.remove)
+        command(pair.primary, "CONFIG", "SET", "appendfsync", "everysec")
+        with pytest.raises(StoreError, match=r'appendfsync everysec.*sync = "interval" and replicas = 0$'):
+            RedisStore(pair.url, replicas=1).open()
+        assert _works(RedisStore(pair.url, is_synced=False)) == {}
+        command(pair.primary, "CONFIG", "SET", "appendfsync", "always")
+        assert _works(RedisStore(pair.url, replicas=1)) == {}
 
 
 @real
@@ -73,7 +128,8 @@ def test_a_setting_that_changes_later_is_noticed_and_logged_once(caplog):
             admin.config_set("appendfsync", "everysec")
             store.tidy()
             store.tidy()
-            assert _states(store.findings.latest) == {"persistence": "warn"}
+            assert _states(store.findings.latest) == {"persistence": "fail"}
+            store.commit(StoreBatch(appends=[MessageRow(1, 1, b"m", b"it goes on")], groups=[1]))
     assert caplog.text.count("appendfsync everysec") == 1
 
 

@@ -11,7 +11,7 @@ from dep2p.storage.mysql.connection import MysqlAddress, MysqlConnection, code_o
 from dep2p.storage.mysql.schema import MysqlSchema
 from dep2p.storage.relational.store import SqlStore
 from dep2p.storage.replication import without_password
-from dep2p.storage.server_check import ServerFinding
+from dep2p.storage.server_check import Durability, ServerFinding
 from dep2p.storage.shared_store import LEASE_S
 
 _NO_ROOM: Final = (ER.DISK_FULL, ER.RECORD_FILE_FULL, ER.OUTOFMEMORY, ER.LOCK_TABLE_FULL)
@@ -34,7 +34,7 @@ class MysqlStore(SqlStore[MysqlConnection]):
         return MysqlConnection(self._address, self._lease.lease_s, self._timeout_s)
 
     def _check_server(self, db: MysqlConnection) -> list[ServerFinding]:
-        return check_server(db, self._schema, is_synced=self._is_synced)
+        return check_server(db, self._schema, Durability(self._is_synced))
 
     def _is_blocked(self, error: Exception) -> bool:
         return code_of(error) in (ER.LOCK_WAIT_TIMEOUT, ER.LOCK_DEADLOCK)

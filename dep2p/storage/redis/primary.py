@@ -37,7 +37,7 @@ class RedisServers:
     def __init__(self, url: str, owner_key: str, replicas: int) -> None:
         self._urls = address_of_each_host(url)
         self._owner_key = owner_key
-        self._replicas = replicas
+        self.replicas = replicas
         self._primary = ""
         self.is_replicated: bool = len(self._urls) > 1
 
@@ -53,7 +53,7 @@ class RedisServers:
         before, self._primary = self._primary, url
         if before and before != url:
             logger.warning("the primary of the queues is %s now", without_password(url))
-        if not before and not self._replicas:
+        if not before and not self.replicas:
             logger.warning("a promotion in Redis may lose what the queues acknowledged: set [queues] replicas")
         return client_of(url, _ONE_OF_SEVERAL_S)
 
@@ -62,8 +62,8 @@ class RedisServers:
             info = db.info("replication")
             if info["role"] != "master":
                 return "a replica"
-            if int(str(info["connected_slaves"])) < self._replicas:
-                return f"has {info['connected_slaves']} replicas, and [queues] replicas is {self._replicas}"
+            if int(str(info["connected_slaves"])) < self.replicas:
+                return f"has {info['connected_slaves']} replicas, and [queues] replicas is {self.replicas}"
             return _Primary(str(info["master_replid"]), str(info["master_replid2"]), self.written(db))
 
     def written(self, db: RedisDb) -> tuple[int, int]:
@@ -74,15 +74,15 @@ class RedisServers:
     def confirm(self, db: RedisDb) -> None:
         """Wait until the replicas have all up to the connection's last write. Raises ``redis.ConnectionError``, since
         a primary without its replicas may have been replaced."""
-        if not self._replicas:
+        if not self.replicas:
             return
         try:
-            count = db.wait(self._replicas, _WAIT_MS)
+            count = db.wait(self.replicas, _WAIT_MS)
         except redis.ResponseError as error:  # it has become a replica; the write may have reached the new primary
             raise redis.ConnectionError(str(error)) from None
-        if count < self._replicas:
+        if count < self.replicas:
             raise redis.ConnectionError(
-                f"only {count} replicas confirmed the commit, but [queues] replicas needs {self._replicas}"
+                f"only {count} replicas confirmed the commit, but [queues] replicas needs {self.replicas}"
             )
 
 
