@@ -98,25 +98,35 @@ async def test_a_native_deletion_keeps_the_backlog_for_the_next_channel(autojump
         assert await received(http.world) == [b"one", b"two"]
 
 
-async def test_a_used_reply_topic_goes_whatever_its_channel_is_called(autojump_clock):
+async def test_an_ephemeral_topic_keeps_the_backlog_of_a_named_channel_while_its_worker_restarts(autojump_clock):
+    async with nsq_world() as world:
+        worker = await world.client()
+        await worker.subscribe(TOPIC, "c", ready=0)
+        assert await (await world.client()).ask(f"PUB {TOPIC}", b"job") == "OK"
+        await leave(worker)
+        assert await received(world, TOPIC) == [b"job"]
+
+
+async def test_an_ephemeral_topic_goes_with_its_last_ephemeral_channel(autojump_clock):
     async with nsq_world() as world:
         asker = await world.client()
-        await asker.subscribe(TOPIC, "asker")
-        assert await (await world.client()).ask(f"PUB {TOPIC}", b"reply") == "OK"
-        await asker.finish(await asker.message())
+        await asker.subscribe(TOPIC, "asker#ephemeral")
         await leave(asker)
         assert world.engine.queue_names("") == []
 
 
-async def test_reply_topics_with_unread_replies_do_not_use_up_the_limit(autojump_clock):
+async def test_at_the_limit_the_oldest_deserted_reply_topic_makes_room(autojump_clock):
     async with nsq_world() as world:
-        world.server.quotas.topics_max, producer = 3, await world.client()
+        world.server.quotas.topics_max, producer = 4, await world.client()
+        await (await world.client()).subscribe("busy#ephemeral", "c")
+        assert await producer.ask("PUB lasting", b"job") == "OK"
         for topic in (f"reply{number}#ephemeral" for number in range(5)):
             asker = await world.client()
             await asker.subscribe(topic, "asker", ready=0)
             assert await producer.ask(f"PUB {topic}", b"unread") == "OK"
             await leave(asker)
-        assert world.engine.queue_names("") == []
+        assert world.engine.queue_names("") == ["busy#ephemeral", "lasting", "reply3#ephemeral", "reply4#ephemeral"]
+        assert world.server.counts["messages_evicted"] == 3
 
 
 async def test_an_ephemeral_queue_goes_with_its_last_native_consumer(autojump_clock):
