@@ -277,21 +277,21 @@ class ChannelConsumer:
         first = self._first()
         return None if first is None or first[1] > now else first[0]
 
-    def stall(self, now: float) -> list[tuple[int, int]]:
-        """Stall the consumer when it lets messages time out unread or in silence. Returns the messages that go back
-        without an attempt, the last one first."""
+    def stall(self, now: float) -> dict[tuple[int, int], bool]:
+        """Stall the consumer when it lets messages time out unread or in silence. Returns the messages to release, the
+        last one first, each with whether it may have run."""
         if self.overdue(now) is None:
-            return []
+            return {}
         unread = self.withdraw_unread(now)
         silent = [key for key, held in self._unanswered() if held.deadline <= now]
         # The first one counts: its handler may be what blocks the consumer, and such a message must end some day.
-        found = dict.fromkeys([*unread, *silent[0 if self.is_stalled else 1 :]])
+        found = dict.fromkeys(silent[0 if self.is_stalled else 1 :], True) | dict.fromkeys(unread, False)
         self.is_stalled = self.is_stalled or bool(unread or silent)
-        return sorted(found, reverse=True)
+        return dict(sorted(found.items(), reverse=True))
 
-    def unread_at_loss(self, now: float) -> list[tuple[int, int]]:
-        """Return the messages that go back without an attempt when the connection of a hung consumer ends, the last one
-        first. After a crash there are none: any message may have caused it."""
+    def unanswered_at_loss(self, now: float) -> list[tuple[int, int]]:
+        """Return the messages to release when the connection of a hung consumer ends, the last one first. It may have
+        begun them. After a crash there are none: any message may have caused it."""
         unanswered = self._unanswered()
         if not unanswered or (not self.is_stalled and now - unanswered[0][1].first < _HUNG_AFTER_S):
             return []

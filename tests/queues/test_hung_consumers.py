@@ -79,7 +79,27 @@ async def test_a_stopped_member_gets_one_window(
             (listed,) = (await broker.queues.consumers("jobs", "c")).consumers
             assert listed.is_stalled == (timeout_s < 20)
             await broker.cut(member)
-        assert await attempts_of_the_rest(broker.queues) == [2] + [1] * 9
+        assert await attempts_of_the_rest(broker.queues) == [2] * 10  # the broker cannot tell which have begun
+
+
+async def test_jobs_that_a_member_begins_just_before_it_freezes_show_their_repeat_and_do_not_die(
+    autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with queue_sides() as [broker, member]:
+        jobs = await broker.queues.create("jobs", {"max_attempts": 2})
+        await jobs.publish_many(BODIES)
+        for _ in range(2):
+            async with member.at(broker).consume("jobs", "c", max_in_flight=10) as messages:
+                for _body in BODIES:
+                    await anext(messages)
+                with monkeypatch.context() as frozen:
+                    frozen.setattr(QueueLink, "put", lambda _link, _frame: None)
+                    await trio.sleep(20)
+                    await broker.cut(member)
+                    await trio.testing.wait_all_tasks_blocked()
+                    await broker.queues.pause("jobs", "c")
+            await broker.queues.resume("jobs", "c")
+        assert await attempts_of_the_rest(broker.queues, 9) == [2] * 9
 
 
 @both_places
