@@ -213,6 +213,10 @@ def test_a_command_that_finds_no_queue_says_where_it_is(people: Two) -> None:
     refused = bob.run("queue", "put", "next-door", "x", expect=4).stderr
     assert "add --realm team" in refused and "queue create" not in refused
     assert "a separate queue next-door is in the realm team" in bob.run("queue", "create", "next-door").stderr
+    ann.run("realm", "new", "lab")
+    refused = ann.run("queue", "info", "next-door", "--realm", "lab", expect=4).stderr
+    assert "replace --realm lab with --realm team" in refused
+    ann.run("realm", "leave", "lab")
     ann.run("queue", "rm", "next-door", "--realm", "team", "--yes")
     ann.run("queue", "create", "only-local")
     assert "leave out --realm" in ann.run("queue", "info", "only-local", "--realm", "team", expect=4).stderr

@@ -39,6 +39,13 @@ def place_text(realm: str | None) -> str:
     return "among this node's local queues" if realm is None else f"in the realm {realm}"
 
 
-def way_to(realm: str | None) -> str:
-    """Return what to change in a command so that it uses the queues of a realm, or the local ones."""
-    return "leave out --realm and --peer" if realm is None else f"add --realm {quote(realm)}"
+def way_to(realm: str | None, given: str | None) -> str:
+    """Return what to change in a command with the realm ``given``, so that it uses the queues of another realm, or the
+    local ones."""
+    if realm is None:
+        return "leave out --realm and --peer"
+    return (
+        f"add --realm {quote(realm)}"
+        if given is None
+        else f"replace --realm {quote(given)} with --realm {quote(realm)}"
+    )
