@@ -213,6 +213,29 @@ async def test_a_consumer_moves_to_the_direct_path_once_no_job_remains(autojump_
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("mode", ["normal", "fifo"])
+async def test_a_worker_finishes_its_job_before_it_moves_to_the_direct_path(autojump_clock, mode):
+    attempts, begun, done = [], trio.Event(), trio.Event()
+
+    async def handle(message):
+        attempts.append(message.attempts)
+        begun.set()
+        await trio.sleep(BUSY_S + 200)
+        done.set()
+
+    async with open_wires() as wires:
+        ann, bob = await wires.homes()
+        await (await bob.queues.of().create("jobs", {"msg_timeout_max_s": 2 * BUSY_S})).publish(b"job")
+        await greet(bob, ann)
+        async with ann.queues.at(bob.peer_id).consumer("jobs", "workers", handle, mode=mode):
+            await begun.wait()
+            wires.open_direct_paths()
+            await done.wait()
+            assert attempts == [1] and paths(ann, bob) == ["relayed", "direct"]
+            await trio.sleep(RELAYED_GRACE_S)
+            assert attempts == [1] and paths(ann, bob) == ["direct"]
+
+
 @pytest.mark.parametrize("closer", ["caller", "worker"])
 @pytest.mark.parametrize("kind", ["request", "stream"])
 async def test_a_closed_connection_does_not_claim_that_a_member_is_none(autojump_clock, closer, kind):

@@ -182,6 +182,10 @@ class RemoteConsumer(Consumer):
     def holds(self, partition: int, seq: int, epoch: int = 0) -> bool:
         return self._held.get((partition, seq), 0.0) > trio.current_time()
 
+    def is_holding(self) -> bool:
+        """Whether it has messages that are neither settled nor timed out."""
+        return max(self._held.values(), default=0.0) > trio.current_time()
+
     def set_ready(self, max_in_flight: int) -> None:
         self.max_in_flight = max_in_flight
         self._options["n"] = max_in_flight

@@ -94,6 +94,9 @@ class RemotePort(RemoteConsumer):
         if self.error is None:
             raise StreamClosedError("the link was lost")
 
+    def is_holding(self) -> bool:
+        return self.consumer.is_holding()
+
     def deliver_fenced(self, epoch: int, messages: list[Delivered]) -> None:
         self.consumer.arrived(arrived(messages, trio.current_time(), epoch))
 
