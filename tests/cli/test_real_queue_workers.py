@@ -3,6 +3,7 @@
 import json
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -63,6 +64,17 @@ def test_a_program_that_cannot_run_costs_no_attempt(ann: Person, tmp_path: Path)
         script.chmod(0o755)
         assert "D6006" in ann.run("queue", "consume", "typo", "c", "--exec", str(script), expect=status).stderr
     assert ann.json("queue", "receive", "typo", "c")["attempts"] == 1
+
+
+@pytest.mark.parametrize(("options", "waits_s"), [((), 10), (("--max-attempts", "5"), 1)])
+def test_a_failed_command_waits_longer_each_time_unless_the_attempts_are_set(ann: Person, options, waits_s) -> None:
+    name = f"failing-{waits_s}"
+    ann.run("queue", "create", name, *options)
+    ann.run("queue", "put", name, "job")
+    began_s = time.time()
+    ann.run("queue", "consume", name, "c", "--exec", "false", "--count", "2", expect=1)
+    ended_s = time.time()
+    assert began_s + 1 <= ann.json("queue", "peek", name, "--channel", "c")["due_s"] - waits_s <= ended_s
 
 
 @pytest.mark.long

@@ -13,6 +13,7 @@ ATTEMPTS = 5
 TICK_S = 40
 """The interval of the queue's schedule."""
 RETRY_S = 15
+_USUAL_RETRIES_S = (1, 10, 100, 900)
 INVISIBLE_S = 60
 """How long a message stays hidden after a poller has received it."""
 FIRST_LIMIT_S, RAISED_LIMIT_S = 300, 900
@@ -31,8 +32,9 @@ EXTRAS = {
     "long": "a job needs more time than the queue allows, until the operator raises the limit",
     "cancellations": "the operator cancels jobs just after their publish",
     "standby": "the controller of a distributed queue has a standby and some of the shards, and fails over",
+    "patient": "nobody chooses the attempts or their delays, so a failing job takes 17 minutes",
 }
-_CHANCES = {"priorities": 0.25, "long": 0.2, "cancellations": 0.25, "standby": 0.4}
+_CHANCES = {"priorities": 0.25, "long": 0.2, "cancellations": 0.25, "standby": 0.4, "patient": 0.12}
 """These make a story longer, so they are drawn less often than the other extras."""
 _OF_ANY_MACHINE = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
 MACHINE_FAULTS = (*_OF_ANY_MACHINE, "failover")
@@ -82,6 +84,20 @@ class QueuePlan:
     def has_long_job(self):
         """The loop and the poller do not extend a job's time."""
         return "long" in self.extras and self.kind not in ("loop", "poll") and not self.old_machines
+
+    @property
+    def is_patient(self):
+        """A poller always names its delay."""
+        return "patient" in self.extras and self.kind != "poll" and not self.old_machines
+
+    @property
+    def named_retry_s(self):
+        """The delay that workers ask for, if any."""
+        return None if self.is_patient else RETRY_S
+
+    def retry_s(self, attempts):
+        """Return the delay after a failed attempt."""
+        return self.named_retry_s or _USUAL_RETRIES_S[min(attempts, len(_USUAL_RETRIES_S)) - 1]
 
     @property
     def has_cancellations(self):

@@ -62,7 +62,7 @@ class _Story:
         self._supervisor = Supervisor(world, fleet, history)
 
     async def play(self):
-        with trio.fail_after(_STORY_MAX_S), self._fleet.serving():
+        with trio.fail_after(_STORY_MAX_S * (3 if self._plan.is_patient else 1)), self._fleet.serving():
             await self._play()
 
     async def _play(self):
@@ -108,6 +108,8 @@ class _Story:
             "msg_timeout_s": float(plan.timeout_s),
             "items_max": ROOMY if "unread" in extras else plan.items_max,
         }
+        if plan.is_patient:
+            del options["max_attempts"]
         if plan.has_long_job:
             options["msg_timeout_max_s"] = float(FIRST_LIMIT_S)
         first = 0 if plan.has_standby else 1
@@ -128,7 +130,10 @@ class _Story:
             await self._supervisor.operate(self._read_dead_letters)
             now_s = trio.current_time()
             last_s = max((min(run.ended_s, now_s) for job in history.jobs.values() for run in job.runs), default=0)
-            if not history.unfinished_jobs() or now_s > last_s + _QUIET_S:
+            if (
+                not history.unfinished_jobs()
+                or now_s > last_s + _QUIET_S + self._plan.retry_s(ATTEMPTS) * self._plan.is_patient
+            ):
                 return
             await trio.sleep(_CHECK_EVERY_S)
 

@@ -16,7 +16,7 @@ from tests.simulation.queues.programs import CHANNEL, QUEUE
 
 class WorkerProgram:
     def __init__(self, worker, history):
-        self.worker, self._history, self._plan = worker, history, history.plan
+        self.worker, self._history, self.plan = worker, history, history.plan
         self.stopping, self._life = trio.Event(), trio.CancelScope()
         self._threads = []
 
@@ -47,7 +47,7 @@ class WorkerProgram:
         history.note(self.worker.name, "begins", name, job.key, message.id, "attempt", run.attempts)
         try:
             await self._spend(job.work_s * (1 if job.is_long else self.worker.slowness))
-            if self._plan.has_threads and message.expired:
+            if self.plan.has_threads and message.expired:
                 run.outcome = Outcome.SKIPPED
             elif sum(each.outcome is Outcome.FAILED for each in job.runs) < job.failures:
                 run.outcome = Outcome.FAILED
@@ -60,7 +60,7 @@ class WorkerProgram:
 
     async def _spend(self, seconds):
         """A real thread would let virtual time leap. What matters of it is that only its process's death ends it."""
-        with trio.CancelScope(shield=self._plan.has_threads and not self._life.cancel_called) as thread:
+        with trio.CancelScope(shield=self.plan.has_threads and not self._life.cancel_called) as thread:
             self._threads.append(thread)
             try:
                 await trio.sleep(seconds)
@@ -69,19 +69,19 @@ class WorkerProgram:
 
     async def _consume(self, queues):
         ways = {"push": self._with_handlers, "fifo": self._with_handlers, "loop": self._in_loop, "poll": self._by_polls}
-        await ways.get(self._plan.kind, self._with_commands)(queues)
+        await ways.get(self.plan.kind, self._with_commands)(queues)
 
     async def _with_handlers(self, queues):
         async def handle(message):
             if (await self.work(message)).outcome is Outcome.FAILED:
-                raise RetryMessage("closed", delay_s=RETRY_S)
+                raise RetryMessage("closed", delay_s=self.plan.named_retry_s)
 
-        mode = "fifo" if self._plan.is_fifo else "normal"
+        mode = "fifo" if self.plan.is_fifo else "normal"
         async with queues.consumer(QUEUE, CHANNEL, handle, mode=mode, concurrency=self.worker.slots):
             await self.stopping.wait()
 
     async def _with_commands(self, queues):
-        options = {"max_in_flight": self.worker.slots, "exclusive": self._plan.is_fifo}
+        options = {"max_in_flight": self.worker.slots, "exclusive": self.plan.is_fifo}
         async with queues.consume(QUEUE, CHANNEL, **options) as messages:
             await _Commands(self, messages, self._history.note).work()
 
@@ -90,7 +90,7 @@ class WorkerProgram:
             async for message in messages:
                 run = await self.work(message)
                 try:
-                    await (message.finish() if run.is_done else message.requeue(RETRY_S))
+                    await (message.finish() if run.is_done else message.requeue(self.plan.named_retry_s))
                 except NotInFlightError:
                     run.outcome = Outcome.REFUSED
                 if self.stopping.is_set():
@@ -111,7 +111,7 @@ class _Commands(CommandWorker):
         plan = WorkerPlan(
             command=(),
             jobs=program.worker.slots,
-            retry=Backoff(RETRY_S, RETRY_S),
+            retry=Backoff(1, 900, 10) if program.plan.is_patient else Backoff(RETRY_S, RETRY_S),
             reject_status=None,
             timeout_s=900,
             drain_timeout_s=25,

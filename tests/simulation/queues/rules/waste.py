@@ -3,7 +3,6 @@
 import itertools
 
 from tests.simulation.queues.history import Outcome
-from tests.simulation.queues.plan import RETRY_S
 
 _WASTED = (Outcome.CANCELLED, Outcome.SKIPPED, Outcome.REFUSED)
 
@@ -27,7 +26,8 @@ def miscounted(history):
 def early_retry(history):
     """A retry waits for its delay."""
     for job, before, run in _undisturbed_runs(history):
-        if before and before.outcome is Outcome.FAILED and run.began_s < before.ended_s + RETRY_S - 0.1:
+        has_failed = before and before.outcome is Outcome.FAILED
+        if has_failed and run.began_s < before.ended_s + history.plan.retry_s(before.attempts) - 0.1:
             yield f"{job.name} after {run.began_s - before.ended_s:.0f} s"
 
 
