@@ -1,17 +1,18 @@
 """Publishes a stream of messages from an app, and counts the results."""
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from typing import Protocol
 
-from dep2p.gossipsub.topic_types import OnNoPeers, PublishedMany, PublishResult
+from dep2p.api.topics import PublishOptions
+from dep2p.gossipsub.topic_types import PublishedMany, PublishResult
 
 
 class PublishesToTopics(Protocol):
     """The pub/sub of one network."""
 
-    async def publish(
-        self, topic: str, body: bytes, /, *, wait: bool, on_no_peers: OnNoPeers, headers: Mapping[str, object] | None
-    ) -> PublishResult: ...
+    def publish_with(
+        self, topic: str, body: bytes, headers: Mapping[str, object] | None, options: PublishOptions, /
+    ) -> Awaitable[PublishResult]: ...
 
 
 class PublishTally:
@@ -48,11 +49,11 @@ async def publish_all(
     pubsub: PublishesToTopics,
     topic: str,
     messages: AsyncIterator[bytes],
-    on_no_peers: OnNoPeers,
     headers: Mapping[str, object] | None,
+    options: PublishOptions,
 ) -> PublishedMany:
     """Publish messages in order. Raises what `publish` and ``messages`` raise."""
     tally = PublishTally()
     async for body in messages:
-        tally.add(body, await pubsub.publish(topic, body, wait=True, on_no_peers=on_no_peers, headers=headers))
+        tally.add(body, await pubsub.publish_with(topic, body, headers, options))
     return tally.total()
