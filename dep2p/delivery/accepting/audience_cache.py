@@ -28,7 +28,7 @@ _AUDIENCE_SIZE: Final = 8
 AnyPublish = ProgramPublish | ClientPublish
 
 
-class _Entry(Struct):
+class _CachedAudience(Struct):
     """Topics with equal audiences share an entry, and so its memory and its checks."""
 
     found: FoundAudience
@@ -43,8 +43,8 @@ class AudienceCache:
         self._state = state
         self._last_state: object = None
         self._now_s = 0.0
-        self._entries: dict[AnyPublish, _Entry] = {}
-        self._by_readers: dict[tuple[PeerId, ...], _Entry] = {}
+        self._entries: dict[AnyPublish, _CachedAudience] = {}
+        self._by_readers: dict[tuple[PeerId, ...], _CachedAudience] = {}
         self._size = 0
 
     def review(self) -> None:
@@ -70,7 +70,7 @@ class AudienceCache:
         entry = self._by_readers.get(readers := tuple(found.audience.readers))
         # An entry in transition is shared only while it lasts, or each new topic would prolong it for the others.
         if entry is None or entry.found != found or (found.standings is None and self._now_s >= entry.check_at_s):
-            entry = self._by_readers[readers] = _Entry(found, self._now_s + _CHECK_S)
+            entry = self._by_readers[readers] = _CachedAudience(found, self._now_s + _CHECK_S)
             self._size += _AUDIENCE_SIZE + len(found.standings or readers)
         self._entries[publish] = entry
         self._size += 1

@@ -47,7 +47,7 @@ class _Put(NamedTuple):
 PutReplies = tuple[dict[PeerId, ValuesPut], list[Dep2pError]]
 
 
-class _Call(Generic[Q, R]):
+class _WriteCall(Generic[Q, R]):
     """One publish's part of a joined request."""
 
     def __init__(self, question: Q) -> None:
@@ -60,13 +60,13 @@ class _Call(Generic[Q, R]):
 class _Batches(Generic[Q, R]):
     """Collects the calls that come during one request, and has ``perform`` set their outcomes in another task."""
 
-    def __init__(self, perform: Callable[[list[_Call[Q, R]]], Awaitable[None]]) -> None:
+    def __init__(self, perform: Callable[[list[_WriteCall[Q, R]]], Awaitable[None]]) -> None:
         self._perform = perform
-        self._waiting: list[_Call[Q, R]] = []
+        self._waiting: list[_WriteCall[Q, R]] = []
         self._last_ended: trio.Event | None = None
 
     async def join(self, question: Q, nursery: trio.Nursery) -> R | None:
-        call = _Call[Q, R](question)
+        call = _WriteCall[Q, R](question)
         if not self._waiting:
             nursery.start_soon(self._run)
         self._waiting.append(call)
@@ -120,7 +120,7 @@ class WriteBatches:
         joined = await self._puts.join(_Put(message, peers), self._nursery()) if is_small else None
         return joined or await self._ask_to_put([message], peers)
 
-    async def _prepare_all(self, calls: list[_Call[PrepareValue, Prepared]]) -> None:
+    async def _prepare_all(self, calls: list[_WriteCall[PrepareValue, Prepared]]) -> None:
         async with trio.open_nursery() as nursery:
             while calls:
                 try:
@@ -131,7 +131,7 @@ class WriteBatches:
                 nursery.start_soon(self._prepare, [each for each in calls if has_same(each.question.topic)], ranked)
                 calls = [each for each in calls if not has_same(each.question.topic)]
 
-    async def _prepare(self, calls: list[_Call[PrepareValue, Prepared]], ranked: list[PeerId]) -> None:
+    async def _prepare(self, calls: list[_WriteCall[PrepareValue, Prepared]], ranked: list[PeerId]) -> None:
         first, *others = [each.question for each in calls]
         request = PrepareValue(first.topic, first.size_bytes, [(each.topic, each.size_bytes) for each in others])
         replies, errors = await self._keepers.ask_ranked(ranked, request, ValuePrepared)
@@ -143,15 +143,15 @@ class WriteBatches:
             for call in calls:
                 call.outcome = no_keeper_error(call.question.topic, errors)
 
-    async def _put_all(self, calls: list[_Call[_Put, PutReplies]]) -> None:
-        by_peers: dict[tuple[PeerId, ...], list[_Call[_Put, PutReplies]]] = {}
+    async def _put_all(self, calls: list[_WriteCall[_Put, PutReplies]]) -> None:
+        by_peers: dict[tuple[PeerId, ...], list[_WriteCall[_Put, PutReplies]]] = {}
         for call in calls:
             by_peers.setdefault(call.question.peers, []).append(call)
         async with trio.open_nursery() as nursery:
             for peers, joined in by_peers.items():
                 nursery.start_soon(self._put, joined, peers)
 
-    async def _put(self, calls: list[_Call[_Put, PutReplies]], peers: Sequence[PeerId]) -> None:
+    async def _put(self, calls: list[_WriteCall[_Put, PutReplies]], peers: Sequence[PeerId]) -> None:
         replies, errors = await self._ask_to_put([each.question.message for each in calls], peers)
         is_refused = any(each.refusal for each in replies.values())
         if len(calls) == 1 or not (is_refused or any(isinstance(each, _MAY_CONCERN_ONE) for each in errors)):
