@@ -32,7 +32,7 @@ from dep2p.protocols.rights.roles import Role
 from dep2p.protocols.services.info import INFO_NAME
 from dep2p.protocols.services.waiting import WAITING_NAME
 from dep2p.pubsub.missed_messages import PUBLISHED_BY_NAME, PUBLISHED_NAME
-from dep2p.pubsub.topic_readers import VIEWER_NAME
+from dep2p.pubsub.viewers import VIEWER_NAME
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.rights.certificates import bodies, certify
 

@@ -27,7 +27,7 @@ PREFIXES = {
     "dep2p/pubsub/topic_groups.py": "topic_groups_",
     "dep2p/node/network_reports.py": "network_reports_",
     "dep2p/pubsub/missed_messages.py": "missed_messages_",
-    "dep2p/pubsub/topic_readers.py": "topic_readers_",
+    "dep2p/pubsub/subscriber_dials.py": "topic_readers_",
     "dep2p/node/queue_names.py": "queue_names_",
     "dep2p/messaging/member_services.py": "services_",
     "dep2p/client/": "flow_",
