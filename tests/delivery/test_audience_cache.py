@@ -1,6 +1,6 @@
 """A topic's readers are found again only when they change."""
 
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import trio
 
@@ -11,6 +11,7 @@ from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.gossipsub.topic_types import Acknowledgement
 from tests.delivery.test_client_lanes import publish as publish_for_client
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.simulation.audiences import compared_audiences
 
 TOPICS = [f"a.{each}" for each in range(20)]
 
@@ -115,3 +116,16 @@ async def test_a_leaf_that_is_cut_off_batches_messages_for_readers_that_it_has_n
         for each in appended.published:
             await each.wait()
         assert (await fleet.hub.queues.of("fleet").info("history")).kept == 2 * len(TOPICS)
+
+
+@in_a_fleet
+async def test_the_simulation_notices_a_stale_audience(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway") as gateway, fleet.running("reader") as reader:
+        with compared_audiences(history := Mock()), patch.object(gateway.delivery().topics._audiences, "_state", int):
+            await publish_round(gateway, b"")
+            await publish_round(gateway, b"")
+            assert not history.note.called
+            async with reader.subscribe("a.3"):
+                await gateway.publish_reliably("a.3", b"")
+        assert "a stale audience of a.3: {'readers'" in history.note.call_args.kwargs["detail"]
