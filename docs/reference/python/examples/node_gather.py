@@ -1,7 +1,7 @@
 """Ask the subscribers of a topic, wait for a quorum (node).
 
 Shows: Node.gather, Gathering.result, TopicMessage.wants_answer, TopicMessage.reply, Node.subscribe,
-Topic.subscribe, Gathering, GatherResult, GatherOptions, TopicAnswer
+Gathering, GatherResult, GatherOptions, TopicAnswer
 """
 
 import trio

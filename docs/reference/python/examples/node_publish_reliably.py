@@ -1,7 +1,7 @@
 """Publish, and learn who has handled it (node).
 
 Shows: Node.publish_reliably, Topic.critical_peers, TopicPublish.wait, TopicPublish.acknowledged_by,
-TopicPublish.missing, Node.join, Node.subscribe, Topic.publish, Topic.subscribe, TopicPublish,
+TopicPublish.missing, Node.join, Node.subscribe, Topic.publish, TopicPublish,
 AcknowledgementOptions, DeliveryFailedError
 """
 
