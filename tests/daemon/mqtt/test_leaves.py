@@ -22,6 +22,7 @@ async def hub_and_leaves(count, network, *, has_listener=True, folder=None, **se
                     identity=host.identity,
                     host=host,
                     data_dir=folder and folder / host.peer_id,
+                    outbox="auto" if folder else "memory",
                     limits=Limits(link_idle_timeout_s=5),
                 )
             )
