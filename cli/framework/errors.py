@@ -35,6 +35,8 @@ EXIT_MEANINGS: Final = {
     EXIT_INTERRUPTED: "interrupted (Ctrl-C)",
 }
 _NOT_UTF_8: Final = re.compile(r"(\w+) must be text that UTF-8 can encode|surrogates not allowed")
+_ADVICE_FOR_PYTHON: Final = re.compile(r'\. [^.]*on_no_peers="queue"[^.]*$')
+"""The last sentence of an error about missing subscribers. The line ``try:`` has the command's own option."""
 
 
 class CliError(Dep2pError):
@@ -135,6 +137,8 @@ def _failure(
     status: int = 0,
 ) -> ErrorReport:
     row = ERRORS.get(code)
+    if code == "D5013":
+        message = _ADVICE_FOR_PYTHON.sub("", message)
     if row is not None:
         tries = tries or (row.what_to_try,)
         exit_code = row.exit_code if exit_code is None else exit_code

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 MemberArgument = Annotated[str, typer.Argument(help="A member's name, peer id, or a part of the id.", metavar="PEER")]
 
+_ENDING_CHARS: Final = 4
+"""The end of an id that tables print. It may look like a name, as ``p3wb`` does."""
 _YEAR_9999_S: Final = 253_370_764_800.0
 _NO_LEDGER: Final = "no ledger: anyone with the secret is a member until the first `dep2p realm rotate`"
 
@@ -211,10 +213,11 @@ async def find_member(client: "Client", ledger: "LedgerReport", text: str) -> st
     if exact is not None:
         return exact
     fitting = {peer for name, peer in await chosen_names(client, ledger.realm_id) if name == text}
-    # A removal is final: a misspelt name must not pass for a part of another member's id.
+    known = {each.peer for each in ledger.members} | {each.peer for each in await client.members(ledger.realm_id)}
     if text and not is_member_name(text):
-        known = {each.peer for each in ledger.members} | {each.peer for each in await client.members(ledger.realm_id)}
         fitting |= {peer for peer in known if peer_matches(peer, text)}
+    elif len(text) >= _ENDING_CHARS:  # a removal is final, so a misspelt name must not match an id by chance
+        fitting |= {peer for peer in known if peer.endswith(text)}
     if len(fitting) == 1:
         return fitting.pop()
     if fitting:
