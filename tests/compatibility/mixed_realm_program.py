@@ -154,6 +154,8 @@ async def distributed_queues(server, caller, peer, name):
             for body in bodies:
                 await producer.publish(body, key=key)
         await done.wait()
+    await caller.queues.of("firm").delete(name)
+    assert not [each for each in await server.queues.of("firm").listing() if each.name.startswith(f"{name}.")]
 
 
 async def fields(server, caller, peer, name):

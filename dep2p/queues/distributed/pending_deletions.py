@@ -182,7 +182,7 @@ class PendingDeletions:
             async with self._alone(name):
                 if not self._is_in_use(name, ShardLocation(node, shard)):
                     with trio.fail_after(self._shards.inspect_s(node)):
-                        await self._shards.ask(node, DeleteQueue(queue=shard))
+                        await self._shards.ask(node, DeleteQueue(queue=shard, force=True))
                     logger.info("the shard %r was removed from %s: no queue uses it", shard, node)
             return
         async with self._alone(name):

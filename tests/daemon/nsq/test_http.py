@@ -270,3 +270,10 @@ async def test_bytes_behind_a_closing_publish_are_no_error(behind: bytes) -> Non
 def test_a_listener_has_an_address_in_digits(key: str) -> None:
     with pytest.raises(ConfigError, match="not an IP address of this machine"):
         load_config(flags={key: "example.org:4150"})
+
+
+async def test_a_shard_is_not_deleted_as_a_topic() -> None:
+    async with serving() as http:
+        await http.world.engine.create_queue("", "t.1.abcdefgh", made_by="12D3KooWabcdefgh")
+        assert await http.post("/topic/delete?topic=t.1.abcdefgh") == (403, "TOPIC_IS_DISTRIBUTED")
+        assert http.world.engine.queue_names("") == ["t.1.abcdefgh"]

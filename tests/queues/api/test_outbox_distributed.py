@@ -338,7 +338,7 @@ async def test_only_the_rows_of_a_shard_that_is_away_wait_also_for_the_next_rela
         await controller.queues.create("mails")
         route = await user.at(controller).route("jobs")
         (here,), (there,) = key_at(route, controller.peer), key_at(route, away.peer)
-        await (nodes.kill(1) if fault == "stopped" else away.queues.delete(shard.shard))
+        await (nodes.kill(1) if fault == "stopped" else away.queues.delete(shard.shard, force=True))
         for number in (1, 2):
             async with user.at(controller).relay(outbox.path, poll_s=0.01) as relay:
                 outbox.put(there, number)

@@ -25,7 +25,7 @@ async def test_a_strict_producer_goes_on_with_other_keys_and_catches_up(autojump
         route = await controller.queues.route("jobs")
         async with user.at(controller).producer("jobs", order="strict") as producer:
             await producer.publish(b"first", key=key_at(route, controller.peer)[0])
-            await (away.queues.delete(shard.shard) if fault == "lost" else nodes.kill(1))
+            await (away.queues.delete(shard.shard, force=True) if fault == "lost" else nodes.kill(1))
             keys = key_at(route, away.peer, count=150)
             waiting = [await producer.send(b"%d" % number, key=keys[number % 150]) for number in range(300)]
             await trio.sleep(20)

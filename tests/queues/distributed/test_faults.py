@@ -299,7 +299,7 @@ async def test_messages_of_several_keys_of_which_some_are_taken_can_be_published
         if how == "away":
             await nodes.kill(2)
         else:  # as when it is being deleted
-            await controller.at(two).delete(shards(two)[0])
+            await controller.at(two).delete(shards(two)[0], force=True)
         with pytest.raises(QueuePartlyPublishedError, match="3 of 6") as caught:
             await user.at(controller).publish_batch("jobs", messages, 5.0)
         assert list(caught.value.taken) == [0, 1, 2]

@@ -36,6 +36,7 @@ class ChannelFigures:
         """Measure a queue. Raises QueueNotFoundError, StoreError."""
         await self._inspector.summary(namespace, name)  # counts the dead letters of earlier runs
         queue = await self._engine.loaded(namespace, name)
+        await self._inspector.backlogs.scan([queue])
         for channel in list(queue.channels.values()):
             self._oldest_us[channel] = await self._oldest(queue, channel)
         return QueueStats(channels=tuple(map(self.of, queue.channels.values())))
@@ -65,7 +66,7 @@ class ChannelFigures:
     def of(self, channel: Channel) -> ChannelStats:
         """Return the figures of this moment, with the oldest message of the last measurement."""
         wall_us, oldest_us = self._engine.wall_us(), self._oldest_us.get(channel)
-        depth, in_flight = channel.depth, channel.in_flight
+        depth, in_flight = max(0, channel.depth - self._inspector.backlogs.rejected(channel)), channel.in_flight
         return ChannelStats(
             name=channel.name,
             lag=depth + in_flight,
