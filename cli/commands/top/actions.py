@@ -27,7 +27,7 @@ def actions_of(client: Client, row: AnyRow) -> dict[str, RowAction]:
                     f"Disconnect {member_label(row.peer)}", partial(client.disconnect, PeerId(row.peer))
                 )
             }
-        case BacklogRow():
+        case BacklogRow(name_note=""):  # a controller would undo the pause of a shard
             queues = client.queues.select(row.realm or None)
             if row.state == "paused":
                 text = f"Resume the queue {row.name}, except channels that were paused individually"

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from dep2p.client import Client, MonitorQuery, MonitorView
 
 _TABLES = (
-    "members, peers, topics, queues, captures, readers, channels, dead-letters, outbox, failed, services, "
-    "sessions, streams, mqtt, mqtt-sites, events, log, settings, realms, invites, removals, health"
+    "members, peers, topics, queues, captures, readers, channels, dead-letters, outbox, backlogs, failed, "
+    "services, sessions, streams, mqtt, mqtt-sites, events, log, settings, realms, invites, removals, health"
 )
 
 

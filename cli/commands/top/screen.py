@@ -53,6 +53,7 @@ TABS: Final[tuple[TableName, ...]] = (
     "mqtt",
     "mqtt-sites",
     "health",
+    "backlogs",
 )
 _ATTENTION_LINES: Final = 4
 _CELL_CHARS: Final = 120

@@ -48,7 +48,8 @@ def cell_text(row: "MonitorRow", column: "MonitorColumn") -> str:
         return one_line(f"{getattr(row, f'{column.field}_name', '')[:24]} …{value[-6:]}".lstrip())
     if column.kind in NUMBER_KINDS:
         return NUMBER_KINDS[column.kind](value) + ("+" if getattr(row, f"{column.field}_is_partial", False) else "")
-    return one_line(str(value))
+    note = getattr(row, f"{column.field}_note", "")
+    return one_line(f"{value} ({note})" if note else str(value))
 
 
 def rates_line(figures: "NodeFigures") -> str:

@@ -7,7 +7,7 @@ None until the monitor has seen two readings. Times are Unix seconds.
 from functools import cache
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, convert, inspect
+from msgspec import Meta, convert, field, inspect
 
 from dep2p.api.control.calls import Call
 from dep2p.api.control.reply import Reply
@@ -18,7 +18,7 @@ ROWS_MAX: Final = 200
 TableName = Literal[
     "peers", "members", "topics", "neighbours", "services", "queues", "channels", "dead-letters", "sessions", "outbox",
     "failed", "streams", "events", "log", "settings", "realms", "invites", "removals", "mqtt", "mqtt-sites",
-    "health", "captures", "readers",
+    "health", "captures", "readers", "backlogs",
 ]  # fmt: skip
 AttentionKind = Literal[
     "draining", "store", "cut_off", "disk", "problem", "loop_blocked", "members_down", "limited_relay", "dead_letters",
@@ -92,6 +92,8 @@ class MemberRow(PeerBoundRow, frozen=True, kw_only=True, tag="member"):
     fields: Annotated[str, _column("Fields", "code")]
     is_intermittent: bool = False
     is_transient: bool = False
+    is_appointed: bool = False
+    """Whether the realm's authority has admitted it, so that only the authority can change or remove it."""
 
 
 class HealthRow(PeerBoundRow, frozen=True, kw_only=True, tag="health"):
@@ -207,6 +209,12 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     state_label: str = ""
     """The word to show in place of ``state``, if any: "capturing" for a capture whose channels are idle, and
     "see its shards" for a distributed queue, whose messages are counted in the rows of its shards."""
+    name_note: str = ""
+    """For a shard, its distributed queue and that queue's controller: "shard of orders on ann". Else empty."""
+    unattended_channels: tuple[str, ...] = ()
+    """The channels whose messages wait without a consumer."""
+    paused_channels: tuple[str, ...] = ()
+    """The channels that were paused individually, and whose messages wait."""
 
 
 class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
@@ -259,6 +267,8 @@ class ChannelBacklogRow(MonitorRow, frozen=True, kw_only=True, tag="channel"):
     consumers: Annotated[int, _column("Consumers", "count")]
     state_label: str = ""
     """The words to show in place of ``state``, if any: "see its shards" for a distributed queue."""
+    queue_note: str = ""
+    """See ``name_note`` of `BacklogRow`."""
 
 
 class SessionRow(PeerBoundRow, frozen=True, kw_only=True, tag="session"):
@@ -288,6 +298,14 @@ class ReliableMessageRow(PeerBoundRow, frozen=True, kw_only=True, tag="reliable"
     may_have_been_taken: bool
     state_label: str = ""
     """The words to show in place of ``state``, if any: "awaits program" for ``delivered``."""
+
+
+class MemberBacklogRow(PeerBoundRow, frozen=True, kw_only=True, tag="backlog"):
+    """All reliable messages that wait for one member or bridge. Of a long backlog, ``outbox`` has only the start."""
+
+    realm: Annotated[str, _column("Realm")]
+    waiting: Annotated[int, _column("Waiting", "count")]
+    age_s: Annotated[float | None, _column("Oldest", "age")]
 
 
 class StreamRow(PeerBoundRow, frozen=True, kw_only=True, tag="stream"):
@@ -357,7 +375,7 @@ class MqttSiteRow(PeerBoundRow, frozen=True, kw_only=True, tag="mqtt_site"):
 AnyRow = (
     PeerRow | MemberRow | TopicRow | NeighbourRow | ServiceRow | BacklogRow | ChannelBacklogRow | SessionRow
     | ReliableMessageRow | StreamRow | NodeEventRow | LogLineRow | SettingRow | RealmRow | InviteRow | RemovalRow
-    | MqttClientRow | MqttSiteRow | HealthRow | CaptureRow | NamedReaderRow
+    | MqttClientRow | MqttSiteRow | HealthRow | CaptureRow | NamedReaderRow | MemberBacklogRow
 )  # fmt: skip
 
 
@@ -426,6 +444,7 @@ class NodeFigures(Reply, frozen=True, kw_only=True):
     mqtt_sessions: int = 0
     members_up: int = 0
     members_known: int = 0
+    """A node that shares several realms with this one counts once, here and in ``members_up``."""
     in_per_s: float | None = None
     out_per_s: float | None = None
     in_bytes_per_s: float | None = None
@@ -462,6 +481,10 @@ class MonitorView(Reply, frozen=True, kw_only=True):
     """Time series of equal length, keyed by metric name; ``time_s`` holds the timestamps."""
     members_with_findings: int = 0
     """Other members that report a finding; the table ``health`` has them."""
+    rights: dict[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]])
+    """For each realm, the kinds of rights that this node has for at least some names, and ``admin`` if it is one."""
+    delivery_ttl_s: float | None = None
+    """The time to live of a reliable message that sets none."""
 
 
 class SampledMessage(Reply, frozen=True, kw_only=True):

@@ -193,8 +193,10 @@ async def test_a_sample_is_bounded_counts_the_rest_and_is_no_reader(autojump_clo
 def test_a_rate_is_unknown_at_first_and_after_its_count_began_anew() -> None:
     rates = CountRates()
     readings = [(10, 0.0), (30, 2.0), (999, 2.1), (5, 4.0), (7, 6.0), (900, 600.0)]
-    assert [rates.per_s("a", *reading) for reading in readings] == [None, 10, 10, None, 1, None]
-    rates.sweep(700.0)
+    for (count, now), rate in zip(readings, [None, 10, 10, None, 1, None], strict=True):
+        rates.begin_round(now)
+        assert rates.per_s("a", count, now) == rate
+    rates.begin_round(700.0)
     assert not len(rates)
 
 

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Hashable, Mapping, Sequence
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import astuple
 
@@ -16,34 +16,51 @@ _SPAN_MAX_S: Final = 60.0
 """A count that was last read this long ago says nothing about the current rate."""
 
 
+class _Reading(NamedTuple):
+    time_s: float
+    total: float
+    rate: float | None
+    round: int
+
+
 class CountRates:
-    """Turns monotonic counts into rates, however many viewers read them."""
+    """Turns monotonic counts into rates, one for each round of the monitor.
+
+    All readers of a round get the same rate. If each moved the baseline, a burst would show for only one of them.
+    """
 
     def __init__(self, span_max_s: float = _SPAN_MAX_S) -> None:
         self._span_max_s = span_max_s
-        self._last: dict[Hashable, tuple[float, float, float | None]] = {}
+        self._last: dict[Hashable, _Reading] = {}
+        self._round = 0
         self._swept_s = float("-inf")
 
     def __len__(self) -> int:
         return len(self._last)
 
-    def per_s(self, key: Hashable, count: float, now: float) -> float | None:
-        """Return the rate since the previous reading; None for the first one, and after the counter was reset."""
+    def per_s(self, key: Hashable, count: float, now: float, *, until_now: Hashable = None) -> float | None:
+        """Return the rate since the previous round; None for the first reading, and after the counter was reset.
+
+        ``until_now`` is the key under which this count was read before it got its own.
+        """
+        if key not in self._last and until_now in self._last:
+            self._last[key] = self._last[until_now]
         last, rate = self._last.get(key), None
         if last is not None:
-            span_s = now - last[0]
-            if span_s < _SPAN_MIN_S:
-                return last[2]
-            if count >= last[1] and span_s <= self._span_max_s:
-                rate = round((count - last[1]) / span_s, 2)
-        self._last[key] = (now, count, rate)
+            span_s = now - last.time_s
+            if span_s < _SPAN_MIN_S or (last.round == self._round and last.rate is not None):
+                return last.rate
+            if count >= last.total and span_s <= self._span_max_s:
+                rate = round((count - last.total) / span_s, 2)
+        self._last[key] = _Reading(now, count, rate, self._round)
         return rate
 
-    def sweep(self, now: float) -> None:
-        """Forget the counts of things that are gone."""
+    def begin_round(self, now: float) -> None:
+        """Let the next reading of each count give a new rate, and forget the counts of things that are gone."""
+        self._round += 1
         if now - self._swept_s >= _SPAN_MAX_S:
             self._swept_s = now
-            self._last = {key: last for key, last in self._last.items() if now - last[0] <= self._span_max_s}
+            self._last = {key: last for key, last in self._last.items() if now - last.time_s <= self._span_max_s}
 
 
 class FigureHistory:
