@@ -1,6 +1,5 @@
 """The dashboard's ASGI app: static files for any local browser, and chosen calls of the control API for a login."""
 
-import logging
 import re
 from collections import Counter
 from collections.abc import Iterable
@@ -9,13 +8,14 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+import msgspec
+
 from dep2p.config.dashboard import DashboardConfig
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse, Message, Receive, Scope, Send
+from dep2p.daemon.dashboard.action_log import call_and_log
 from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.http.host_header import is_loopback_host
-from dep2p.daemon.problems import Problem, json_response, problem_response
-
-_logger = logging.getLogger("dep2p.daemon.dashboard")
+from dep2p.daemon.problems import Problem, json_response, problem_of, problem_response
 
 KEY_HEADER: Final = "x-dep2p-key"
 _QUEUE: Final = "/v1/queues/{queue}"
@@ -46,6 +46,7 @@ OPERATOR_ROUTES: Final = (
     *(f"POST /v1/outbox/{verb}" for verb in ("flush", "drop", "replay")),
     "POST /v1/queues",
     f"DELETE {_QUEUE}",
+    f"GET {_QUEUE}/hosts",
     f"GET {_QUEUE}/messages",
     *(f"POST {_QUEUE}/{verb}" for verb in ("messages", "pause", "resume", "empty")),
     f"GET {_CHANNEL}/dead-letters",
@@ -112,8 +113,12 @@ class DashboardGate:
         self._prefix = url.path.rstrip("/")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        head: dict[bytes, bytes] | None = None
+
         async def send_guarded(message: Message) -> None:
+            nonlocal head
             if message["type"] == "http.response.start":
+                head = dict(message["headers"])
                 own = [header for header in message["headers"] if header[0] != b"cache-control"]
                 message = {**message, "headers": [*own, *_HEADERS]}
             await send(message)
@@ -122,7 +127,11 @@ class DashboardGate:
             await self._answer(HttpRequest(scope, receive), receive, send_guarded)
         except Problem as problem:
             self._counts[f"dashboard_refused_{problem.code}"] += 1
-            await problem_response(problem)(scope, receive, send_guarded)
+            if head is None:
+                await problem_response(problem)(scope, receive, send_guarded)
+            elif head.get(b"content-type") == b"text/event-stream":  # the login has ended during a feed
+                last = b"data: %b\n\n" % msgspec.json.encode({"error": problem_of(problem)})
+                await send({"type": "http.response.body", "body": last})
 
     async def _answer(self, request: HttpRequest, receive: Receive, send: Send) -> None:
         scope, method = request.scope, request.method
@@ -148,12 +157,14 @@ class DashboardGate:
             raise Problem("D6022", "this login is read-only" if login.read_only else "the dashboard has no such call")
         if login.read_only and {"log", "settings"} & {value for name, value in request.query() if name == "table"}:
             raise Problem("D6022", "a read-only login cannot see the log or the configuration")
-        if method != "GET":
-            _logger.info("a call from the dashboard", extra={"login": login.digest[:8], "call": call[:200]})
         # A reverse proxy may ask for a password of its own, which is no token of the control API.
         headers = [header for header in scope["headers"] if header[0] != b"authorization"]
+        passed = {**scope, "raw_path": path.encode("ascii"), "headers": headers}
         with self._logins.while_valid(login):
-            await self._api({**scope, "raw_path": path.encode("ascii"), "headers": headers}, receive, send)
+            if method == "GET":
+                await self._api(passed, receive, send)
+            else:
+                await call_and_log(self._api, passed, receive, send, login=login.digest[:8], call=call)
 
     def _check_host(self, request: HttpRequest) -> None:
         """Refuse a site whose name resolves to this machine (DNS rebinding)."""

@@ -27,6 +27,8 @@ _logger = logging.getLogger("dep2p.daemon.dashboard")
 LINK_TTL_S: Final = 300.0
 LOGINS_MAX: Final = 64
 """The most logins, and the most unused links. A new one evicts the oldest."""
+_EXPIRED: Final = "this login has expired"
+_UNKNOWN: Final = "not logged in, or the login has expired or was revoked"
 
 
 class DashboardLogin(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -58,6 +60,7 @@ class DashboardLogins:
         self._clock = clock
         self._links: FIFOCache[str, DashboardLogin] = FIFOCache(LOGINS_MAX)
         self._logins: dict[str, DashboardLogin] = {}
+        self._why_ended: FIFOCache[str, str] = FIFOCache(LOGINS_MAX)
         self._requests: dict[trio.CancelScope, str] = {}
         self._writing = trio.Lock()
 
@@ -90,7 +93,7 @@ class DashboardLogins:
             raise Problem("D6021", "this link was already used, or is older than five minutes")
         cookie, key = entropy.token_urlsafe(24), entropy.token_urlsafe(24)
         if len(self._logins) >= LOGINS_MAX:
-            self._end(next(iter(self._logins)))
+            self._end(next(iter(self._logins)), f"this login was the oldest of more than {LOGINS_MAX}")
         login = DashboardLogin(_digest(cookie, key), link.read_only, self._clock() + self._ttl_s)
         self._logins[login.digest] = login
         _logger.info(
@@ -101,24 +104,29 @@ class DashboardLogins:
 
     def find(self, cookie: str, key: str) -> DashboardLogin:
         """Return the login of a request. Raises :class:`Problem` D6021."""
-        login = self._logins.get(_digest(cookie, key))
-        if login is None or login.expires_s <= self._clock():
-            raise Problem("D6021", "not logged in, or the login has ended")
+        digest = _digest(cookie, key)
+        login = self._logins.get(digest)
+        if login is None:
+            raise Problem("D6021", self._why_ended.get(digest, _UNKNOWN))
+        if login.expires_s <= self._clock():
+            raise Problem("D6021", _EXPIRED)
         return login
 
     @contextmanager
     def while_valid(self, login: DashboardLogin) -> Generator[None, None, None]:
-        """Cancel the block when the login ends: a feed must not outlive it."""
+        """Cancel the block when the login ends, since a feed must not outlive it. Raises :class:`Problem` D6021."""
         with trio.move_on_after(max(0.0, login.expires_s - self._clock())) as scope:
             self._requests[scope] = login.digest
             try:
                 yield
             finally:
                 del self._requests[scope]
+        if scope.cancelled_caught:
+            raise Problem("D6021", self._why_ended.get(login.digest, _EXPIRED))
 
     async def end(self, login: DashboardLogin) -> None:
         """End one login."""
-        self._end(login.digest)
+        self._end(login.digest, "this browser has logged out")
         await self._save()
 
     async def end_all(self) -> int:
@@ -126,12 +134,13 @@ class DashboardLogins:
         count = len(self)
         self._links.clear()
         for digest in list(self._logins):
-            self._end(digest)
+            self._end(digest, "an operator has ended all logins of this daemon")
         await self._save()
         return count
 
-    def _end(self, digest: str) -> None:
+    def _end(self, digest: str, why: str) -> None:
         self._logins.pop(digest, None)
+        self._why_ended[digest] = why
         for scope, owner in self._requests.items():
             if owner == digest:
                 scope.cancel()

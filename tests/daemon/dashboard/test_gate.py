@@ -143,7 +143,7 @@ async def test_a_file_that_cannot_be_read_or_written_keeps_no_operator_out(tmp_p
 async def test_a_feed_ends_with_its_login(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     logins = Gated(tmp_path).logins
     login, _, _ = await logins.redeem(logins.new_link(read_only=False))
-    with logins.while_valid(login):
+    with pytest.raises(Problem, match="has expired"), logins.while_valid(login):
         await trio.sleep(10_000)
     assert trio.current_time() == 3_600
 

@@ -8,12 +8,16 @@ const SELDOM_S = 10;
 
 /** { key, read_only }, or null. */
 export const login = stored("login", null);
+/** Why the last login has ended, or why a link has failed. */
+export const loginProblem = shared(null);
 /** Rises after each action, so that the page reads the node again at once. */
 export const revision = shared(0);
 const visible = shared(!document.hidden);
 document.addEventListener("visibilitychange", () => visible.set(!document.hidden));
 
 export const mayAct = () => login.get()?.read_only === false;
+/** Whether this node has that kind of right, or "admin", in a realm. The public network has no rights. */
+export const hasRight = (view, realm, kind) => !realm || Boolean(view.rights[realm]?.includes(kind));
 
 /** An RFC 9457 problem of the daemon, or a failure on the way to it. */
 export class Problem extends Error {
@@ -32,6 +36,16 @@ export function path(texts, ...names) {
   return String.raw(texts, ...names.map(encodeURIComponent));
 }
 
+/** The problem of an answer to the login `key`. One that ends the login takes every page away. */
+function refusal(fields, key) {
+  const problem = new Problem(fields);
+  if (problem.code === "D6021" && key === login.get()?.key) {
+    loginProblem.set(problem);
+    login.set(null);
+  }
+  return problem;
+}
+
 async function open(method, target, { query = {}, body, signal, key = login.get()?.key } = {}) {
   const headers = { "x-dep2p-key": key ?? "", ...(body && { "content-type": "application/json" }) };
   const away = { detail: "The daemon does not answer", try: "Check that it runs: `dep2p status`." };
@@ -44,9 +58,7 @@ async function open(method, target, { query = {}, body, signal, key = login.get(
     throw new Problem(away);
   });
   if (response.ok) return response;
-  const problem = new Problem(await response.json().catch(() => away));
-  if (problem.code === "D6021" && key === login.get()?.key) login.set(null);
-  throw problem;
+  throw refusal(await response.json().catch(() => away), key);
 }
 
 export const call = async (method, target, options) => (await open(method, target, options)).json();
@@ -56,6 +68,7 @@ export const post = (target, body = {}, query = {}) => call("POST", target, { bo
 async function readEvents(target, query, ended, onEvent) {
   const silent = new AbortController();
   const watch = () => setTimeout(() => silent.abort(), SILENCE_MS);
+  const key = login.get()?.key;
   let timer = watch();
   try {
     const response = await open("GET", target, { query, signal: AbortSignal.any([ended, silent.signal]) });
@@ -68,7 +81,7 @@ async function readEvents(target, query, ended, onEvent) {
       const events = (rest + value).split("\n\n");
       rest = events.pop();
       for (const event of events.map((text) => JSON.parse(text.slice("data: ".length)))) {
-        if (event.error) throw new Problem(event.error);
+        if (event.error) throw refusal(event.error, key);
         onEvent(event);
       }
     }

@@ -1,8 +1,8 @@
 // The frame around every page: login, menu, and the one feed of views that the page shown needs.
 // A page is { title, parent or menu, query(params), Page }: `query` asks the monitor, and `Page` draws its view.
 import { Outcome, outcome, question } from "./actions.js";
-import { call, login, mayAct, revision, useFeed } from "./api.js";
-import { age, count, inUtc, plain, shortPeer, time } from "./format.js";
+import { call, login, loginProblem, mayAct, revision, useAnswer, useFeed } from "./api.js";
+import { age, count, inUtc, memberNames, plain, shortPeer, time } from "./format.js";
 import { channel } from "./pages/channel.js";
 import { deadLetters, letters } from "./pages/dead-letters.js";
 import * as lists from "./pages/lists.js";
@@ -62,6 +62,7 @@ const MENU = {
   Daemon: ["events", "log", "settings"],
 };
 const FOR_OPERATORS = ["live-topics", "send", "log", "settings"];
+const NAMES_FRESH_S = 60;
 
 const theme = stored("theme", "system");
 const darkSystem = matchMedia("(prefers-color-scheme: dark)");
@@ -99,7 +100,10 @@ function Menu({ current, view }) {
   const logOut = () =>
     call("DELETE", "login")
       .catch(() => {})
-      .then(() => login.set(null));
+      .then(() => {
+        loginProblem.set(null);
+        login.set(null);
+      });
   const link = (name) =>
     html`<a href=${href(name)} aria-current=${name === current ? "page" : null} onClick=${() => setOpen(false)}>
       ${PAGES.get(name).title}${badges[name] > 0 && html`<span class="badge warn">${count(badges[name])}<span class="unseen"> to look at</span></span>`}</a
@@ -143,18 +147,27 @@ function Contained({ children }) {
   return problem ? html`<${Failure} problem=${problem} />` : children;
 }
 
+async function learnNames(view) {
+  if (!view) return;
+  const { table } = await call("GET", "v1/monitor", { query: { table: "members", limit: 200 } });
+  memberNames.clear();
+  memberNames.set(view.peer_id, view.name);
+  for (const { peer, peer_name } of table.rows) if (peer_name) memberNames.set(peer, peer_name);
+}
+
 function Dashboard({ page: name, params }) {
   const page = PAGES.get(name) ?? NO_PAGE;
   const { filter, sort, offset, ...subject } = params;
   const identity = name + queryText(subject);
   const [{ view, viewOf }, setView] = useState({});
   const query = { filter, sort, offset, ...page.query(params) };
-  const feedName = `${href(name, params)} ${revision.use()} ${login.get()?.key}`;
+  const feedName = `${href(name, params)} ${revision.use()}`;
   const [frozenFeed, setFrozenFeed] = useState(null);
   const frozen = frozenFeed === feedName;
-  const problem = useFeed({ target: () => "v1/monitor/events", query, name: feedName, on: !frozen }, (view) =>
-    setView({ view, viewOf: identity }),
-  );
+  // A frozen page keeps a feed without a table, which tells it when the login ends.
+  const feed = { target: () => "v1/monitor/events", query: frozen ? {} : query, name: `${feedName} ${frozen}` };
+  const problem = useFeed(feed, (view) => frozen || setView({ view, viewOf: identity }));
+  useAnswer(() => learnNames(view), [view?.figures.members_known, view && Math.floor(view.time_s / NAMES_FRESH_S)]);
   const heading = useRef();
   useLayoutEffect(() => {
     outcome.set(null);
@@ -213,18 +226,18 @@ const LoggedOut = ({ problem }) =>
 
 function App() {
   const [here, current, chosen, dark] = [route.use(), login.use(), theme.use(), prefersDark.use(), inUtc.use()];
-  const [problem, setProblem] = useState(null);
+  const problem = loginProblem.use();
   document.documentElement.dataset.theme = chosen === "system" ? (dark ? "dark" : "light") : chosen;
   const token = here.page === "login" ? (here.params.token ?? "") : null;
   useEffect(() => {
     if (token === null) return;
-    setProblem(null);
+    loginProblem.set(null);
     call("POST", "login", { key: token })
-      .then(login.set, setProblem)
+      .then(login.set, loginProblem.set)
       .then(() => replace("overview"));
   }, [token]);
   if (token !== null) return null;
-  return current ? html`<${Dashboard} ...${here} />` : html`<${LoggedOut} problem=${problem} />`;
+  return current ? html`<${Dashboard} key=${current.key} ...${here} />` : html`<${LoggedOut} problem=${problem} />`;
 }
 
 render(html`<${App} />`, document.getElementById("app"));

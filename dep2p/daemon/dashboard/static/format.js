@@ -46,26 +46,32 @@ export const time = known((seconds) => {
 
 export const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const shortPeer = (peer) => `…${peer.slice(-6)}`;
-export const peerLabel = (row) => plain(row.peer_name) || shortPeer(row.peer);
+/** The names of members by peer id, for answers that have only ids. The frame keeps them fresh. */
+export const memberNames = new Map();
+export const peerLabel = (row) => plain(row.peer_name || memberNames.get(row.peer)) || shortPeer(row.peer);
+/** A member may have chosen its own name, so the end of its id stands beside it. */
+export const nameAndEnd = (peer) => `${plain(memberNames.get(peer))} ${shortPeer(peer)}`.trimStart();
 
 /** Text of a peer with its invisible characters spelt out: they could reverse or hide what stands beside them. */
 export const plain = (text) =>
   String(text ?? "").replace(/(?![\n\t])[\p{Cc}\p{Cf}]/gu, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
 
-/** A sentence with its peer ids cut to their ends, as the tables have them. */
-export const brief = (text) => plain(text).replace(/\b12D3KooW\w{44}\b/g, shortPeer);
+/** A sentence with names and ends in place of its peer ids, as the tables have them. */
+export const brief = (text) => plain(text).replace(/\b12D3KooW\w{44}\b/g, nameAndEnd);
 
-/** The start of a payload in base64: as text if it is UTF-8, else in hex. */
+export const decoded = (base64) => Uint8Array.from(atob(base64), (char) => char.charCodeAt(0));
+/** The size of a payload in base64. */
+export const sizeOf = (base64) => (base64.length / 4) * 3 - (base64.slice(-2).split("=").length - 1);
+
+/** { text, isBinary } of the start of a payload in base64: its text if it is UTF-8, else hex. */
 export function payload(base64 = "", sizeBytes = 0) {
-  const data = Uint8Array.from(atob(base64.slice(0, 4096)), (char) => char.charCodeAt(0));
+  const data = decoded(base64.slice(0, 4096));
   const isCut = base64.length > 4096 || data.length < sizeBytes;
   try {
-    const text = new TextDecoder("utf-8", { fatal: true }).decode(data, { stream: isCut || data.length >= 1024 });
-    return plain(text) + (isCut ? " …" : "");
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data, { stream: isCut });
+    return { text: plain(text) + (isCut ? " …" : ""), isBinary: text.includes("\0") };
   } catch {
-    return (
-      Array.from(data.slice(0, 64), (byte) => byte.toString(16).padStart(2, "0")).join(" ") +
-      (data.length > 64 ? " …" : "")
-    );
+    const hex = Array.from(data.slice(0, 64), (byte) => byte.toString(16).padStart(2, "0")).join(" ");
+    return { text: hex + (data.length > 64 ? " …" : ""), isBinary: true };
   }
 }

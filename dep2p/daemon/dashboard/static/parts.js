@@ -1,5 +1,5 @@
 // Small parts that all pages use.
-import { brief, payload, plain, shortPeer, UNKNOWN } from "./format.js";
+import { brief, decoded, memberNames, payload, plain, shortPeer, UNKNOWN } from "./format.js";
 import { html } from "./preact.js";
 
 const TONES = new Map(
@@ -21,12 +21,13 @@ export const State = ({ word }) =>
   word ? html`<span class="state ${TONES.get(word) ?? ""}">${plain(word)}</span>` : UNKNOWN;
 
 /** A peer. The end of its id always stands beside its name, which it may have chosen itself. */
-export const Peer = ({ peer, name }) =>
-  peer
-    ? html`<span class="peer" title=${peer}
-        >${name && html`<bdi>${plain(name)}</bdi> `}<code>${shortPeer(peer)}</code></span
-      >`
-    : UNKNOWN;
+export function Peer({ peer, name }) {
+  if (!peer) return UNKNOWN;
+  const shown = plain(name || memberNames.get(peer));
+  return html`<span class="peer" title=${peer}
+    >${shown && html`<bdi>${shown}</bdi> `}<code>${shortPeer(peer)}</code></span
+  >`;
+}
 
 /** A sentence with `commands` in it. */
 export const Prose = ({ text }) =>
@@ -51,7 +52,7 @@ export const Failure = ({ problem }) =>
   problem &&
   html`<div class="banner bad" role="alert">
     <div>
-      <strong>${plain(problem.message)}</strong> ${problem.code && html`<code>${problem.code}</code>`}<br /><${Prose}
+      <strong>${brief(problem.message)}</strong> ${problem.code && html`<code>${problem.code}</code>`}<br /><${Prose}
         text=${problem.todo}
       />
     </div>
@@ -74,14 +75,25 @@ export const Tabs = ({ label, tabs }) =>
     ${tabs.map(([text, to, current]) => html`<a href=${to} aria-current=${current ? "page" : null}>${text}</a>`)}
   </nav>`;
 
-/** A payload; a long one is folded. */
-export function Payload({ data, size_bytes }) {
-  const text = payload(data, size_bytes);
-  if (text.length <= 80) return html`<code>${text}</code>`;
-  return html`<details>
-    <summary><code>${text.slice(0, 60)} …</code></summary>
-    <pre>${text}</pre>
-  </details>`;
+function download(base64, file) {
+  // With another type, a browser might render what a peer wrote as a page of this origin.
+  const href = URL.createObjectURL(new Blob([decoded(base64)], { type: "application/octet-stream" }));
+  Object.assign(document.createElement("a"), { href, download: file }).click();
+  URL.revokeObjectURL(href);
+}
+
+/** A payload; a long one is folded. `file` names the download of a long or binary one, if `data` is all of it. */
+export function Payload({ data, size_bytes, file }) {
+  const { text, isBinary } = payload(data, size_bytes);
+  const isLong = text.length > 80;
+  const shown = isLong
+    ? html`<details>
+        <summary><code>${text.slice(0, 40)} …</code></summary>
+        <pre>${text}</pre>
+      </details>`
+    : html`<code class="exact">${text}</code>`;
+  const save = html`<button aria-label="Download ${file}" onClick=${() => download(data, file)}>Download</button>`;
+  return [shown, file && (isLong || isBinary) && save];
 }
 
 /** An input of a form: a choice with `options` of [value, text], several lines with `rows`, else one line. */

@@ -19,7 +19,7 @@ export const href = (page, params = {}) => `#/${page}${queryText(params)}`;
 
 /** Show another view without a step in the browser's history. */
 export function replace(page, params) {
-  history.replaceState(null, "", href(page, params));
+  history.replaceState(history.state, "", href(page, params));
   route.set(read());
 }
 

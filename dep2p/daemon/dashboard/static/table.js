@@ -43,6 +43,9 @@ function Heading({ column, sort }) {
   </th>`;
 }
 
+/** What a row says about one of its values, such as the queue of a shard. */
+const note = (row, { field }) => row[`${field}_note`] && html`<small>${format.plain(row[`${field}_note`])}</small>`;
+
 /** `cells` draws chosen fields; `actions(row)` gives a row's buttons; with `sort` the headings sort. */
 export function Table({ label, columns, rows, cells = {}, actions, sort, empty }) {
   if (!rows.length) return html`<${Empty} text=${empty} />`;
@@ -59,7 +62,7 @@ export function Table({ label, columns, rows, cells = {}, actions, sort, empty }
         ${rows.map(
           (row) =>
             html`<tr key=${row.id ?? row.key}>
-              ${columns.map((each) => html`<td class="${classOf(each)} ${row[each.field] ? "" : "zero"}" data-title=${titleOf(each)}>${cells[each.field]?.(row) ?? cell(row, each)}</td>`)}
+              ${columns.map((each) => html`<td class="${classOf(each)} ${row[each.field] ? "" : "zero"}" data-title=${titleOf(each)}>${cells[each.field]?.(row) ?? cell(row, each)}${note(row, each)}</td>`)}
               ${acts && html`<td><div class="buttons">${actions(row)}</div></td>`}
             </tr>`,
         )}
@@ -90,13 +93,16 @@ export function Filter({ label }) {
   />`;
 }
 
-/** The table of a view, with its filter and its pages. `without` names columns that the page says otherwise. */
-export function LiveTable({ table, label, tools, empty, without = [], ...rest }) {
+/**
+ * The table of a view, with its filter and its pages. `without` names columns that the page says otherwise.
+ * `count` is the number beside the label, if that is not the number of rows.
+ */
+export function LiveTable({ table, label, tools, empty, count = table.total, without = [], children, ...rest }) {
   const { rows, offset, matching, total, sort, age_s } = table;
   const turn = (by) => setParams({ offset: Math.max(0, offset + by) || null });
   const columns = table.columns.filter(({ field }) => !without.includes(field));
   return html`<${Card}
-    title=${html`${label} <span class="badge">${format.count(total)}</span>`}
+    title=${html`${label} <span class="badge">${format.count(count)}</span>`}
     tools=${html`<${Filter} label=${label} />${tools}`}
   >
     <${Table} ...${{ label, columns, rows, sort, ...rest }} empty=${total ? "No row matches the filter." : empty} />
@@ -115,5 +121,6 @@ export function LiveTable({ table, label, tools, empty, without = [], ...rest })
         </div>
       </div>`
     }
+    ${children}
   <//>`;
 }

@@ -1,10 +1,10 @@
 // One channel of a queue, with its consumers.
 import { call, path, useAnswer } from "../api.js";
-import { plain, shortPeer } from "../format.js";
+import { brief, plain } from "../format.js";
 import { Card, Failure } from "../parts.js";
 import { html } from "../preact.js";
 import { column, Table } from "../table.js";
-import { channelActions, deadLink, place, Unreachable, useQueue, withShards } from "./queues.js";
+import { channelActions, deadLink, place, Shard, Unreachable, useQueue, withShards } from "./queues.js";
 
 const CONSUMERS = [
   column("consumer", "Consumer"),
@@ -14,29 +14,22 @@ const CONSUMERS = [
 ];
 const OF_FIFO = [column("since_s", "Since", "time"), column("lease_left_s", "Lease left", "age")];
 
-/** A consumer's id contains the peer id of its member. */
-const withNames = (text, members) =>
-  members.reduce((named, { peer, peer_name }) => named.replace(peer, () => `${peer_name} ${shortPeer(peer)}`), text);
-
 function Channel({ view, params: { name, channel, realm = "" } }) {
   const { data: info } = useQueue(name, realm, view.time_s);
   const { data, problem } = useAnswer(
     () => call("GET", path`v1/queues/${name}/channels/${channel}/consumers`, { query: place(realm) }),
     [view.time_s],
   );
-  const { data: members } = useAnswer(
-    () => call("GET", "v1/monitor", { query: { table: "members", realm, limit: 200 } }),
-    [view.figures.members_known],
-  );
   const consumers = (data?.consumers ?? []).map((each) => ({
     ...each,
-    consumer: withNames(each.consumer, members?.table.rows ?? []),
+    consumer: brief(each.consumer),
     state: each.is_stalled ? "stalled" : "active",
     in_flight: info && !info.shards?.length ? each.in_flight : null, // a controller does not know it
     partitions: each.partitions.join(", "),
   }));
   const { columns, rows } = withShards(view.table, info);
   return html`<${Failure} problem=${problem} />
+    <${Shard} info=${info} realm=${realm} />
     <${Unreachable} info=${info} />
     <${Card} title="Channel ${plain(channel)}">
       <${Table}

@@ -1,13 +1,15 @@
 // The pages that are one table.
+import { hasRight } from "../api.js";
 import { plain } from "../format.js";
 import { html } from "../preact.js";
 import { href } from "../route.js";
 import { LiveTable } from "../table.js";
 
-const list = (title, table, props) => ({
+const list = (title, table, { actions, ...props }) => ({
   title,
   query: () => ({ table }),
-  Page: ({ view }) => html`<${LiveTable} table=${view.table} ...${props} />`,
+  Page: ({ view }) =>
+    html`<${LiveTable} table=${view.table} actions=${actions && ((row) => actions(row, view))} ...${props} />`,
 });
 
 export const health = list("Health", "health", {
@@ -17,7 +19,8 @@ export const health = list("Health", "health", {
 export const services = list("Services", "services", {
   label: "Offered services",
   empty: "No member offers a service. `dep2p reply NAME --group workers` offers one.",
-  actions: ({ realm, name, peer }) =>
+  actions: ({ realm, name, peer }, view) =>
+    hasRight(view, realm, "request") &&
     html`<a class="button" href=${href("send", { realm, service: name, peer })}>Request</a>`,
 });
 export const sessions = list("Sessions", "sessions", {

@@ -1,9 +1,9 @@
 // The tree of topics that have messages, with their rates and last values.
-import { mayAct, useFeed } from "../api.js";
+import { hasRight, mayAct, useFeed } from "../api.js";
 import { count, plain } from "../format.js";
 import { Card, Empty, Failure, Payload, submitted, Tabs } from "../parts.js";
-import { html, useState } from "../preact.js";
-import { href } from "../route.js";
+import { html, useEffect, useState } from "../preact.js";
+import { href, setParams } from "../route.js";
 import { column, Filter, Table } from "../table.js";
 import { BRANCHES_SHOWN, TopicTree } from "../topic-tree.js";
 
@@ -36,12 +36,12 @@ function Branch({ row: { key, label, depth, pattern, isOpen, more, limit }, real
 }
 
 function Tree({ realm, pattern, filter = "", frozen }) {
-  const [{ tree }, setTree] = useState(() => ({ tree: new TopicTree() }));
+  const [{ tree, hasBegun }, setTree] = useState(() => ({ tree: new TopicTree() }));
   const [shown, setShown] = useState(new Map());
   const feed = { target: () => "v1/monitor/live-topics", query: { realm, pattern }, on: !frozen };
   const problem = useFeed(feed, (report) => {
     tree.add(report);
-    setTree({ tree });
+    setTree({ tree, hasBegun: true });
   });
   const show = (branch, number) => setShown(new Map(shown).set(branch, number));
   const cells = {
@@ -50,7 +50,12 @@ function Tree({ realm, pattern, filter = "", frozen }) {
       data === null ? "sealed" : data && html`<${Payload} data=${data} size_bytes=${size_bytes} />`,
   };
   const label = "Topics with messages";
-  return html`<${Failure} problem=${problem} />
+  const isFollowed = hasBegun && !problem && !frozen;
+  const status = isFollowed
+    ? `This node subscribes to ${plain(pattern)} while you watch.`
+    : `This node does not follow ${plain(pattern)} now.`;
+  return html`<small role="status" class="exact">${pattern ? status : "Showing what this node subscribes to or captures."}</small>
+    <${Failure} problem=${problem} />
     <${Card}
       title=${html`${label} <span class="badge">${count(tree.topics.size)}</span>`}
       tools=${html`<${Filter} label=${label} />`}
@@ -65,21 +70,30 @@ function Tree({ realm, pattern, filter = "", frozen }) {
     <//>`;
 }
 
-function LiveTopics({ view, params: { realm = view.realms[0], filter }, frozen }) {
-  // Following makes the node a subscriber, so the pattern is not part of the address.
-  const [pattern, setPattern] = useState(null);
+function LiveTopics({ view, params: { realm, filter }, frozen }) {
+  // Following makes the node a subscriber, so the pattern is in the browser's history, where no link can put it.
+  const [pattern, setPattern] = useState(history.state?.pattern ?? null);
+  function follow(pattern) {
+    history.replaceState({ pattern }, "");
+    setPattern(pattern);
+  }
+  useEffect(() => {
+    if (!realm && view.realms.length) setParams({ realm: view.realms[0] });
+  }, [view.realms.length]);
   if (!mayAct()) return html`<${Empty} text="A read-only login cannot see payloads." />`;
-  if (!realm) return html`<${Empty} text="This node is not in any realm." />`;
+  if (!realm) return !view.realms.length && html`<${Empty} text="This node is not in any realm." />`;
   const tabs = view.realms.map((name) => [plain(name), href("live-topics", { realm: name }), name === realm]);
+  const form = html`<form
+    class="buttons follow"
+    aria-label="Follow a pattern"
+    onSubmit=${submitted((form) => follow(form.pattern.trim()))}
+  >
+    <input name="pattern" aria-label="Pattern" placeholder="sensors.>" defaultValue=${pattern} required autocomplete="off" />
+    <button class="primary">Follow</button>
+    ${pattern && html`<button type="button" onClick=${() => follow(null)}>Stop</button>`}
+  </form>`;
   return html`${tabs.length > 1 && html`<${Tabs} label="Realm" tabs=${tabs} />`}
-    <form class="buttons follow" aria-label="Follow a pattern" onSubmit=${submitted((form) => setPattern(form.pattern.trim()))}>
-      <input name="pattern" aria-label="Pattern" placeholder="sensors.>" required autocomplete="off" />
-      <button class="primary">Follow</button>
-      ${pattern && html`<button type="button" onClick=${() => setPattern(null)}>Stop</button>`}
-      <small role="status">
-        ${pattern ? `This node subscribes to ${plain(pattern)} while you watch.` : "Showing what this node subscribes to or captures. Follow a pattern to see other topics."}
-      </small>
-    </form>
+    ${hasRight(view, realm, "subscribe") && form}
     <${Tree} key=${pattern} ...${{ realm, pattern, filter, frozen }} />`;
 }
 

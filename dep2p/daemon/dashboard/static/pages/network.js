@@ -61,7 +61,7 @@ function Matrix({ realm, members }) {
   const columns = [
     column("peer", "From", "peer"),
     ...shown.map((to) => ({
-      ...column(to.peer, html`to <${Peer} peer=${to.peer} name=${to.peer_name} />`, "state"),
+      ...column(to.peer, html`to <${Peer} peer=${to.peer} />`, "state"),
       plainTitle: `to ${peerLabel(to)}`,
     })),
   ];
@@ -69,14 +69,13 @@ function Matrix({ realm, members }) {
     peer === to ? "" : !words ? "unknown" : (words.links.find((link) => link.peer === to)?.path ?? "not connected");
   const rows = shown.map((from) => ({
     peer: from.peer,
-    peer_name: from.peer_name,
     ...Object.fromEntries(shown.map(({ peer }) => [peer, between(from, peer)])),
   }));
   const label = `Paths between ${shown.length < members.length ? `the first ${MATRIX_MAX}` : "the"} members of ${plain(realm)}`;
   return rows.length > 1 && html`<${Card} title=${label}><${Table} ...${{ label, columns, rows }} /><//>`;
 }
 
-function Reach({ listen, network, names }) {
+function Reach({ listen, network }) {
   const lines = (texts) => (texts.length ? texts.map((text) => html`<div><code>${plain(text)}</code></div>`) : UNKNOWN);
   const facts = {
     "From outside": html`<${State} word=${network.reachability} />`,
@@ -85,7 +84,7 @@ function Reach({ listen, network, names }) {
     NAT: lines(network.transports.map((each) => `${each.transport}: ${each.nat}`)),
     "Port mapping": plain(network.port_mapping.state) || UNKNOWN,
     "Relays in use": network.relays.length
-      ? network.relays.map(({ peer }) => html`<div><${Peer} peer=${peer} name=${names.get(peer)} /></div>`)
+      ? network.relays.map(({ peer }) => html`<div><${Peer} peer=${peer} /></div>`)
       : UNKNOWN,
     "Hole punches": `${network.hole_punches.succeeded} of ${network.hole_punches.tried} succeeded`,
   };
@@ -93,8 +92,6 @@ function Reach({ listen, network, names }) {
 }
 
 function Netcheck({ view }) {
-  const names = new Map(view.table.rows.map((row) => [row.peer, row.peer_name]));
-  const named = (row) => ({ ...row, peer_name: names.get(row.peer), relay_name: names.get(row.relay) });
   const { data, problem } = useAnswer(() => call("GET", "v1/status"), [seldom(view.time_s)]);
   const report = lastCheck.use();
   async function check() {
@@ -117,13 +114,13 @@ function Netcheck({ view }) {
             <${Table}
               label="Paths in ${plain(realm.realm)}"
               columns=${PATHS}
-              rows=${realm.members.map(named)}
+              rows=${realm.members}
               cells=${{ path: pathCell }}
               empty="The realm has no other member."
           /><//>
-          <${Matrix} realm=${realm.realm} members=${realm.members.map(named)} />`,
+          <${Matrix} realm=${realm.realm} members=${realm.members} />`,
     )}
-    ${data && html`<${Reach} ...${data} names=${names} />`}`;
+    ${data && html`<${Reach} ...${data} />`}`;
 }
 
-export const netcheck = { title: "Netcheck", query: () => ({ table: "members", limit: 200 }), Page: Netcheck };
+export const netcheck = { title: "Netcheck", query: () => ({}), Page: Netcheck };

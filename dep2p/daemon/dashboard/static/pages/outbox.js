@@ -1,16 +1,25 @@
 // Reliable messages that wait, and those that have failed.
 import { Action } from "../actions.js";
-import { post } from "../api.js";
+import { call, post, useAnswer } from "../api.js";
 import { count, counted, peerLabel } from "../format.js";
-import { Tabs } from "../parts.js";
+import { Card, Tabs } from "../parts.js";
 import { html } from "../preact.js";
 import { href } from "../route.js";
-import { LiveTable } from "../table.js";
+import { LiveTable, Table } from "../table.js";
 
 const TWICE = "The receiver may have handled a message whose answer was lost; it then handles it twice.";
+const MEMBERS_SHOWN = 200;
+
 const replay = (chosen) => async () =>
   `Sending ${counted((await post("v1/outbox/replay", chosen)).replayed, "message")} again.`;
-const drop = (chosen) => async () => `Dropped ${counted((await post("v1/outbox/drop", chosen)).dropped, "message")}.`;
+
+const drop = (chosen) => async () => {
+  const { dropped, may_arrive } = await post("v1/outbox/drop", chosen);
+  if (!dropped) throw new Error("Nothing was dropped: the message is no longer in this list");
+  return may_arrive
+    ? "Stopped sending the message, but it may still be handled: it may have left this node, and could not be recalled."
+    : `Dropped ${counted(dropped, "message")}.`;
+};
 
 const Both = ({ view: { figures, table } }) =>
   html`<${Tabs}
@@ -21,6 +30,14 @@ const Both = ({ view: { figures, table } }) =>
     ]}
   />`;
 
+function Backlogs({ time_s }) {
+  const query = { table: "backlogs", limit: MEMBERS_SHOWN };
+  const table = useAnswer(() => call("GET", "v1/monitor", { query }), [time_s]).data?.table;
+  if (!table?.total) return null;
+  const label = table.total > MEMBERS_SHOWN ? `The ${MEMBERS_SHOWN} longest backlogs` : "Waiting for each member";
+  return html`<${Card} title=${label}><${Table} label=${label} columns=${table.columns} rows=${table.rows} /><//>`;
+}
+
 function Waiting({ view }) {
   const flush = () => post("v1/outbox/flush").then(() => "Trying every receiver now.");
   const actions = (row) =>
@@ -28,15 +45,19 @@ function Waiting({ view }) {
       label="Give up"
       tone="danger"
       run=${drop({ id: row.message_id, realm: row.realm })}
-      ask=${{ title: `Give up this message to ${peerLabel(row)}?`, text: "The node stops sending it." }}
+      ask=${{ title: `Give up this message to ${peerLabel(row)}?`, text: "The node stops sending it. If it has left already, it may still be handled." }}
     />`;
-  return html`<${Both} view=${view} /><${LiveTable}
+  const [listed, all] = [view.table.total, Math.max(view.table.total, view.figures.outbox)];
+  return html`<${Both} view=${view} /><${Backlogs} time_s=${view.time_s} /><${LiveTable}
       label="Waiting messages"
+      count=${all}
       table=${view.table}
       actions=${actions}
       tools=${html`<${Action} label="Try now" disabled=${!view.table.total} run=${flush} />`}
       empty="No reliable message is waiting."
-    />`;
+    >
+      ${listed < all && html`<p class="card-foot">The list has the start of each backlog: ${count(listed)} of the ${count(all)} messages.</p>`}
+    <//>`;
 }
 
 function Failed({ view }) {

@@ -85,9 +85,10 @@ function Overview({ view }) {
         page="outbox"
         label="Outbox"
         value=${count(figures.outbox)}
-        note="${count(figures.failed)} failed${figures.unconfirmed ? `, ${count(figures.unconfirmed)} only here` : ""}"
+        note="${count(figures.failed)} failed"
       />
     </div>
+    ${figures.unconfirmed > 0 && html`<p class="banner plain">Only here: no other copy has confirmed ${counted(figures.unconfirmed, "message")} of this node's <a href=${href("queues")}>captures</a>.</p>`}
     ${figures.mqtt_sessions > 0 && view.table && html`<${MqttClients} figures=${figures} table=${view.table} />`}
     <div class="columns">
       <${Plot} title="Messages a second" history=${history} series=${{ in_per_s: "in", out_per_s: "out" }} />

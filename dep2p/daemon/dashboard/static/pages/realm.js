@@ -1,6 +1,6 @@
 // The node's realms: members, roles, invites and removals.
 import { Action } from "../actions.js";
-import { call, path, post } from "../api.js";
+import { call, hasRight, mayAct, path, post } from "../api.js";
 import { peerLabel, shortPeer } from "../format.js";
 import { Tabs } from "../parts.js";
 import { html } from "../preact.js";
@@ -63,7 +63,7 @@ function realmActions(realm) {
   );
 }
 
-function memberActions(row) {
+function memberActions(row, view) {
   const { realm, peer } = row;
   const name = peerLabel(row);
   // The user types the end of the id: a member of a realm without a ledger chooses its own name.
@@ -82,20 +82,22 @@ function memberActions(row) {
   };
   const admit = ({ role }) =>
     post(path`v1/realms/${realm}/certificates`, { peer, role }).then(() => `${name} has the role ${role}.`);
+  const mayChange = hasRight(view, realm, "admin") && !row.is_appointed;
   return html`<${Ping} row=${row} />
-    ${row.role && row.role !== "admin" && html`<${Action} label="Set role" about="of ${name}" ask=${change} run=${admit} />`}
-    <${Action} label="Remove" about=${name} tone="danger" ask=${removal} run=${remove} />`;
+    ${mayChange && row.role && row.role !== "admin" && html`<${Action} label="Set role" about="of ${name}" ask=${change} run=${admit} />`}
+    ${mayChange && html`<${Action} label="Remove" about=${name} tone="danger" ask=${removal} run=${remove} />`}`;
 }
 
-function inviteActions({ realm, invite, state }) {
+function inviteActions({ realm, invite, state }, view) {
   const ask = { title: "Withdraw this invite?", text: "It admits no further machine. Members that have used it stay." };
   const withdraw = () => call("DELETE", path`v1/realms/${realm}/invites/${invite}`).then(() => "Withdrew the invite.");
-  return state === "open" && html`<${Action} label="Withdraw" tone="danger" ask=${ask} run=${withdraw} />`;
+  const mayWithdraw = state === "open" && hasRight(view, realm, "admin");
+  return mayWithdraw && html`<${Action} label="Withdraw" tone="danger" ask=${ask} run=${withdraw} />`;
 }
 
 const TITLES = { members: "Members", realms: "Realms", invites: "Invites", removals: "Removals" };
 
-const tab = (table, props) => ({
+const tab = (table, { actions, tools, count, ...props }) => ({
   title: TITLES[table],
   menu: "members",
   query: () => ({ table }),
@@ -103,11 +105,18 @@ const tab = (table, props) => ({
     html`<${Tabs}
         label="Realm"
         tabs=${Object.entries(TITLES).map(([name, title]) => [title, href(name), name === table])}
-      /><${LiveTable} table=${view.table} ...${props} />`,
+      /><${LiveTable}
+        table=${view.table}
+        actions=${actions && ((row) => actions(row, view))}
+        tools=${tools?.(view)}
+        count=${count?.(view)}
+        ...${props}
+      />`,
 });
 
 export const members = tab("members", {
   label: "Other members",
+  count: (view) => view.figures.members_known, // a member has a row for each realm
   actions: memberActions,
   empty: "This node is alone. Invite another machine under Realms.",
 });
@@ -118,7 +127,10 @@ export const realms = tab("realms", {
 });
 export const invites = tab("invites", {
   label: "Invites with limits",
-  tools: html`<a class="button" href=${href("realms")}>Invite to a realm</a>`,
+  tools: (view) =>
+    mayAct() &&
+    view.realms.some((realm) => hasRight(view, realm, "admin")) &&
+    html`<a class="button" href=${href("realms")}>Invite to a realm</a>`,
   actions: inviteActions,
   empty: "There is none.",
 });

@@ -1,5 +1,5 @@
 // Topics, and one topic with its mesh and a sample of its messages.
-import { call, mayAct, path, useAnswer, useFeed } from "../api.js";
+import { call, hasRight, mayAct, path, useAnswer, useFeed } from "../api.js";
 import { count, counted, ms, number, peerLabel, plain } from "../format.js";
 import { Card, Empty, Failure, Payload } from "../parts.js";
 import { Plot } from "../plot.js";
@@ -99,11 +99,10 @@ export function Samples({ name, realm, on = true, names, actions }) {
           },
     ),
   );
-  const empty = !on
-    ? "Follow the topic to see its messages. Programs still get all of them, but a plain publish then raises no error if nobody else subscribes."
-    : seen
-      ? "Listening. No message has arrived yet."
-      : "Joining…";
+  const state = problem ? "Not listening." : seen ? "Listening. No message has arrived yet." : "Joining…";
+  const empty = on
+    ? state
+    : "Follow the topic to see its messages. Programs still get all of them, but a plain publish then raises no error if nobody else subscribes.";
   return html`<${Failure} problem=${problem} />
     <${Table}
       label="Messages"
@@ -150,7 +149,8 @@ function Spread({ message, realm, names }) {
 function Topic({ view, params: { name, realm } }) {
   const [on, setOn] = useState(false);
   const [message, setMessage] = useState(null);
-  const tools = html`${realm && !isPattern(name, realm) && html`<a class="button" href=${href("send", { realm, topic: name })}>Publish</a>`}<button
+  const mayPublish = realm && !isPattern(name, realm) && hasRight(view, realm, "publish");
+  const tools = html`${mayPublish && html`<a class="button" href=${href("send", { realm, topic: name })}>Publish</a>`}<button
       class="primary"
       onClick=${() => setOn(!on)}
     >
@@ -172,7 +172,7 @@ function Topic({ view, params: { name, realm } }) {
     </div>
     ${message && realm && html`<${Spread} ...${{ message, realm, names }} />`}
     <${LiveTable} label="Neighbours" table=${view.table} empty="No neighbour is in this topic." />
-    ${mayAct() && html`<${Card} title="Messages" tools=${tools}><${Samples} name=${name} realm=${realm} on=${on} names=${names} actions=${showWay} /><//>`}`;
+    ${mayAct() && hasRight(view, realm, "subscribe") && html`<${Card} title="Messages" tools=${tools}><${Samples} name=${name} realm=${realm} on=${on} names=${names} actions=${showWay} /><//>`}`;
 }
 
 export const topic = {

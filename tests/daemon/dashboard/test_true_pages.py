@@ -1,0 +1,380 @@
+"""The pages say what the node has done, and offer only what it may do. Pictures go to build/screenshots/."""
+
+import re
+import shutil
+import signal
+import subprocess
+import threading
+from contextlib import ExitStack, closing
+from functools import partial
+
+import anyio
+import pytest
+from anyio.from_thread import start_blocking_portal
+from playwright.sync_api import expect
+
+from bench.dashboard.browser import CHROMIUM, chromium
+from bench.harness.servers import free_port
+from dep2p import sync
+from dep2p.client import Client
+from dep2p.daemon.http.certificate import make_certificate
+from tests.daemon.dashboard.pair import quiet_pair
+from tests.daemon.dashboard.scene import WAIT_S, until
+from tests.daemon.dashboard.test_browser import PICTURES, click, connection, submit
+from tests.daemon.dashboard.views import show
+from tests.daemon.processes import DaemonProcess
+from tests.docs.howto.pages import HOWTO
+from tests.services.servers import missing
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def pair():
+    if CHROMIUM is None:
+        missing("Chromium is not installed: make services")
+    with quiet_pair() as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def browser(pair):
+    expect.set_options(timeout=WAIT_S * 1000)
+    with chromium() as started:
+        yield started
+
+
+@pytest.fixture
+def log_in(browser):
+    """Returns a page that is logged in to a daemon. An error of a script fails the test."""
+    faults = []
+
+    def logged_in(daemon):
+        page = context.new_page()
+        page.on("pageerror", lambda error: faults.append(f"{error.message} {error.stack}"))
+        page.goto(daemon.post("/v1/dashboard/logins")["url"])
+        expect(connection(page)).to_have_text("live")
+        return page
+
+    with closing(browser.new_context(viewport={"width": 1280, "height": 800}, ignore_https_errors=True)) as context:
+        context.set_default_timeout(WAIT_S * 1000)
+        yield logged_in
+    assert not faults
+
+
+@pytest.fixture
+def ann(pair):
+    with sync.Client.open(pair.ann.socket) as client:
+        yield client
+
+
+@pytest.fixture
+def web(pair):
+    with sync.Client.open(pair.web.socket) as client:
+        yield client
+
+
+def look(page, name):
+    """Take pictures on a phone and at 1280 px. Nothing may hide beyond the edge of either."""
+    for width, suffix in ((360, "-phone"), (1280, "")):
+        page.set_viewport_size({"width": width, "height": 800})
+        page.screenshot(path=PICTURES / f"{name}{suffix}.png", full_page=True)
+        boxes = "[...document.querySelectorAll('html, .scroll')]"
+        assert not page.evaluate(f"{boxes}.some(box => box.scrollWidth > box.clientWidth)"), f"{name} at {width} px"
+
+
+def confirm(page, button, verb=None, typed=None):
+    click(page, button)
+    if typed:
+        page.get_by_label("to confirm").fill(typed)
+    click(page.get_by_role("dialog"), verb or button)
+
+
+def submit_in_zoo(page, title, **values):
+    page.get_by_role("form", name=title).get_by_label("Realm").select_option("zoo")
+    return submit(page, title, **values)
+
+
+def logged_calls(daemon):
+    return "\n".join(row["fields"] for row in daemon.get("/v1/monitor?table=log&filter=call")["table"]["rows"])
+
+
+def test_a_shard_names_its_queue_and_cannot_be_deleted(pair, web, log_in):
+    queues = web.queues.of("zoo")
+    shard = queues.create("dist", {"partitions": 1}, nodes=[pair.ann_id]).info().shards[0].shard
+    queues.publish_many("dist", [b"job"] * 5)
+    page = log_in(pair.ann)
+    show(page, "overview", f"{shard} (shard of dist on web-1)")
+    expect(page.locator(".page")).to_contain_text("that queue on its controller")
+    look(page, "shard-finding")
+    show(page, "queues", "shard of dist on web-1")
+    look(page, "shard-listed")
+    show(page, f"queue?realm=zoo&name={shard}", "This is a shard of the queue dist on web-1")
+    expect(page.get_by_role("button", name=re.compile("Delete|Pause"))).to_have_count(0)
+    look(page, "shard")
+    with pair.ann.http() as http:
+        assert http.delete(f"/v1/queues/{shard}?realm=zoo").json()["code"] == "D5207"
+    queues.delete("dist")
+    assert "code" in pair.ann.get(f"/v1/queues/{shard}?realm=zoo")
+
+
+def test_a_paused_channel_hides_no_other_and_counts_what_matches(pair, ann, log_in):
+    ann.queues.create("mail")
+    ann.queues.create_channel("mail", "all")
+    ann.queues.create_channel("mail", "urgent", filter="tag = urgent")
+    ann.queues.pause("mail", "urgent")
+    ann.queues.publish_many("mail", [b"letter"] * 30)
+    page = log_in(pair.ann)
+    show(page, "overview", "without a consumer in mail (channel all)")
+    expect(page.locator(".page")).not_to_contain_text("paused")
+    ann.queues.publish("mail", b"alarm", tags=["urgent"])
+    expect(page.locator(".page")).to_contain_text("paused while messages are waiting in mail (channel urgent)")
+    show(page, "queue?realm=&name=mail", "urgent")
+    expect(page.get_by_role("table", name="Channels").locator("[data-title=Waiting]")).to_have_text(["31", "1"])
+    ann.queues.delete("mail")
+
+
+def test_giving_up_says_that_the_handler_may_still_get_the_message(pair, web, log_in):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @web.on_notify("slow", realm="zoo")
+    def handle(_message):
+        has_begun.set()
+        may_end.wait(WAIT_S)
+
+    web.handlers_ready()
+    page = log_in(pair.ann)
+    sent = pair.ann.post("/v1/deliveries", {"peer": "web-1", "realm": "zoo", "name": "slow", "data": ""})
+    try:
+        assert has_begun.wait(WAIT_S)
+        show(page, "outbox?filter=slow", "slow")
+        confirm(page, "Give up")
+        expect(page.locator(".outcome")).to_contain_text("it may still be handled")
+    finally:
+        may_end.set()
+    assert re.search(f"outbox/drop.*{sent['id']}.*may_arrive=True", logged_calls(pair.ann))
+    pair.ann.post("/v1/outbox/drop", {"all": True, "failed": True})
+
+
+def test_creating_and_sending_say_what_happened(pair, ann, log_in):
+    page = log_in(pair.ann)
+    show(page, "queues", "Queues on this node")
+    for name, said in (("twice", "Created the queue"), ("twice", "exists already"), ("..", "cannot address")):
+        click(page, "Create")
+        page.get_by_label("Name").fill(name)
+        page.get_by_label("Realm").select_option("")
+        click(page.get_by_role("dialog"), "Create")
+        expect(page.locator(".outcome")).to_contain_text(said)
+    assert ".." not in [each.name for each in ann.queues.listing()]
+    ann.queues.delete("twice")
+    show(page, "send", "Send reliably")
+    form = submit_in_zoo(page, "Send reliably", name="memo", peer="gone", data="a secret")
+    expect(form).to_contain_text("It expires unless the member handles it within 30d")
+    assert "name='memo'" in logged_calls(pair.ann) and "a secret" not in logged_calls(pair.ann)
+    for failed in (False, True):
+        pair.ann.post("/v1/outbox/drop", {"all": True, "failed": failed})
+
+
+def test_the_outbox_has_the_total_of_each_member(pair, log_in):
+    async def send_all():
+        async with Client.open(pair.ann.socket) as client, anyio.create_task_group() as tasks:
+            for _ in range(1_507):
+                tasks.start_soon(partial(client.send, pair.gone_id, "bulk", b"", realm="zoo", reliable=True))
+
+    with start_blocking_portal() as portal:  # Playwright has this thread's event loop
+        portal.call(send_all)
+    page = log_in(pair.ann)
+    try:
+        show(page, "outbox", "Waiting (1,507)")
+        expect(page.get_by_role("heading", name="Waiting messages")).to_contain_text("1,507")
+        expect(page.get_by_role("table", name="Waiting for each member")).to_contain_text(re.compile("gone.*1,507"))
+        page.get_by_role("searchbox").fill(":15")
+        expect(page.get_by_role("table", name="Waiting messages").locator("tbody tr")).not_to_have_count(50)
+        look(page, "outbox-long")
+    finally:
+        for failed in (False, True):
+            pair.ann.post("/v1/outbox/drop", {"all": True, "failed": failed})
+
+
+def test_a_machine_in_two_realms_is_one_member(pair, log_in):
+    page = log_in(pair.web)
+    expect(page.get_by_role("link", name="Members up").locator("strong")).to_have_text("1")
+
+
+@pytest.mark.long
+def test_messages_that_no_other_copy_has_are_counted(pair, ann, web, log_in):
+    for client in (ann, web):
+        client.queues.of("zoo").create("sales", {"capture": "shop.>"})
+    until(lambda: ann.queues.of("zoo").info("sales").copies, "the copies know each other")
+    page = log_in(pair.ann)
+    pair.web.send_signal(signal.SIGSTOP)
+    try:
+        for number in range(3):
+            ann.publish_reliably("shop.placed", number, realm="zoo")
+        show(page, "overview", "no other copy has confirmed 3 messages")
+        look(page, "unconfirmed")
+        show(page, "queue?realm=zoo&name=sales", "Only here3 messages")
+        expect(page.get_by_role("table", name="Other copies")).to_contain_text("web-1")
+        look(page, "unconfirmed-capture")
+    finally:
+        pair.web.send_signal(signal.SIGCONT)
+    show(page, "queue?realm=zoo&name=sales", "Only here0 messages")
+    for client in (ann, web):
+        client.queues.of("zoo").delete("sales")
+
+
+def reject_all(client, queue, count):
+    with client.queues.consume(queue, "workers", count=count) as messages:
+        for message in messages:
+            message.reject("Traceback:\n  no such user")
+
+
+def test_a_dead_letter_is_read_whole(pair, ann, log_in):
+    lines, binary, long = "to:   ann\n  cc: bob", bytes(range(256)), b"long " * 20_000
+    ann.queues.create("post")
+    ann.queues.publish("post", lines.encode(), key="user-7", headers={"trace": "abc"})
+    ann.queues.publish_many("post", [binary, long])
+    reject_all(ann, "post", 3)
+    page = log_in(pair.ann)
+    show(page, "letters?realm=&name=post&channel=workers", "Traceback")
+    first = page.locator("tbody tr").first
+    assert first.locator("[data-title=Payload]").inner_text() == lines
+    expect(first).to_contain_text(re.compile('Size 19 B.*Key user-7.*Header trace: "abc"'))
+    expect(first.locator("[data-title=Number]")).to_have_text("1")
+    for button, body in zip(page.get_by_role("button", name="Download").all(), (binary, long), strict=True):
+        with page.expect_download() as download:
+            button.click()
+        assert download.value.path().read_bytes() == body
+    look(page, "letters-whole")
+    ann.queues.delete("post")
+
+
+def test_deleting_the_last_page_shows_the_first_and_emptying_refreshes_the_oldest(pair, ann, log_in):
+    ann.queues.create("bulk")
+    ann.queues.publish_many("bulk", [b"bad"] * 51)
+    reject_all(ann, "bulk", 51)
+    ann.queues.publish("bulk", b"still waiting")
+    page = log_in(pair.ann)
+    show(page, "letters?realm=&name=bulk&channel=workers", "The oldest come first")
+    click(page, "Next")
+    expect(page.locator("tbody tr")).to_have_count(1)
+    page.get_by_label("Select this page").check()
+    confirm(page, "Delete 1 selected", typed="workers")
+    expect(page.locator("tbody tr")).to_have_count(50)
+    show(page, "queue?realm=&name=bulk", "Oldest messages")
+    click(page, "Peek")
+    expect(page.locator(".page")).to_contain_text("still waiting")
+    confirm(page, "Empty workers", "Empty", typed="workers")
+    expect(page.locator(".page")).to_contain_text("The queue is empty.")
+    assert re.search("bulk/empty.*channel='workers'.*messages=1", logged_calls(pair.ann))
+    ann.queues.delete("bulk")
+
+
+def test_live_topics_keeps_its_pattern_and_shows_a_publish_of_its_own_node(pair, ann, log_in):
+    page, topic = log_in(pair.ann), "plant." + "w" * 200
+    show(page, "live-topics?realm=zoo", "Topics with messages")
+    submit(page, "Follow a pattern", pattern="plant.>.x")
+    expect(page.get_by_role("alert")).to_be_visible()
+    expect(page.locator(".page")).not_to_contain_text("subscribes to plant")
+    page.get_by_label("Pattern", exact=True).fill("plant.>")
+    click(page, "Follow")
+    for is_back in (False, True):
+        expect(page.locator(".page")).to_contain_text("This node subscribes to plant.> while")
+        ann.publish(topic, b"21.5", realm="zoo")
+        expect(page.locator("tbody")).to_contain_text("21.5")
+        if not is_back:
+            look(page, "live-topics-long")
+            name, number = (page.locator(each).first.bounding_box() for each in ("tbody a", "td.numeric"))
+            assert name["x"] + name["width"] <= number["x"]
+            page.locator("tbody a").click()
+            expect(page.get_by_role("heading", name="Mesh")).to_be_visible()
+            page.go_back()
+
+
+def test_forms_take_names_and_queues_on_other_members(pair, web, log_in):
+    web.on_request("greet", realm="zoo")(lambda request: b"hello " + request.body)
+    web.handlers_ready()
+    web.queues.of("zoo").create("remote")
+    page = log_in(pair.ann)
+    show(page, "send", "Request")
+    for text in ("web-1", f"…{pair.web_id[-6:]}"):
+        form = submit_in_zoo(page, "Request", name="greet", peer=text, data=text)
+        expect(form).to_contain_text(re.compile(f"web-1 .* answered in .*hello {text}"))
+    expect(submit_in_zoo(page, "Put into a queue", queue="remote", data="job")).to_contain_text("on web-1")
+    assert web.queues.of("zoo").info("remote").messages == 1
+    look(page, "send-named")
+    show(page, "queues", "Queues on other members")
+    expect(page.get_by_role("table", name="Queues on other members")).to_contain_text("web-1")
+    web.queues.of("zoo").delete("remote")
+
+
+def test_a_page_offers_only_what_the_role_allows(pair, log_in):
+    page = log_in(pair.web)
+    show(page, "members", "admin")
+    expect(page.locator("tbody").get_by_role("button", name=re.compile("Remove|Set role"))).to_have_count(0)
+    show(page, "send", "Publish")
+    for title, realms in (("Publish", ["zoo"]), ("Request", ["zoo"]), ("Subscribe", ["farm", "zoo"])):
+        expect(page.get_by_role("form", name=title).locator("option")).to_have_text(realms)
+
+
+def test_an_ended_login_says_why_and_takes_even_a_frozen_page_away(pair, ann, log_in):
+    ann.queues.create("private")
+    ann.queues.publish("private", b"a secret")
+    page = log_in(pair.ann)
+    show(page, "queue?realm=&name=private", "Oldest messages")
+    click(page, "Peek")
+    expect(page.locator(".page")).to_contain_text("a secret")
+    click(page, "Freeze")
+    expect(connection(page)).to_have_text("frozen")
+    with pair.ann.http() as http:
+        http.delete("/v1/dashboard/logins")
+    expect(page.get_by_role("alert")).to_contain_text("an operator has ended all logins")
+    expect(page.locator("body")).not_to_contain_text("a secret")
+    look(page, "login-ended")
+    ann.queues.delete("private")
+
+
+def test_live_topics_keeps_its_realm_over_a_restart(pair, log_in):
+    page = log_in(pair.ann)
+    show(page, "live-topics", "Topics with messages")
+    current = page.get_by_role("navigation", name="Realm").locator("[aria-current]")
+    before = current.inner_text()
+    pair.ann.end()
+    expect(connection(page)).to_have_text("offline")
+    pair.start_ann_again()
+    expect(connection(page)).to_have_text("live")
+    assert current.inner_text() == before and f"realm={before}" in page.url
+
+
+def test_a_browser_logs_in_through_nginx_with_tls_and_a_prefix(tmp_path, log_in):
+    program = shutil.which("nginx") or shutil.which("/usr/sbin/nginx") or missing("no nginx: make services")
+    host = f"ops.test:{free_port()}"  # the browser finds names below .test on this machine
+    text = (HOWTO / "dashboard.md").read_text().replace("ops.example.org", host).replace(":4782", f":{free_port()}")
+    blocks = dict(re.findall(r"```(toml|nginx)\n(.*?)```", text, re.S))
+    (tmp_path / "d").mkdir(mode=0o700)
+    (tmp_path / "d/config.toml").write_text(blocks["toml"])
+    make_certificate(tmp_path / "cert.pem", tmp_path / "key.pem", ["ops.test"])
+    paths = " ".join(f"{each}_temp_path {each};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    (tmp_path / "nginx.conf").write_text(
+        f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} server {{"
+        f"listen {host.replace('ops.test', '127.0.0.1')} ssl; ssl_certificate cert.pem; ssl_certificate_key key.pem;\n"
+        f"{blocks['nginx']} }} }}"
+    )
+    with ExitStack() as stack:
+        nginx = stack.enter_context(subprocess.Popen([program, "-e", "stderr", "-p", tmp_path, "-c", "nginx.conf"]))
+        stack.callback(nginx.terminate)
+        daemon = stack.enter_context(closing(DaemonProcess(tmp_path / "d", "--set", "node.port_mapping=off")))
+        until((tmp_path / "pid").exists, "nginx listens")
+        page = log_in(daemon.wait_ready(3 * WAIT_S))
+        assert page.url == f"https://{host}/dep2p/#/overview"
+        (cookie,) = page.context.cookies()
+        assert (cookie["path"], cookie["secure"], cookie["httpOnly"]) == ("/dep2p/", True, True)
+        show(page, "queues", "This node hosts no queue")
+        click(page, "Create")
+        page.get_by_label("Name").fill("through")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("link", name="through")).to_be_visible()
+        daemon.post("/v1/queues", {"name": "unasked"})  # only the feed can bring this one
+        expect(page.get_by_role("link", name="unasked")).to_be_visible()
+        click(page, "Log out")
+        expect(page.get_by_role("heading", name="Log in to dep2p")).to_be_visible()
