@@ -32,14 +32,32 @@ def test_an_export_has_the_new_due_time_and_a_cut_one_imports_nothing(tmp_path):
         assert [(each["text"], each["due_s"] > first["due_s"] - 1) for each in again] == [(first["text"], True)] * 2
 
 
-def test_an_export_names_what_it_leaves_out(tmp_path):
+def test_a_move_loses_no_dead_letter_or_schedule_and_runs_no_finished_job(tmp_path):
+    def waiting():
+        lines = ann.run("queue", "browse", "new", "--json").stdout.splitlines()
+        return [(each["text"], each["key"]) for each in map(json.loads, lines)]
+
     with Person(tmp_path, "ann") as ann:
         ann.start()
-        ann.run("queue", "create", "jobs", "--max-attempts", "1")
-        ann.run("queue", "put", "jobs", "x")
-        assert "leaves out" not in ann.run("queue", "export", "jobs").stderr
-        ann.run("queue", "consume", "jobs", "c", "--exec", "false", "-n1", expect=1)
-        ann.run("queue", "schedule", "set", "jobs", "nightly", "x", "--every", "1d")
-        warnings = ann.run("queue", "export", "jobs").stderr
-        assert "dead letters (1)" in warnings
-        assert "schedules (1)" in warnings
+        ann.run("queue", "create", "old", "--max-attempts", "1", "--retain", "1d")
+        ann.run("queue", "put", "old", "done", "dead", "open", "--key", "k")
+        ann.run("queue", "consume", "old", "c", "-n1")
+        ann.run("queue", "consume", "old", "c", "--exec", "false", "-n1", expect=1)
+        ann.run("queue", "schedule", "set", "old", "nightly", "x", "--cron", "0 0 29 2 *", "--header", "a=1")
+        file, (schedule,) = str(tmp_path / "old.ndjson"), schedules_of(ann, "old")
+        counts = ann.json("queue", "export", "old", "-o", file)
+        assert (counts["messages"], counts["dead_letters"], counts["schedules"]) == (3, 1, 1)
+        ann.run("queue", "rm", "old", "--yes")
+        ann.run("queue", "create", "new")
+        advice = ann.run("queue", "import", "new", file).stderr
+        assert "--dead-letters c" in advice and "--finished" in advice
+        assert waiting() == [("open", "k")] and schedules_of(ann, "new") == [schedule]
+        assert "it has those of c" in ann.run("queue", "import", "new", file, "--dead-letters", "b", expect=2).stderr
+        ann.run("queue", "import", "new", file, "--dead-letters", "c")
+        assert waiting() == [("open", "k"), ("dead", "k")]
+        assert "keeps its own schedule" in ann.run("queue", "import", "new", file, "--finished").stderr
+        assert len(waiting()) == 5
+
+
+def schedules_of(person, queue):
+    return person.run("queue", "schedule", "ls", queue, "--json").stdout.splitlines()

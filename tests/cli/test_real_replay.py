@@ -34,7 +34,7 @@ def test_a_restored_daemon_replays_and_knows_its_ids(tmp_path: Path) -> None:
         ann.start()
         assert ann.json("queue", "put", "jobs", "bill", "--id", "17") == first | {"already": True}
         lines = ann.run("queue", "browse", "jobs", "--key", "k", "--json").stdout
-        ann.run("queue", "import", "jobs", "-", data=lines)
+        ann.run("queue", "import", "jobs", "-", "--finished", data=lines)
         assert "line 2" in ann.run("queue", "import", "jobs", "-", data=lines + "{", expect=2).stderr
         assert ann.json("queue", "seek", "jobs", "w", "--to", "1h", "--yes")["messages"] == 2
         ann.run("queue", "create-channel", "jobs", "audit", "--from", first["id"])

@@ -211,7 +211,11 @@ async def test_stored_messages_are_read_again_exported_and_backed_up(program, fo
         assert [each.body async for each in found] == [BODIES[1]]
     await queues.create("copy")
     async with queues.export("history") as exported:
-        assert await queues.import_messages("copy", [each async for each in exported]) == len(BODIES)
+        messages = [each async for each in exported]
+    with pytest.raises(ValueError, match="would run again"):
+        await queues.import_messages("copy", messages)
+    assert await queues.import_messages("copy", messages, finished=False) == 3
+    assert await queues.import_messages("copy", messages, finished=True) == len(BODIES)
     await queues.backup(folder / "backup.db")
     assert (folder / "backup.db").exists()
 

@@ -24,6 +24,18 @@ async def browsed(
         request = replace(request, after=page.after)
 
 
+def chosen_messages(messages: Iterable[MessageInfo], finished: bool | None) -> Iterator[MessageInfo]:
+    """Yield the messages that an import publishes. Raises ``ValueError`` at a finished one without a choice."""
+    for message in messages:
+        if message.state != "finished" or finished:
+            yield message
+        elif finished is None:
+            raise ValueError(
+                f"the message {message.id} is finished, and would run again: pass finished=False to skip such "
+                "messages, or finished=True to publish them too"
+            )
+
+
 def import_batches(messages: Iterable[MessageInfo], items_max: int) -> Iterator[list[MessageInfo]]:
     """Yield exported messages in batches that each broker takes at once. Damaged ones are left out."""
     batch: list[MessageInfo] = []
