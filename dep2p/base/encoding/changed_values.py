@@ -46,7 +46,7 @@ class InfinityCheck:
         leaves = list(_leaves(msgspec.to_builtins(value, enc_hook=self._plain)))
         floats = [each for each in leaves if isinstance(each, float)]
         explained = leaves.count(None) + sum(map(math.isnan, floats))
-        if any(map(math.isinf, floats)) and list(_leaves(json.loads(body))).count(None) > explained:
+        if any(map(math.isinf, floats)) and _nulls_in(body) > explained:
             raise ValueError("infinity would arrive as None. Send None, a large number, or the number as text")
 
     def is_suspect(self, value: object) -> bool:
@@ -63,6 +63,13 @@ class InfinityCheck:
             return self._encodable(value)
         except TypeError:  # a field that only pydantic can write, such as a path
             return ""
+
+
+def _nulls_in(body: bytes) -> int:
+    try:
+        return list(_leaves(json.loads(body))).count(None)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
 
 
 def _fields_of(model: Any) -> object:
