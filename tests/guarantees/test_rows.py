@@ -45,9 +45,8 @@ ROWS = {
 
 
 def first_cells():
-    """The tables that begin with a sender say when a message is confirmed, and list no losses."""
     tables = [each.splitlines() for each in re.findall(r"(?:^\|.*\n)+", PAGE.read_text("utf-8"), re.MULTILINE)]
-    return [row.partition(" | ")[0] for head, _, *rows in tables if not head.startswith("| Sender") for row in rows]
+    return [row.partition(" | ")[0] for _head, _rule, *rows in tables for row in rows]
 
 
 def test_each_row_is_listed_once():
