@@ -79,7 +79,7 @@ class StoredPeriods:
     def _run(self, given: PeriodInput, previous: StoredPeriod | None, end: int) -> Tables:
         """Measure one period: its own events, and the rows that ``previous`` has carried into it."""
         splits = [each for each in self._splits if not given.hours.isdisjoint(each.split.hours)]
-        splits = splits or self._splits[-1:]  # the carried rows need a pass, too
+        splits = splits or list(self._splits[-1:])  # the carried rows need a pass, too
         hours = self._survey.raw["hours"]
         events = hours["events"][hours["hour"].isin(given.hours)].sum()
         work = replace(

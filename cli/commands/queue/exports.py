@@ -272,7 +272,8 @@ def _parse(
         try:
             if line.strip():
                 fields = json.decode(line, type=_Fields)
-                yield parse_reply(ScheduleInfo if fields.get("state") == _SCHEDULE else MessageInfo, fields), fields
+                is_schedule = fields.get("state") == _SCHEDULE
+                yield parse_reply(ScheduleInfo, fields) if is_schedule else parse_reply(MessageInfo, fields), fields
         except (ValueError, RecursionError) as error:
             raise CliError(f"line {number} of {file} is not an exported message: {error}", "D1001") from None
 
