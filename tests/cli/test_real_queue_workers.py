@@ -105,6 +105,7 @@ def test_put_says_that_it_waits_and_stores_each_message_once_over_kill_9(ann: Pe
     wait_for("a full queue", lambda: ann.json("queue", "info", "small")["messages"] == 1500)
     assert "D5205" in ann.run("queue", "put", "small", "a", "b", "--timeout", "0.1", expect=6).stderr
     ann.kill(signal.SIGKILL)
+    assert line_of(child, errors=True).startswith("interrupted")  # a restart between two tries would go unnoticed
     ann.start()
     taken = ann.run("queue", "consume", "small", "c", "--count", "2500", "-q").stdout.split()
     assert taken == [str(number) for number in range(1, 2501)]

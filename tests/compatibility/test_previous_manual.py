@@ -27,6 +27,7 @@ BROKEN: dict[str, str] = {
             "tests/docs/howto/test_fragments.py::test_the_way_that_loses_nothing",
             "tests/docs/howto/test_fragments.py::test_several_messages_are_handled_at_once",
             "tests/docs/howto/test_fragments.py::test_equal_peers_each_read_everything",
+            "tests/examples/test_shop.py::test_every_order_is_billed",
             "tests/examples/test_real_desktop.py::test_a_user_joins_leaves_is_removed_and_starts_anew",
         ),
         "Open a node that sends reliably with a `data_dir`",
