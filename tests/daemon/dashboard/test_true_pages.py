@@ -4,6 +4,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 from contextlib import ExitStack, closing
 from functools import partial
@@ -114,6 +115,9 @@ def test_a_shard_names_its_queue_and_cannot_be_deleted(pair, web, log_in):
     look(page, "shard")
     with pair.ann.http() as http:
         assert http.delete(f"/v1/queues/{shard}?realm=zoo").json()["code"] == "D5207"
+    for words in (["queue", "ls", "--realm", "zoo"], ["top", "queues", "--once"]):
+        command = [sys.executable, "-m", "dep2p", "--data-dir", pair.ann.data_dir, *words]
+        assert "shard of dist on web-1" in subprocess.check_output(command, text=True)
     queues.delete("dist")
     assert "code" in pair.ann.get(f"/v1/queues/{shard}?realm=zoo")
 
