@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.chained_headers import _HOLE, chained_headers, decoded_chained_headers, origin_in
-from dep2p.gossipsub.headers import OwnHeader, decoded_headers, message_headers, published_us_of
+from dep2p.gossipsub.headers import OwnHeader, decoded_headers, message_headers, published_us_of, stamped_headers
 
 NUMBERS = st.integers(2**32 - 1, 2**63 - 1) | st.just(int.from_bytes(_HOLE))
 DECOYS = st.sampled_from([b"", _HOLE, b"\x10\x1b" + b"1" * 8, b"\x10\x1b"])
@@ -31,3 +31,14 @@ def test_both_codecs_agree_also_on_damaged_headers(previous, at_us, decoy, data)
     damaged = bytearray(made.encoded)
     damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
     assert outcome(decoded_chained_headers, bytes(damaged)) == outcome(decoded_headers, bytes(damaged))
+
+
+@given(
+    st.integers(1, 2**63 - 1), st.sampled_from([None, {"unit": "C"}]), st.sampled_from([{}, {OwnHeader.EXPIRY_MS: 5}])
+)
+def test_a_stamp_is_added_as_the_general_codec_adds_it(stamp, app, own):
+    made, general = (
+        stamped_headers(message_headers(app), own, stamp),
+        message_headers(app, own | {OwnHeader.RETAIN: stamp}),
+    )
+    assert (dict(made), made.own, made.encoded) == (dict(general), general.own, general.encoded)

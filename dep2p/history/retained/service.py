@@ -1,6 +1,6 @@
 """The retained values of one realm. The rest of this package is loaded when the node first meets a value."""
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from functools import cached_property
 from itertools import islice
@@ -219,22 +219,22 @@ class RetainedValues:
 
         checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
         write = ValueWrite(self._keepers, topic, body, checked, expiry_s, send_plainly)
-        async with self._writing:
-            try:
-                return await write.to_keepers(self._batches)
-            finally:
-                if write.unconfirmed is not None and self._nursery is not None:
-                    self._unconfirmed.add(*write.unconfirmed, self._nursery)
+        if self._writing.value:  # `acquire` would cost a turn of the loop
+            self._writing.acquire_nowait()
+        else:
+            await self._writing.acquire()
+        try:
+            return await write.to_keepers(self._batches)
+        finally:
+            self._writing.release()
+            if write.unconfirmed is not None and self._nursery is not None:
+                self._unconfirmed.add(*write.unconfirmed, self._nursery)
 
     @cached_property
     def _batches(self) -> "WriteBatches":
         from dep2p.history.retained.write_batches import WriteBatches
 
-        return WriteBatches(self._keepers, self._running, self._note_held)
-
-    def _note_held(self, peer: PeerId, messages: Sequence[RpcMessage]) -> None:
-        if self._kept is not None:
-            self._kept[1].note_held(peer, messages)
+        return WriteBatches(self._keepers, self._running, lambda: None if self._kept is None else self._kept[1])
 
     @cached_property
     def _unconfirmed(self) -> "UnconfirmedValues":

@@ -19,6 +19,8 @@ from dep2p.protocols.capture.retained_wire import ValueRow
 KEY_BYTES: Final = 16
 _AGE_MAX_MS: Final = 1 << 48
 """A sender can state any age. One that grew beyond the wire's numbers would make its whole page malformed."""
+_WAITING_KEYS_MAX: Final = 1_024
+"""More would hold up the node when they enter the set."""
 _SWEEP_MS: Final = 1_000
 _DEAD_ITEMS_MIN: Final = 100_000
 _DEAD_BYTES_MIN: Final = 16 << 20
@@ -67,7 +69,6 @@ class ValueTable:
     def __init__(self, items_max: int, bytes_max: int, on_forgotten: Callable[[str], None]) -> None:
         self.end: int = 0
         """The number of the last change."""
-        self.keys: KeySet = KeySet(KEY_BYTES)
         self.items: list[int] = [0, 0]
         self.bytes: list[int] = [0, 0]
         """Both are indexed by `KeptValue.is_dead`."""
@@ -76,11 +77,28 @@ class ValueTable:
         self._on_forgotten = on_forgotten
         self._index = LastValues[Version](operator.le)
         self._values: dict[int, KeptValue] = {}
+        self._keys = KeySet(KEY_BYTES)
+        self._new_keys: dict[bytes, int] = {}
+        self._gone_keys: list[bytes] = []
+        """Both wait for `keys`, so a value that is soon replaced never enters the set, and others enter it in runs."""
         self._tokens = TokenIndex()
         self._swept_ms = -NEVER_MS
         self._next_end_ms = NEVER_MS
         self._forgotten_ms = -NEVER_MS
         """Deletions that were published up to this time have been dropped."""
+
+    @property
+    def keys(self) -> KeySet:
+        """The key of each value and deletion, with its number. A caller that keeps the set sees later changes late."""
+        self._update_keys()
+        return self._keys
+
+    def _update_keys(self) -> None:
+        if self._gone_keys or self._new_keys:
+            self._keys.discard_all(sorted(self._gone_keys))
+            added = sorted(self._new_keys)
+            self._keys.add_all(added, [self._new_keys[each] for each in added])
+            self._new_keys, self._gone_keys = {}, []
 
     def get(self, topic: str) -> KeptValue | None:
         """Return a topic's value or deletion."""
@@ -120,7 +138,9 @@ class ValueTable:
         self.end += 1
         value.is_dead = value.ends_ms <= now_ms
         self._values[self.end] = value
-        self.keys.add(value.key, self.end)
+        if len(self._new_keys) + len(self._gone_keys) >= _WAITING_KEYS_MAX:
+            self._update_keys()
+        self._new_keys[value.key] = self.end
         self._count(value, 1)
         if replaced := self._index.add(self.end, value.topic, value.version):
             self._remove(replaced)
@@ -162,7 +182,8 @@ class ValueTable:
 
     def _remove(self, seq: int) -> None:
         value = self._values.pop(seq)
-        self.keys.discard(value.key)
+        if self._new_keys.pop(value.key, None) is None:
+            self._gone_keys.append(value.key)
         self._count(value, -1)
 
     def sweep(self, now_ms: int) -> bool:

@@ -7,7 +7,7 @@ keeper refuses one of its values, each publish asks again alone. Both requests m
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import count
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 import trio
 
@@ -21,10 +21,13 @@ from dep2p.history.retained.keepers import Keepers, no_keeper_error
 from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues, ValuePrepared, ValuesPut
 from dep2p.types import PeerId
 
+if TYPE_CHECKING:
+    from dep2p.history.retained.exchange import ValueExchange
+
 _JOINED_BYTES_MAX: Final = 2_048
 """A larger value is sent alone, so that on a thin link no publish waits long for another's value."""
 _GATHER_S: Final = 0.01
-"""How long new calls wait for the request before them to end, and so for more calls to join them."""
+"""How long new calls wait for the requests before them to end, and so for more calls to join them."""
 _MAY_CONCERN_ONE: Final = (HandlerError, AccessDeniedError, MessageTooLargeError)
 
 Q = TypeVar("Q")
@@ -58,15 +61,23 @@ class _WriteCall(Generic[Q, R]):
 
 
 class _Batches(Generic[Q, R]):
-    """Collects the calls that come during one request, and has ``perform`` set their outcomes in another task."""
+    """Collects the calls that come during one request, and has ``perform`` set their outcomes in another task.
 
-    def __init__(self, perform: Callable[[list[_WriteCall[Q, R]]], Awaitable[None]]) -> None:
+    ``until_more_came`` waits for further calls that are known to be on their way.
+    """
+
+    def __init__(
+        self,
+        perform: Callable[[list[_WriteCall[Q, R]]], Awaitable[None]],
+        until_more_came: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         self._perform = perform
+        self._until_more_came = until_more_came
         self._waiting: list[_WriteCall[Q, R]] = []
         self._last_ended: trio.Event | None = None
 
     async def join(self, question: Q, nursery: trio.Nursery) -> R | None:
-        call = _WriteCall[Q, R](question)
+        call: _WriteCall[Q, R] = _WriteCall(question)
         if not self._waiting:
             nursery.start_soon(self._run)
         self._waiting.append(call)
@@ -75,13 +86,22 @@ class _Batches(Generic[Q, R]):
             raise call.outcome
         return call.outcome
 
+    async def until_answered(self) -> None:
+        """Wait until the latest request has ended, and its callers have gone on."""
+        if self._last_ended is not None and not self._last_ended.is_set():
+            await self._last_ended.wait()
+            await trio.lowlevel.checkpoint()  # they run in any order with this task
+        await trio.lowlevel.checkpoint()  # a publish may yield once
+
     async def _run(self) -> None:
         calls, ended = self._waiting, trio.Event()
         try:
             try:
-                if self._last_ended is not None and not self._last_ended.is_set():
-                    with trio.move_on_after(_GATHER_S):
+                with trio.move_on_after(_GATHER_S):
+                    if self._last_ended is not None and not self._last_ended.is_set():
                         await self._last_ended.wait()
+                    if self._until_more_came is not None:
+                        await self._until_more_came()
             finally:
                 self._waiting, self._last_ended = [], ended
             await run_contained(partial(self._perform, calls), "the publishing of retained values")
@@ -94,20 +114,21 @@ class _Batches(Generic[Q, R]):
 class WriteBatches:
     """Sends the two requests of each retained publish.
 
-    ``nursery`` returns the place for the joined ones. ``on_held`` is told of values that a keeper has committed.
+    ``nursery`` returns the place for the joined ones, and ``exchange`` the partners of this node if it is a keeper.
     """
 
     def __init__(
         self,
         keepers: Keepers,
         nursery: Callable[[], trio.Nursery],
-        on_held: Callable[[PeerId, Sequence[RpcMessage]], None],
+        exchange: "Callable[[], ValueExchange | None]",
     ) -> None:
-        self._on_held = on_held
+        self._exchange = exchange
         self._keepers = keepers
         self._nursery = nursery
         self._prepares = _Batches[PrepareValue, Prepared](self._prepare_all)
-        self._puts = _Batches[_Put, PutReplies](self._put_all)
+        # Otherwise tasks that once began apart would stay in two groups, each with its own signature and commits.
+        self._puts = _Batches[_Put, PutReplies](self._put_all, self._prepares.until_answered)
 
     async def prepare(self, request: PrepareValue) -> Prepared:
         """Ask the best keepers of a topic for its stamp, and for room. Raises PeerNotFoundError."""
@@ -164,9 +185,9 @@ class WriteBatches:
         request = PutValues([(0, envelope_of(each), each.data) for each in messages])
 
         async def put_at(peer: PeerId) -> ValuesPut:
-            reply = await self._keepers.ask(peer, request, ValuesPut)
-            if not reply.refusal:
-                self._on_held(peer, messages)
-            return reply
+            put, exchange = partial(self._keepers.ask, peer, request, ValuesPut), self._exchange()
+            return await (
+                put() if exchange is None or peer == self._keepers.own else exchange.bring(peer, messages, put)
+            )
 
         return await ask_all(peers, put_at)

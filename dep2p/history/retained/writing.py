@@ -15,7 +15,7 @@ from dep2p.base.topic_patterns import has_wildcard
 from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.errors.size_advice import raise_node_limit
-from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, message_headers
+from dep2p.gossipsub.headers import MessageHeaders, OwnHeader, stamped_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.history.capture.envelope import envelope_of
@@ -73,7 +73,7 @@ class ValueWrite(Generic[_Result]):
         """The message and its time, while subscribers may have it and no keeper has answered."""
 
     def _stamped(self, stamp: int) -> MessageHeaders:
-        return message_headers(self._headers, {**self._own, OwnHeader.RETAIN: stamp})
+        return stamped_headers(self._headers, self._own, stamp)
 
     async def to_copy(self, copy: ValueCopy) -> _Result:
         """Set the value in this node's copy. Raises QueueFullError."""

@@ -1,13 +1,14 @@
 """Concurrent retained publishes share their requests, and a narrow read tests few topics."""
 
 from collections import Counter
+from operator import attrgetter
 from random import Random
 
 import pytest
 import trio
 from msgspec.structs import replace
 
-from dep2p import Dep2pError, Limits, PeerNotFoundError, QueueFullError
+from dep2p import Dep2pError, Limits, PeerNotFoundError, QueueFullError, StoreError
 from dep2p.base.topic_patterns import matcher, matches
 from dep2p.history.retained import table
 from dep2p.history.retained.service import RetainedValues
@@ -18,6 +19,7 @@ from tests.history.capture.test_capture import all_of
 from tests.history.retained.test_retained import kept, read, service
 from tests.rights.certificates import certify
 
+KEY = attrgetter("key")
 VALUES = {f"a.{each}": b"%d" % each for each in range(40)}
 
 
@@ -60,6 +62,54 @@ async def test_concurrent_publishes_share_their_requests_and_reach_each_keeper_o
         await trio.sleep(1)
         assert Counter(type(each) for _, each in requests) == {PrepareValue: 1, PutValues: 1}
         assert kept(first) == kept(second) == VALUES
+
+
+async def test_on_a_slow_link_too_a_value_reaches_each_keeper_once(autojump_clock, requests):
+    async with open_nodes(2, network=MemoryNetwork(latency_s=0.2)) as (first, second):
+        await first.publish("a.0", b"old", retain=True)
+        await trio.sleep(10)
+        requests.clear()
+        assert await publish_all(first, VALUES.items()) == {}
+        await trio.sleep(5)
+        assert [len(each.rows) for _, each in requests if isinstance(each, PutValues)] == [len(VALUES)]
+        assert kept(second) == VALUES
+
+
+@pytest.mark.parametrize("is_refused", [False, True])
+async def test_a_partner_that_misses_the_authors_request_gets_the_values_as_changes(
+    autojump_clock, monkeypatch, is_refused
+):
+    perform = RetainedValues._perform
+
+    async def failing(values, peer, request):
+        if isinstance(request, PutValues) and not request.is_repair and peer != values._keepers.own:
+            await trio.sleep(0.5 if is_refused else 60)
+            raise StoreError("the disk is away")
+        return await perform(values, peer, request)
+
+    async with open_nodes(2) as (first, second):
+        await first.publish("a.0", b"old", retain=True)
+        await trio.sleep(10)
+        monkeypatch.setattr(RetainedValues, "_perform", failing)
+        assert await publish_all(first, VALUES.items()) == {}
+        await trio.sleep(1)
+        assert kept(second) == VALUES
+
+
+async def test_tasks_that_begin_apart_come_to_share_their_commits(autojump_clock, requests):
+    async def publish_often(topic, delay_s):
+        await trio.sleep(delay_s)
+        for number in range(10):
+            await first.publish(topic, b"%d" % number, retain=True)
+
+    async with open_nodes(2, network=MemoryNetwork(latency_s=0.002)) as (first, _):
+        await first.publish("a.0", b"old", retain=True)
+        await trio.sleep(10)
+        requests.clear()
+        async with trio.open_nursery() as nursery:
+            for number, topic in enumerate(VALUES):
+                nursery.start_soon(publish_often, topic, number % 2 / 1_000)
+        assert [len(each.rows) for _, each in requests if isinstance(each, PutValues)] == [len(VALUES)] * 10
 
 
 async def test_a_subscriber_gets_all_concurrent_values_of_a_topic_and_ends_with_the_kept_one(autojump_clock):
@@ -147,6 +197,20 @@ def test_a_narrow_pattern_tests_few_topics(monkeypatch, pattern):
     monkeypatch.setattr(table, "matcher", lambda each: lambda topic: tested.append(topic) or matcher(each)(topic))
     assert all_changes(values, pattern, 0, 100) == [each for each in topics if matches(pattern, each)]
     assert len(tested) <= 2
+
+
+@pytest.mark.parametrize("topics", [5, 3_000])
+def test_the_keys_are_those_of_the_values_whenever_they_are_read(topics):
+    random, values = Random(1), ValueTable(10**6, 10**9, print)
+    for number in range(1, 6_001):
+        if (value := values.get(topic := f"a.{random.randrange(topics)}")) and random.random() < 0.3:
+            values.discard(topic)
+            if random.random() < 0.5:  # repair brings it back
+                values.put(value, 0)
+        else:
+            put(values, topic)
+        if not number % 2_000:
+            assert [values.by_key(key) for key, _ in values.keys.items()] == sorted(values.values(), key=KEY)
 
 
 def test_pages_have_each_change_once_and_in_order_while_values_come_and_go():
