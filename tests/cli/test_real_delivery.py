@@ -61,7 +61,7 @@ def test_many_reliable_publishes_are_each_confirmed_or_reported(people: tuple[Pe
     ann, bob = people
     reading = bob.background("subscribe", "rows", "--raw", "-n", "302")
     wait_for("Bob's subscription", lambda: ann.json("topic", "peers", "rows")["peers"])
-    said = ann.run("publish", "rows", "--reliable", "--lines", data="a\rb\r").stderr
+    said = ann.run("publish", "rows", "--reliable", "--lines", data="a\r\nb\r\n").stderr
     assert "published 2 messages (2 B); all acknowledged" in said
     done = ann.json("publish", "rows", "{{n}},", "--reliable", "--count", "300")
     assert (done["messages"], done["unconfirmed"]) == (300, 0)

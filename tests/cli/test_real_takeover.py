@@ -98,7 +98,8 @@ def test_a_fifo_queue_with_shards_outlasts_two_failovers_and_an_expansion(tmp_pa
         put()
         with psycopg.connect(server.url, autocommit=True) as database:
             (schema,) = database.execute("select schemaname from pg_tables where tablename = 'nodes'").fetchone()
-            database.execute(f"update {schema}.nodes set seen_at = seen_at - interval '2 days'")
+            aging = f"update {schema}.nodes set seen_at = seen_at - interval '2 days' where peer = %s"
+            database.execute(aging, (ann.peer_id,))
         wait_for("the group to forget", lambda: ann.peer_id not in second.json("status")["queues"]["nodes"])
         wait_for("the group", lambda: is_announced(second))
         third = fail_over(second, bob if second is carl else carl)
