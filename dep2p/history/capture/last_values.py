@@ -7,6 +7,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from msgspec import Struct
 
 from dep2p.base.topic_patterns import has_wildcard, matcher
+from dep2p.gossipsub.chained_headers import signed_time_of
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.protocols.capture.position import RUN_SEQNOS
 
@@ -55,11 +56,11 @@ class CapturedVersion(NamedTuple):
     @classmethod
     def of(cls, author: bytes, seqno: int, headers: MessageHeaders, body: bytes, stored_us: int) -> "CapturedVersion":
         """Return the version of a message that a copy first stored at ``stored_us``."""
-        stamp, dated = stamp_of(headers), headers.own.get(OwnHeader.PUBLISHED_US)
-        signed_us = dated if type(dated) is int else 0  # only a reliable publish has it, and only that can be late
+        stamp = stamp_of(headers) if _RETAIN in headers.own_keys else 0
+        signed_us = signed_time_of(headers)  # only a reliable publish has it, and only that can be late
         at_us = signed_us if 0 < signed_us < stored_us + _AHEAD_MAX_US else stored_us
-        ends_us = stored_us + 1_000 * life_ms(body, headers) if stamp else NEVER_MS
-        return cls(at_us, seqno, author, min(stamp, NEVER_MS), bool(signed_us), min(max(0, ends_us), NEVER_MS))
+        ends_us = min(max(0, stored_us + 1_000 * life_ms(body, headers)), NEVER_MS) if stamp else NEVER_MS
+        return cls(at_us, seqno, author, min(stamp, NEVER_MS), bool(signed_us), ends_us)
 
     def replaces_own(self, seqno: int) -> bool:
         """Return whether the seqnos alone show that this message supersedes the same author's message ``seqno``."""
