@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -41,9 +40,10 @@ async def call_and_log(api: ASGIApp, scope: Scope, receive: Receive, send: Send,
 
 
 def _fields(body: bytearray) -> dict[str, object]:
-    with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # no body, or one that the API refuses
+    try:
         return msgspec.json.decode(body, type=dict[str, object])
-    return {}
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # no body, or one that the API refuses
+        return {}
 
 
 def _chosen(fields: Mapping[str, object], names: tuple[str, ...]) -> str:
