@@ -121,3 +121,38 @@ async def test_the_shards_of_a_queue_know_what_was_chosen(autojump_clock, option
             failed_s = trio.current_time()
             await anext(messages)
             assert round(trio.current_time() - failed_s) == first
+
+
+async def runs_until_the_key_moves_on(queues, run_s, **options):
+    """Start a FIFO worker again and again, for at most 2,000 s. Return the times of a failing job's attempts."""
+    times, done = [], []
+
+    async def handle(message):
+        (times if message.body == b"bad" else done).append(trio.current_time())
+        if message.body == b"bad":
+            raise KeyError("total")
+
+    await queues.create("jobs", {"order": "strict"})
+    await queues.publish_many("jobs", [b"bad", b"good"], key="order 7")
+    began_s = trio.current_time()
+    while not done and trio.current_time() < began_s + 2_000:
+        async with queues.consumer("jobs", "workers", handle, mode="fifo", **options):
+            await trio.sleep(run_s)
+        await trio.sleep(60)
+    return times, bool(done)
+
+
+@pytest.mark.parametrize("way", ["client", "member"])
+async def test_fifo_workers_that_run_briefly_get_past_a_bad_job_but_no_sooner(autojump_clock, way):
+    async with MemoryRealm().client() if way == "client" else queue_sides() as opened:
+        queues = opened.queues if way == "client" else opened[1].at(opened[0])
+        times, has_moved_on = await runs_until_the_key_moves_on(queues, 20)
+        assert has_moved_on and times[-1] - times[0] > sum(PATIENT)
+        assert [each.body for each in await queues.dead_letters("jobs", "workers")] == [b"bad"]
+
+
+async def test_a_fifo_worker_without_a_limit_spends_none_of_the_queues_attempts(autojump_clock):
+    async with queue_sides(1) as [broker]:
+        _, has_moved_on = await runs_until_the_key_moves_on(broker.queues, 20, max_attempts=0)
+        async with broker.queues.consume("jobs", "workers", exclusive=True) as messages:
+            assert (has_moved_on, (await anext(messages)).attempts) == (False, 2)
