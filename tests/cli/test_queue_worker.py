@@ -2,6 +2,7 @@
 
 import math
 import sys
+import time
 from collections import Counter
 from types import SimpleNamespace
 
@@ -108,3 +109,16 @@ def test_a_command_that_runs_out_of_time_is_reported_with_the_remedy(has_own_tim
     anyio.run(work)
     assert "`dep2p queue limit q --msg-timeout-max TIME`, and restart this worker" in warnings[0]
     assert (message.reason, "raise --timeout" in warnings[0]) == ("exit status 124 (timed out)", has_own_timeout)
+
+
+def test_a_command_that_fails_on_a_message_near_its_expiry_is_retried_soon():
+    plan = WorkerPlan(
+        command=(),
+        jobs=1,
+        retry=Backoff(900, 900),
+        retry_age_max_s=600,
+        reject_status=None,
+        timeout_s=1,
+        drain_timeout_s=0,
+    )
+    assert [plan.delay_s(4, time.time() - age_s) for age_s in (0, 700)] == [900, 1]

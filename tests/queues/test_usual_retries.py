@@ -7,6 +7,7 @@ import trio
 
 from dep2p import Backoff, ChannelLimits, QueueOptions
 from dep2p.testing import MemoryRealm
+from dep2p.testing.virtual_time import run_seeded
 from tests.queues.distributed.test_distributed import cluster
 from tests.queues.nodes import queue_sides
 
@@ -156,3 +157,40 @@ async def test_a_fifo_worker_without_a_limit_spends_none_of_the_queues_attempts(
         _, has_moved_on = await runs_until_the_key_moves_on(broker.queues, 20, max_attempts=0)
         async with broker.queues.consume("jobs", "workers", exclusive=True) as messages:
             assert (has_moved_on, (await anext(messages)).attempts) == (False, 2)
+
+
+@pytest.mark.parametrize("way", ["normal", "fifo", "loop"])
+def test_a_job_near_its_expiry_becomes_a_dead_letter_in_time(way):
+    async def main():
+        times = []
+
+        async def handle(_message):
+            times.append(trio.current_time())
+            raise ConnectionError("the database is down")
+
+        async with queue_sides(1) as [broker]:
+            queues = broker.queues
+            await queues.create("jobs", {"order": "strict", "ttl_s": 3_700})
+            await queues.publish("jobs", b"late")
+            await trio.sleep(3_100)
+            if way == "loop":
+                async with queues.consume("jobs", "workers", count=5) as messages:
+                    with trio.move_on_after(60):
+                        async for message in messages:
+                            await message.requeue()
+            else:
+                async with queues.consumer("jobs", "workers", handle, mode=way):
+                    await trio.sleep(60)
+                assert gaps(times) == DOUBLING
+            assert [each.body for each in await queues.dead_letters("jobs", "workers")] == [b"late"]
+
+    run_seeded(main)
+
+
+def test_a_job_with_time_to_spare_is_retried_patiently():
+    async def main():
+        async with queue_sides(1) as [broker]:
+            await broker.queues.create("jobs", {"ttl_s": 4_000})
+            assert await gaps_of_a_handler(broker.queues) == await gaps_of_a_loop(broker.queues) == PATIENT
+
+    run_seeded(main)
