@@ -171,6 +171,13 @@ def test_a_spelling_that_spark_refuses_keeps_the_reading_and_takes_no_namesake(s
     assert landed(spark, "int", ["87.0"], False) == [(87, None)]
 
 
+def test_a_number_that_is_hardly_a_time_is_not_guessed_to_be_one(spark):
+    times = ["21.5", '"1200"', '"202601311200"', "1767225600000"]
+    rows = landed(spark, "at timestamp, n int", [f'{{"at": {each}, "n": 87.0}}' for each in times], False)
+    assert rows[:3] == [((None, 87), "the field at is not of the type timestamp")] * 3
+    assert (rows[3][0][0].timestamp(), rows[3][1]) == (1767225600, None)
+
+
 def test_a_list_of_records_and_a_bare_value_are_checked_too(spark):
     bodies = ['[{"n": 88}, {"n": 87.0}]', '{"n": 1}\0', '{"n": 1}\n{"n": 2}']
     assert landed(spark, "array<struct<n:int>>", bodies, False) == [

@@ -24,6 +24,7 @@ class ValueRules(NamedTuple):
     """How texts are converted."""
 
     any_case: bool = True
+    any_year: bool = True
     parses_variants: bool = False
 
 
@@ -39,7 +40,7 @@ def value_of(text: Column, parsed: Column | None, kind: types.DataType, rules: V
         case types.MapType(valueType=inner):
             return sql.transform_values(_entries(text), lambda key, each: part_of(each, _part(parsed, key), inner))
         case _ if parsed is None:
-            return lenient_scalar(text, kind, parses_variants=rules.parses_variants)
+            return lenient_scalar(text, kind, parses_variants=rules.parses_variants, any_year=rules.any_year)
         case _:
             return confirmed_scalar(text, parsed, kind)
 
@@ -79,7 +80,7 @@ def error_of(text: Column, parsed: Column | None, kind: types.DataType, rules: V
             )
             error = _errors_of_items(sql.map_values(errors), wrong_type)
         case _:  # any text fits a variant, parsed or not
-            error = sql.when(value_of(text, parsed, kind, ValueRules()).isNull(), wrong_type)
+            error = sql.when(value_of(text, parsed, kind, rules._replace(parses_variants=False)).isNull(), wrong_type)
     return sql.when(text.isNotNull(), error)
 
 
