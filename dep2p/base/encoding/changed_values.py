@@ -73,7 +73,14 @@ def _nulls_in(body: bytes) -> int:
 
 
 def _fields_of(model: Any) -> object:
-    return model.__pydantic_serializer__.to_python(model, warnings=False)
+    try:
+        return model.__pydantic_serializer__.to_python(model, warnings=False)
+    except (TypeError, RuntimeError):  # pydantic turns models into dicts, which no set can hold, and no key can be
+        return _with_fields(list(getattr(model, "__dict__", {}).values()))
+
+
+def _with_fields(values: list[object]) -> list[object]:
+    return [_fields_of(each) if hasattr(type(each), "__pydantic_serializer__") else each for each in _leaves(values)]
 
 
 def _leaves(value: object) -> Iterator[object]:
