@@ -36,6 +36,13 @@ BROKEN: dict[str, str] = {
     "tests/docs/test_python_examples.py::test_a_program_of_a_client_runs_as_written[client_members.py]": (
         "shared_secret=True"
     ),
+    **dict.fromkeys(
+        (
+            "tests/docs/test_python_examples.py::test_a_program_of_nodes_runs_as_written[node_queue_replay.py]",
+            "tests/docs/test_python_examples.py::test_a_program_of_a_client_runs_as_written[client_queue_replay.py]",
+        ),
+        "give `import_messages` `finished=True`",
+    ),
     "tests/docs/howto/test_walks.py::test_a_friend_and_a_relay_join": "Give `--role admin` to a member",
     "tests/docs/howto/test_walks.py::test_commands_that_find_the_service_do_not_take_the_users_files_for_its": (
         "`--authority-key`"

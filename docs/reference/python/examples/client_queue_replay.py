@@ -27,7 +27,7 @@ async def main() -> None:
             found = [each async for each in stored]
         print([(each.body, each.state) for each in found])  # [(b'bill 17', 'finished')]
         print(await queues.seek("bills", "mail", first.id))  # 1
-        print(await queues.import_messages("bills", found))  # 1
+        print(await queues.import_messages("bills", found, finished=True))  # 1
 
         with tempfile.TemporaryDirectory() as folder:
             print((await queues.backup(f"{folder}/monday.sqlite")).messages >= 2)  # True
