@@ -1,9 +1,9 @@
-"""A job farm: each job goes to a free worker, takes as long as it needs, and returns 100 MB.
+"""A render farm: each scene goes to a free worker, takes as long as it needs, and returns 100 MB.
 
     python examples/farm.py work                  # on each machine, once for each core
-    python examples/farm.py render a.raw b.raw    # on any member: one job for each file to write
+    python examples/farm.py render a.raw b.raw    # on any member: one scene for each file to write
 
-The job of a worker that dies goes to another.
+The scene of a worker that dies goes to another.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ def compute(scene: bytes, frame: int) -> bytes:
 
 
 async def work() -> None:
-    """Take one job at a time."""
+    """Render one scene at a time."""
     async with Client.open() as client:
 
         @client.on_stream("render", group="farm", concurrency=1)
@@ -47,14 +47,14 @@ async def render(client: Client, path: Path) -> None:
                         await asyncio.to_thread(file.write, frame)
             print("done", await asyncio.to_thread(part.replace, path), flush=True)
             return
-        except HandlerError:  # the job has failed, and would fail again
+        except HandlerError:  # the handler has failed, and would fail again
             raise
         except StreamClosedError as error:
             print(f"again {path}: {error}", flush=True)
 
 
 async def render_all(names: list[str]) -> None:
-    """Start all jobs at once: the node hands them out."""
+    """Start all streams at once: the node hands them out."""
     async with Client.open() as client:
         await asyncio.gather(*(render(client, Path(name)) for name in dict.fromkeys(names)))
 

@@ -27,7 +27,7 @@ async def web(client: Client, port: int) -> None:
             raise HTTPException(503, "try again") from None
 
     # Workers retry a failed order every 30 s, so 120 attempts outlast an hour without their database.
-    await client.queues.of().create("shop", {"capture": "shop.>", "max_attempts": 120})
+    await client.queues.of().create("shop", {"capture": "shop.>"})
     app = FastAPI()
     app.put("/orders/{order}", status_code=202)(place)
     await uvicorn.Server(uvicorn.Config(app, port=port, log_level="warning")).serve()

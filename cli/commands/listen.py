@@ -85,7 +85,7 @@ def register(app: typer.Typer) -> None:
         examples=[
             ("dep2p listen news", "each payload on a line of its own; the sender on stderr"),
             ("dep2p listen news --json | jq -r .text", "one JSON object per line"),
-            ("dep2p listen jobs -0 | xargs -0 -n1 ./run-job", "for payloads that contain newlines"),
+            ("dep2p listen notes -0 | xargs -0 -n1 ./show-note", "for payloads that contain newlines"),
             ("dep2p listen done --count 1 --raw", "waits for one"),
         ],
         notes="Notifications are not stored: one that arrives while no program is listening is lost. If this command "

@@ -115,7 +115,7 @@ def register(app: typer.Typer) -> None:
         "check",
         examples=[
             ("dep2p check", "as a Nagios or Icinga plugin"),
-            ("dep2p check --realm team", "on a hub, for all sites"),
+            ("dep2p check --realm team", "on a hub, for all members"),
             ("dep2p check --ignore members_down", "in a realm of laptops"),
         ],
         notes="The findings are the same as on the dashboard's first page; docs/reference/check.md lists their "

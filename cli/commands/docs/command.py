@@ -29,7 +29,7 @@ def docs(
     archive = Path(__file__).with_name("site.zip")
     if not archive.exists():
         raise CliError(
-            "this installation does not include the documentation site",
+            "this installation does not include the built documentation",
             "D6024",
             tries=("make docs   (in the checkout)",),
         )

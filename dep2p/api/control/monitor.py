@@ -236,7 +236,7 @@ class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):
 
 
 class NamedReaderRow(MonitorRow, frozen=True, kw_only=True, tag="reader"):
-    """A durable name or a job that reads a queue of this node."""
+    """A durable name or a Spark job that reads a queue of this node."""
 
     name: Annotated[str, _column("Reader")]
     queue: Annotated[str, _column("Queue")]

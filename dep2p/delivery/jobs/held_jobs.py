@@ -89,7 +89,7 @@ class HeldJobs:
         finally:
             if left := sum(each.backlog for each in lanes):
                 logger.warning(
-                    "this node stops with the only spare copies of %d unfinished jobs of shared subscriptions: "
+                    "this node stops with the only spare copies of %d unfinished messages of shared subscriptions: "
                     "if their site fails, they wait until it or this node is back",
                     left,
                 )

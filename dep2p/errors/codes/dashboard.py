@@ -31,7 +31,7 @@ DASHBOARD_ROWS: Final = (
     ),
     ErrorInfo(
         "D6023",
-        "the request comes from another site",
+        "the request comes from a foreign web page",
         "Its Host or Origin is neither this machine's loopback nor url in [dashboard].",
         "Open the link from `dep2p dashboard`. Behind a reverse proxy, set url in [dashboard].",
         403,
@@ -40,7 +40,7 @@ DASHBOARD_ROWS: Final = (
     ErrorInfo(
         "D6024",
         "the documents are not built",
-        "An installed package includes the built site. A checkout has only the Markdown in docs/.",
+        "An installed package includes the built pages. A checkout has only the Markdown in docs/.",
         "Run `make docs` in the checkout.",
         500,
         EXIT_NOT_FOUND,
