@@ -26,7 +26,6 @@ async def web(client: Client, port: int) -> None:
         except DaemonUnreachableError:
             raise HTTPException(503, "try again") from None
 
-    # Workers retry a failed order every 30 s, so 120 attempts outlast an hour without their database.
     await client.queues.of().create("shop", {"capture": "shop.>"})
     app = FastAPI()
     app.put("/orders/{order}", status_code=202)(place)

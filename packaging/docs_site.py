@@ -1,7 +1,7 @@
 """Builds the documents as a site with search, in the archive that `dep2p docs` serves: ``make docs``.
 
-The menu follows docs/README.md. Mermaid diagrams become SVG files here, so the site needs no script to draw them and
-loads nothing from another host. With --strict a broken link or anchor fails.
+The menu follows docs/README.md and docs/internals.md. Mermaid diagrams become SVG files here, so the site needs no
+script to draw them and loads nothing from another host. With --strict a broken link or anchor fails.
 """
 
 import argparse
@@ -18,6 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 ARCHIVE = Path("cli/commands/docs/site.zip")
 INDEX = ROOT / "docs/README.md"
+INTERNALS = ROOT / "docs/internals.md"
 LINK = re.compile(r"\[([^]]+)\]\(([\w./-]+\.md)\)")
 DIAGRAM = re.compile(r"^```mermaid\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -87,10 +88,11 @@ def staged(pages: Path, source: Path) -> Path:
 
 
 def menu() -> Menu:
-    """Return a tab for each heading of the index, with the pages that are linked below that heading."""
+    """Return a tab for each heading of the index, with the pages that it links, also through the index of internals."""
     tabs: Menu = [{"Home": [{"dep2p": "README.md"}, {"All pages": name_of(INDEX)}]}]
     for title, text in re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", INDEX.read_text("utf-8"), re.MULTILINE | re.DOTALL):
-        tabs.append({title: [entry for line in re.split(r"\n(?! )", text) for entry in entries_of(line)]})
+        listed = text + INTERNALS.read_text("utf-8") if f"({INTERNALS.name})" in text else text
+        tabs.append({title: [entry for line in re.split(r"\n(?! )", listed) for entry in entries_of(line)]})
     return tabs
 
 

@@ -18,8 +18,8 @@ def resident_mb() -> float:
 
 
 if __name__ == "__main__":
-    pages = "".join((ROOT / page).read_text("utf-8") for page in ("README.md", "docs/howto/ten-lines.md"))
-    program = next(each for each in re.findall(r"(?s)```python\n(.*?)```", pages) if "Client.open" in each)
+    readme = (ROOT / "README.md").read_text("utf-8")
+    program = next(each for each in re.findall(r"(?s)```python\n(.*?)```", readme) if "Client.open" in each)
     asyncio.run(asyncio.sleep(0))
     before_mb = resident_mb()
     exec(program, {"__name__": "__main__"})

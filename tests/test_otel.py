@@ -24,7 +24,7 @@ from dep2p.testing import MemoryNetwork, open_nodes
 from dep2p.types import PeerId
 from tests.daemon.processes import DaemonProcess
 
-GUIDE = (Path(__file__).resolve().parents[1] / "docs/howto/opentelemetry.md").read_text()
+GUIDE = (Path(__file__).resolve().parents[1] / "docs/howto/monitoring.md").read_text()
 
 
 def exported(provider: TracerProvider) -> InMemorySpanExporter:

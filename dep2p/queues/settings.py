@@ -36,12 +36,12 @@ class QueueSettings:
 
     standby: bool = False
     """Whether the store, in PostgreSQL, is shared with other nodes that also have this setting. One of them is the
-    broker of the queues, and another takes over when it is gone. See docs/howto/failover.md."""
+    broker of the queues, and another takes over when it is gone. See docs/howto/database-stores.md."""
     standby_lease_s: float = LEASE_S
     """Seconds of silence after which another node takes over, from 1 to 300."""
     replicas: int = 0
     """The number of additional PostgreSQL or Redis servers that must have a commit before it is acknowledged. While
-    fewer are available, the queues wait (docs/howto/failover.md)."""
+    fewer are available, the queues wait (docs/howto/database-stores.md)."""
 
     def __post_init__(self) -> None:
         warn_of_text_flags("QueueSettings", standby=self.standby)

@@ -34,7 +34,8 @@ _VARIABLES = """
 
 The command line, `Client.open()` and `dep2p daemon` choose the daemon by the same rules: arguments, then
 `DEP2P_SOCKET`, `DEP2P_DATA_DIR` or `DEP2P_CONTEXT`, then the selected context (`dep2p context select`), then the
-default data directory. If that has no node, root's commands and programs use [the system service](../howto/systemd.md).
+default data directory. If that has no node, root's commands and programs use
+[the system service](../howto/install.md#run-it-under-systemd).
 A data directory given as an argument overrides `DEP2P_SOCKET`. Every `DEP2P_*` variable that
 is neither above nor here is ignored. `dep2p config variables` lists all.
 

@@ -1,4 +1,4 @@
-# Scrapes a daemon of this machine. docs/howto/prometheus.md has the steps.
+# Scrapes a daemon of this machine. docs/howto/monitoring.md has the steps.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -155,7 +155,7 @@ def test_an_events_name_has_no_values_and_no_field_replaces_it() -> None:
 
 def test_the_daemon_has_each_event_whose_name_is_promised() -> None:
     root = Path(__file__).resolve().parents[2]
-    section = (root / "docs/howto/prometheus.md").read_text().partition("\n## Logs\n")[2]
+    section = (root / "docs/howto/monitoring.md").read_text().partition("\n## Logs\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)[1:]
     source = "".join(path.read_text() for path in (root / "dep2p/daemon").rglob("*.py"))
     there = {*EVENT_KINDS, *map(logs.event_name, re.findall(r'_logger\.\w+\(\s*"([^"]*)"', source))}

@@ -18,11 +18,21 @@ from tests.docs.programs import daemon_in_a_realm, wanted_lines
 
 ROOT = Path(__file__).resolve().parents[2]
 HOWTO = ROOT / "docs/howto"
-GUIDES = ("ten-lines", "embedding", "testing-an-app", "blocking-programs", "typed-payloads")
+GUIDES = ("services", "embedding", "testing-an-app", "blocking-programs", "typed-payloads")
+WITH_FRAGMENTS = ("services", "embedding")
+"""Their other blocks run in howto/test_fragments.py."""
+
+
+def is_program(page: str, block: str) -> bool:
+    """A block that begins with the name of a file is part of the project that howto/test_django.py runs."""
+    return ".run(main" in block if page in WITH_FRAGMENTS else not block.startswith("# shop/")
+
+
 PROGRAMS = {
     f"{page.stem}-{number}": block
     for page in (ROOT / "README.md", *(HOWTO / f"{name}.md" for name in GUIDES))
     for number, block in enumerate(re.findall(r"```python\n(.*?)```", page.read_text("utf-8"), re.DOTALL), 1)
+    if is_program(page.stem, block)
 }
 IN_MEMORY = [name for name, block in PROGRAMS.items() if "open_nodes" in block]
 REAL = [name for name in PROGRAMS if name not in IN_MEMORY]
@@ -36,12 +46,8 @@ def run(program: str) -> None:
     assert printed.getvalue() or "assert" in program
 
 
-def test_each_pattern_has_a_program_with_a_client() -> None:
-    page = (HOWTO / "ten-lines.md").read_text("utf-8")
-    for pattern in ("Request", "Notify", "Stream", "Session"):
-        section = page.partition(f"\n## {pattern}\n")[2].partition("\n## ")[0]
-        (client,) = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
-        assert "asyncio.run(main())" in client
+def test_each_way_to_call_one_member_is_in_a_program() -> None:
+    assert all(f"client.{call}(" in PROGRAMS["services-1"] for call in ("request", "notify", "stream"))
 
 
 @pytest.mark.parametrize("name", IN_MEMORY)
@@ -72,7 +78,7 @@ def test_a_program_with_sockets_or_a_daemon_runs(name: str, daemon: Path, monkey
 @pytest.mark.timeout(300)
 def test_the_first_programs_that_a_user_copies_pass_pyright(tmp_path: Path) -> None:
     for name, program in PROGRAMS.items():
-        if name.startswith(("README", "ten-lines")):
+        if name.startswith(("README", "services")):
             (tmp_path / f"{name}.py").write_text(program)
     (tmp_path / "pyrightconfig.json").write_text("{}")
     command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable]

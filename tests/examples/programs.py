@@ -260,7 +260,7 @@ class Typist:
 
 
 def unexpected(errors: list[str]) -> list[str]:
-    """The lines of standard error that docs/howto/restarts.md does not announce: it does so for a daemon that is away,
+    """The lines of standard error that docs/howto/handlers.md does not announce: it does so for a daemon that is away,
     for an answer or a confirmation that has gone with it, and for an answer whose caller has gone.
     """
     known = ("waiting for the daemon at ", "the daemon at ", "the daemon refused an answer or a result: no request ")

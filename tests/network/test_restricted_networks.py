@@ -2,7 +2,6 @@
 
 import re
 from contextlib import ExitStack
-from pathlib import Path
 
 import anyio
 import pytest
@@ -12,15 +11,15 @@ from bench.network.daemons import daemons_on
 from dep2p.client import Client
 from dep2p.daemon.http.certificate import make_certificate
 from tests.compatibility import mixed_realm_program as patterns
+from tests.docs.howto.pages import text_of
 from tests.tools import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
-HOWTO = Path(__file__).parents[2] / "docs/howto/port-443.md"
 NAME, HUB, LOGIN = "hub.example.org", "192.0.0.64", ("ann", "hunter2")
 
 
 def first_block(language):
-    return re.search(f"```{language}\n(.*?)```", HOWTO.read_text(), re.DOTALL)[1]
+    return re.search(f"```{language}\n(.*?)```", text_of("behind-a-router", since="Use port 443"), re.DOTALL)[1]
 
 
 def exchange(chosen, one, other, stage):

@@ -1,5 +1,7 @@
 """Two people behind home routers, with a public member and without one."""
 
+import os
+import shlex
 from pathlib import Path
 
 import pytest
@@ -9,9 +11,30 @@ from bench.network.internet import LISTEN, Internet
 from bench.network.lab import Lab
 from bench.network.translation import Kind
 from tests.cli.test_real_daemons import Person
-from tests.docs.test_readme import walk
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+
+
+def use_each_feature(ann: Person, bob: Person) -> None:
+    """Bob, who has just joined, reaches Ann in each way."""
+
+    def at_bobs(line: str) -> str:
+        return bob.run(*shlex.split(line.replace("ANN", ann.peer_id[-4:]))).stdout
+
+    def is_ann_up() -> bool:
+        members = bob.json("realm", "members")["members"]
+        return any(each["peer"] == ann.peer_id and each["state"] == "up" for each in members)
+
+    Path("video.mkv").write_bytes(os.urandom(100_000))
+    wait_for("Ann at Bob's", is_ann_up)
+    for line in ("reply greet --echo", "listen news", "listen orders", "subscribe chat", "stream receive ./inbox"):
+        ann.background(*line.split())
+    assert at_bobs("request ANN greet bob") == "bob\n"
+    at_bobs("notify --all news 'lunch is ready'")
+    at_bobs("publish chat 'hello everyone'")
+    at_bobs("send ANN orders 7 --reliable")
+    at_bobs("stream send ANN video.mkv")
+    assert Path("inbox/video.mkv").read_bytes() == Path("video.mkv").read_bytes()
 
 
 @pytest.mark.long
@@ -28,13 +51,14 @@ def test_the_readme_s_two_people_sit_in_two_homes(
             person.machine, person.listen = site.host.command(), LISTEN["tcp"]
             person.start()
 
-        def bring_the_public_member() -> None:
-            public.run("realm", "join", data=ann.run("realm", "invite", "team").stdout)
-            ann.run("peer", "connect", f"/ip4/{sites[0].address}/tcp/4001/p2p/{public.peer_id}")
-            wait_for("Ann's relay", lambda: bool(ann.json("status")["network"]["relays"]))
-            assert "in this network only" not in ann.run("realm", "invite", "team").stderr
-
-        walk(ann, bob, bring_the_public_member)
+        ann.run("realm", "new", "team")
+        public.run("realm", "join", data=ann.run("realm", "invite", "team").stdout)
+        ann.run("peer", "connect", f"/ip4/{sites[0].address}/tcp/4001/p2p/{public.peer_id}")
+        wait_for("Ann's relay", lambda: bool(ann.json("status")["network"]["relays"]))
+        invited = ann.run("realm", "invite", "team")
+        assert "in this network only" not in invited.stderr
+        bob.run("realm", "join", data=invited.stdout)
+        use_each_feature(ann, bob)
         named = ann.run("realm", "members", "--json").stdout
         assert f"/ip4/{sites[0].address}/tcp/4001" in named and "/ip4/127." not in named
 

@@ -243,7 +243,7 @@ class Operator:
         self._history.note(number, "losses", detail=dict(reports))
 
     async def _accept_losses(self, client, _number):
-        for each in filter(self._is_awaited_in_vain, self._plan.readers):  # as docs/howto/change-a-realm.md advises
+        for each in filter(self._is_awaited_in_vain, self._plan.readers):  # as docs/howto/realms.md advises
             await client.outbox.drop(peer=self._fleet.peers[each.machine])
         for peer, number in self._machine_of.items():  # what was on its way when a run ended waits for its `ttl_s`
             if number in self._plan.transient_machines and peer != self._fleet.peers[number]:

@@ -115,7 +115,7 @@ class WebLayers:
         if self._options.cert_file is None or self._options.key_file is None:
             raise ListenError(
                 f"cannot listen on {address.text} without a certificate: set node.wss_cert_file and node.wss_key_file, "
-                "or listen on /ws behind a reverse proxy (docs/howto/port-443.md)"
+                "or listen on /ws behind a reverse proxy (docs/howto/behind-a-router.md)"
             )
         await import_in_thread(_TLS)
         await import_in_thread("dep2p.host.server_tls")

@@ -24,7 +24,7 @@ from tests.daemon.dashboard.scene import WAIT_S, until
 from tests.daemon.dashboard.test_browser import PICTURES, click, connection, submit
 from tests.daemon.dashboard.views import show
 from tests.daemon.processes import DaemonProcess
-from tests.docs.howto.pages import HOWTO
+from tests.docs.howto.pages import text_of
 from tests.services.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -353,7 +353,8 @@ def test_live_topics_keeps_its_realm_over_a_restart(pair, log_in):
 def test_a_browser_logs_in_through_nginx_with_tls_and_a_prefix(tmp_path, log_in):
     program = shutil.which("nginx") or shutil.which("/usr/sbin/nginx") or missing("no nginx: make services")
     host = f"ops.test:{free_port()}"  # the browser finds names below .test on this machine
-    text = (HOWTO / "dashboard.md").read_text().replace("ops.example.org", host).replace(":4782", f":{free_port()}")
+    page = text_of("monitoring", since="From another machine", until="In a terminal")
+    text = page.replace("ops.example.org", host).replace(":4782", f":{free_port()}")
     blocks = dict(re.findall(r"```(toml|nginx)\n(.*?)```", text, re.S))
     (tmp_path / "d").mkdir(mode=0o700)
     (tmp_path / "d/config.toml").write_text(blocks["toml"])

@@ -12,10 +12,17 @@ HOWTO = Path(__file__).resolve().parents[3] / "docs/howto"
 Cli = Callable[..., Outcome]
 
 
-def commands_of(page: str) -> list[str]:
+def text_of(page: str, since: str = "", until: str = "") -> str:
+    """Return the page from the heading ``since`` to the heading ``until``; by default all of it."""
+    text = (HOWTO / f"{page}.md").read_text("utf-8")
+    start = text.index(f"# {since}\n") if since else 0
+    return text[start : text.index(f"# {until}\n") if until else None]
+
+
+def commands_of(page: str, since: str = "", until: str = "") -> list[str]:
     """Return the arguments of each `dep2p` in the page's blocks for a shell, without prompt, pipes and comment."""
     found: list[str] = []
-    for kind, block in re.findall(r"^ *```(\w*)\n(.*?)^ *```", (HOWTO / f"{page}.md").read_text(), re.M | re.S):
+    for kind, block in re.findall(r"^ *```(\w*)\n(.*?)^ *```", text_of(page, since, until), re.M | re.S):
         if kind in ("", "sh"):
             before = r"\$ " if block.startswith("$") else r" *(?:sudo |.* \| )?"
             found += re.findall(rf"^{before}dep2p (.*?)(?: +[#|] .*)?$", block.replace("\\\n", ""), re.M)
@@ -25,9 +32,11 @@ def commands_of(page: str) -> list[str]:
 class HowtoReader:
     """Runs the commands of a page in this process. ``meant`` has the real value of each word that is an example."""
 
-    def __init__(self, page: str, cli: Cli, meant: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, page: str, cli: Cli, meant: Mapping[str, str] | None = None, *, since: str = "", until: str = ""
+    ) -> None:
         self.meant = dict(meant or {})
-        self._left = deque(commands_of(page))
+        self._left = deque(commands_of(page, since, until))
         self._cli = cli
 
     def take(self, text: str) -> list[str]:

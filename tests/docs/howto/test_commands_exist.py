@@ -11,9 +11,8 @@ from tests.docs.howto.pages import HOWTO, commands_of
 PAGES = sorted(path.stem for path in HOWTO.glob("*.md"))
 TESTS = HOWTO.parents[1] / "tests"
 RUN_OTHERWISE = {
-    "django": "docs/howto/test_django.py",
+    "blocking-programs": "docs/howto/test_django.py",
     "equal-peers": "examples/test_real_notes.py",
-    "mosquitto": "cli/test_mosquitto_conf.py",
     "mqtt": "docs/howto/test_mqtt.py",
     "spark": "spark/test_connector.py",
 }

@@ -22,7 +22,7 @@ import psycopg
 import pytest
 
 from dep2p.sync import Client, decode_body
-from tests.docs.howto.pages import HOWTO
+from tests.docs.howto.pages import text_of
 from tests.examples.programs import SIGNALS, WAIT_S, Member, wait_for
 from tests.services import servers
 
@@ -64,7 +64,7 @@ class Service:
 def follow_the_page(folder, environ):
     """Write its files and run its commands, in order. Return the commands that keep running."""
     commands = {}
-    for kind, block in re.findall(r"^```(\w+)\n(.*?)^```", (HOWTO / "django.md").read_text(), re.M | re.S):
+    for kind, block in re.findall(r"^```(\w+)\n(.*?)^```", text_of("blocking-programs", since="Django"), re.M | re.S):
         if kind == "python":
             path = folder / block.partition("\n")[0].removeprefix("# ")
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -28,22 +28,21 @@ from tests.docs.howto.fragments import (
     with_clients,
 )
 from tests.docs.howto.pages import HOWTO
-from tests.docs.programs import daemon_in_a_realm, wanted_lines
-from tests.docs.test_guides import GUIDES
+from tests.docs.programs import daemon_in_a_realm
+from tests.docs.test_guides import PROGRAMS
 
-RUN_ELSEWHERE = {*GUIDES, "django", "nsq-clients", "opentelemetry", "ship", "simulate", "spark"}
-WHOLE_PROGRAM = ("node", "trio.run(main)")
+RUN_ELSEWHERE = {"blocking-programs", "monitoring", "nsq-clients", "ship", "simulate", "spark"}
 NEEDS_A_SERVER = ("consumers", "pool.acquire")  # asyncpg has its own tests, in tests/sql/
 
 
 def test_a_test_of_this_file_runs_each_fragment():
     source = Path(__file__).read_text()
-    named = [*re.findall(r'\b(?:run|running)\(\s*"([\w-]+)",\s*"([^"]+)"', source), WHOLE_PROGRAM, NEEDS_A_SERVER]
+    named = [*re.findall(r'\b(?:run|running)\(\s*"([\w-]+)",\s*"([^"]+)"', source), NEEDS_A_SERVER]
     left = [
         (page, fragment)
         for page in sorted({path.stem for path in HOWTO.glob("*.md")} - RUN_ELSEWHERE)
         for fragment in fragments_of(page)
-        if not any(page == name and text in fragment for name, text in named)
+        if fragment not in PROGRAMS.values() and not any(page == name and text in fragment for name, text in named)
     ]
     assert not left
 
@@ -69,8 +68,8 @@ async def test_topics_are_published_and_read(ann, bob):
         await until(lambda: bob.publish("sensors.hall.temp", b"20"))
         assert await printed.receive() == ("sensors.hall.temp", b"20")
     async with running("pubsub", "group=", client=ann):
-        await subscribed(bob, "jobs")
-        assert (await bob.publish("jobs", b"one")).sent_to == (ann_id,)
+        await subscribed(bob, "uploads")
+        assert (await bob.publish("uploads", b"one")).sent_to == (ann_id,)
 
 
 @with_clients
@@ -116,7 +115,7 @@ async def test_a_durable_subscriber_reads_a_captured_topic(ann, bob):
 
 @with_clients
 async def test_a_subscriber_begins_with_the_retained_values(ann, bob):
-    async with running("retained", "retain=True", client=ann) as printed:
+    async with running("pubsub", "retain=True", client=ann) as printed:
         assert await printed.receive() == ({"state.valve": b"open"},)
         assert await printed.receive() == ("state.valve", b"open", "stored")
 
@@ -266,13 +265,6 @@ def test_a_member_is_invited_and_removed():
     asyncio.run(main())
 
 
-@pytest.mark.real
-def test_a_program_opens_nodes_itself(capsys):
-    (program,) = [each for each in fragments_of(WHOLE_PROGRAM[0]) if WHOLE_PROGRAM[1] in each]
-    exec(program, {})
-    assert capsys.readouterr().out.splitlines() == wanted_lines(program)
-
-
 async def test_a_node_validates_messages_and_reserves_a_place_in_a_session(autojump_clock):
     async def lookup(_sender):
         return True
@@ -281,13 +273,13 @@ async def test_a_node_validates_messages_and_reserves_a_place_in_a_session(autoj
         return b"first"
 
     async with open_nodes(2) as (ann, bob):
-        page = await run("node", "no_spam", node=ann, lookup=lookup)
+        page = await run("embedding", "no_spam", node=ann, lookup=lookup)
         with pytest.raises(dep2p.PublishRefusedError):
             await page.topic.publish(bytes(10_000), on_no_peers="ok")
         page.remove()
         await page.topic.publish(bytes(10_000), on_no_peers="ok")
 
-        ann.sessions.serve("prices", (await run("node", "reserve()", snapshot=snapshot)).feed)
+        ann.sessions.serve("prices", (await run("embedding", "reserve()", snapshot=snapshot)).feed)
         async with bob.sessions.open(ann.peer_id, "prices") as session:
             assert [push.body async for push in session] == [b"first", b"second"]
 
@@ -332,8 +324,8 @@ def test_a_worker_serves_until_sigterm(daemon):
 
 @pytest.mark.real
 async def test_a_subscriber_sees_its_daemon_stop(daemon):
-    await run("restarts", "reconnect_s=60")
-    async with Client.open() as client, running("restarts", "away_s", client=client) as printed:
+    await run("handlers", "reconnect_s=60")
+    async with Client.open() as client, running("handlers", "away_s", client=client) as printed:
         await until(client.topics)
         await client.admin.shutdown()
         assert (await printed.receive())[0] == "the daemon is down:"
@@ -404,7 +396,7 @@ async def test_equal_peers_each_read_everything(ann, bob):
 @with_clients
 async def test_a_topic_handler_shields_its_clean_up(ann, _bob):
     async with ann.subscribe("usage") as usage, running("handlers", "shield=True", client=ann) as printed:
-        await until(lambda: ann.publish("jobs", "resize"))
+        await until(lambda: ann.publish("uploads", "resize"))
         assert await printed.receive() == ("resize",)
         assert (await anext(usage)).body == b"resize"
 
