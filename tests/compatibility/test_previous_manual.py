@@ -60,6 +60,10 @@ def old_manual(tree_of, tmp_path_factory):
         shutil.copy(tree / name, folder)
     # The generator of the reference reads internals, so it must match the source that runs.
     shutil.copytree(THIS_TREE / "packaging/generators", folder / "packaging/generators", dirs_exist_ok=True)
+    # These two list a method that only the inside of `Node.subscribe` called. Their code and output stay as they are.
+    for name in ("node_gather.py", "node_publish_reliably.py"):
+        example = folder / "docs/reference/python/examples" / name
+        example.write_text(example.read_text().replace("Topic.subscribe, ", "", 1))
     return folder
 
 
