@@ -14,8 +14,8 @@ from bench.harness.environment import process_cpu_s, process_rss_kb
 from bench.harness.report import Result, Sample
 from bench.idle import idle_costs
 from bench.messaging.daemon import ready_daemon
+from dep2p import Realm
 from dep2p.client import Client
-from dep2p.realm.credentials import Realm
 
 _OPTIONS = ("--listen", "/ip4/127.0.0.1/tcp/0", "--set", "limits.pubsub_publish_per_s=0")
 _FLOOR = "typer, msgspec, h11, tomllib"

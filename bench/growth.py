@@ -10,9 +10,10 @@ import trio
 from bench.harness.compare import FULL, TINY, Run
 from bench.harness.report import Result, Sample
 from bench.live_realm import hub_costs
+from dep2p import Node, Realm
 from dep2p.base.limits import Limits
 from dep2p.identity import Identity
-from dep2p.node.node import Node
+from dep2p.node.realm.membership import TICK_S
 from dep2p.protocols.realm import member_table as core
 from dep2p.protocols.realm import table_events
 from dep2p.protocols.realm.keys import derive_keys
@@ -21,8 +22,6 @@ from dep2p.protocols.realm.messages import Records
 from dep2p.protocols.realm.own_record import OwnRecord
 from dep2p.protocols.realm.peer_selection import KEPT_MAX
 from dep2p.protocols.realm.record_store import RecordStore
-from dep2p.realm.credentials import Realm
-from dep2p.realm.membership import TICK_S
 from dep2p.testing import MemoryNetwork
 
 Costs = defaultdict[tuple[str, str], dict[int, float]]

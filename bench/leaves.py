@@ -18,9 +18,9 @@ import trio
 
 from bench.harness.virtual_time import run_in_folder
 from dep2p import Identity, InviteTerms, Limits, PeerId, Realm
+from dep2p.node.realm.membership import Membership, MembershipOptions
 from dep2p.protocols.realm.ledger.terms import USES_MAX
 from dep2p.protocols.rights.roles import Role
-from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks
 

@@ -11,12 +11,11 @@ from unittest.mock import patch
 import trio
 import trio.testing
 
+from dep2p import Node, Realm
 from dep2p.base.limits import Limits
 from dep2p.host.interface import StreamHandler
 from dep2p.identity import Identity
-from dep2p.node.node import Node
-from dep2p.realm.credentials import Realm
-from dep2p.realm.membership import MembershipOptions
+from dep2p.node.realm.membership import MembershipOptions
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.testing.memory import MemoryStream
 from dep2p.types import PeerId

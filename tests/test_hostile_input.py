@@ -11,10 +11,10 @@ import pytest
 from msgspec import ValidationError, msgpack
 
 from dep2p import InvalidBodyError, decode_body
-from dep2p.api.control.calls import PublishCall
-from dep2p.api.control.link import PublishBatchOp, TopicBodies
-from dep2p.api.control.queues import BATCH_ITEMS_MAX, NewQueueBatch
 from dep2p.base.encoding.bounded_json import decode_json
+from dep2p.control.calls import PublishCall
+from dep2p.control.link import PublishBatchOp, TopicBodies
+from dep2p.control.queues import BATCH_ITEMS_MAX, NewQueueBatch
 from dep2p.daemon.api.fields import parse_json, parse_line
 from dep2p.daemon.api.link.decoding import decode_op
 from dep2p.daemon.problems import Problem

@@ -60,7 +60,14 @@ def test_only_commands_and_the_opening_of_a_node_have_eight_parameters() -> None
     ],
 )
 def test_ruff_keeps_an_unlisted_file_out_of_other_libraries(code: str, rule: str) -> None:
-    command = [sys.executable, "-m", "ruff", "check", "--output-format=json", "--stdin-filename=dep2p/pubsub/topic.py"]
+    command = [
+        sys.executable,
+        "-m",
+        "ruff",
+        "check",
+        "--output-format=json",
+        "--stdin-filename=dep2p/node/pubsub/topic.py",
+    ]
     assert f'"{rule}"' in subprocess.run(command, input=code, cwd=ROOT, capture_output=True, text=True).stdout
 
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from dep2p.daemon.api.fields import as_peer
 from dep2p.host.addresses import parse_address
 from dep2p.identity import Identity
-from dep2p.node.validation import split_addr
-from dep2p.queues.access import parse_who
+from dep2p.node.queues.access import parse_who
+from dep2p.node.wiring.validation import split_addr
 from dep2p.types import PeerId, parse_peer_id, peer_id_bytes, with_base58_peers
 
 ED25519 = Identity(bytes(range(32))).peer_id

@@ -15,7 +15,7 @@ from bench.harness.compare import Pair, Run, alternate
 from bench.harness.processes import Crew
 from bench.harness.report import Result, Sample
 from bench.messaging.daemon import directory_in, ready_daemon
-from dep2p.realm.credentials import Realm
+from dep2p import Realm
 
 _WORKER: Final = "bench.apps.worker"
 _WORKS: Final = {

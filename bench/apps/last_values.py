@@ -27,7 +27,7 @@ from bench.harness.report import Result, Sample
 from bench.messaging.daemon import ready_daemon
 from dep2p import Limits, Node, Realm, TopicMessage
 from dep2p.client import Client
-from dep2p.pubsub.service import params_from
+from dep2p.node.pubsub.service import params_from
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client as MqttClient

@@ -21,7 +21,7 @@ from bench.harness.environment import process_cpu_s
 from bench.harness.processes import Crew, Worker
 from bench.harness.report import Result, Sample
 from bench.messaging.daemon import directory_in, ready_daemon
-from dep2p.realm.credentials import Realm
+from dep2p import Realm
 
 _WORKER: Final = "bench.apps.readings_worker"
 _TARGETS: Final = {"burst": 0.6, "typed": 0.6, "gateway": 0.6, "awaited": 0.7, "devices": 0.5}

@@ -21,14 +21,14 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from playwright.sync_api import Page
 
 from bench.dashboard.browser import chromium
+from dep2p import Realm
 from dep2p.client import Client
 from dep2p.identity import Identity
+from dep2p.node.realm.records_file import save_records
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, seal_record
 from dep2p.protocols.realm.record_store import StoredRecord
 from dep2p.protocols.realm.statement import MemberStatement
-from dep2p.realm.credentials import Realm
-from dep2p.realm.records_file import save_records
 
 _TICK_S = 0.05
 _CREATORS = 32

@@ -16,10 +16,10 @@ from bench.history.checker import Event, History
 from bench.history.program import LEASE_S, Program
 from bench.history.scenario import Scenario
 from dep2p import Dep2pError, Identity, PeerId
-from dep2p.api.control.losses import DataLosses
 from dep2p.client import Client
 from dep2p.client.reconnection.outages import DaemonWatch, reconnect_bounds
 from dep2p.client.transport import Transport
+from dep2p.control.losses import DataLosses
 from dep2p.daemon.backup.verify import verify_files
 from dep2p.embedded.links import TaskLink
 from dep2p.embedded.node_task import NodeTask

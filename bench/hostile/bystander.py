@@ -13,11 +13,10 @@ from bench.hostile.public_wire import TOPIC
 from bench.hostile.victim import STAMP
 from bench.messaging.worker import run_worker
 from bench.sides.node import realm_of
+from dep2p import Node, Topic
 from dep2p.errors import Dep2pError
-from dep2p.node.node import Node
-from dep2p.node.validation import split_addr
+from dep2p.node.wiring.validation import split_addr
 from dep2p.protocols.timing.percentile import percentile
-from dep2p.pubsub.topic import Topic
 from dep2p.types import PeerId
 
 _BODY = os.urandom(100)

@@ -8,10 +8,10 @@ import trio
 from bench.hostile.raw_client import RawConnection, dial_member
 from bench.hostile.stage import Stage, in_parallel, repeat
 from bench.sides.node import realm_of
+from dep2p import Node
 from dep2p.errors import Dep2pError
 from dep2p.identity import Identity
-from dep2p.messaging.service import message_protocol
-from dep2p.node.node import Node
+from dep2p.node.messaging.service import message_protocol
 from dep2p.protocols.realm.member_record import SEQ_MAX, MemberRecord, seal_record
 from dep2p.protocols.realm.messages import encode_digest, encode_records, members_protocol
 from dep2p.protocols.wire.frame import HEADERS, FrameType, encode_frame

@@ -12,7 +12,7 @@ from dep2p.gossipsub.messages.message_id import MessageIds
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage, SubscriptionChange
 from dep2p.identity import Identity
-from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
+from dep2p.node.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
 from dep2p.types import peer_id_bytes
 
 TOPIC = "bench"

@@ -6,6 +6,7 @@ from typing import Protocol, Self
 
 import trio
 
+from dep2p import Realm
 from dep2p.errors import Dep2pError
 from dep2p.host.libp2p_import import import_libp2p
 from dep2p.host.multistream import encode_message
@@ -36,7 +37,6 @@ from dep2p.protocols.realm.handshake import (
     PeerAuthenticated,
     SendBytes,
 )
-from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId
 
 HEADER_MESSAGE = b"\x13/multistream/1.0.0\n"

@@ -9,9 +9,9 @@ import trio
 
 from bench.hostile.raw_client import RawConnection, RefusedError
 from bench.sides.node import realm_of
+from dep2p import Realm
 from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from dep2p.protocols.wire.frame import FrameType, encode_frame
-from dep2p.realm.credentials import Realm
 
 RETRY_S = 0.05
 """Between the tries of an attacker that was refused."""

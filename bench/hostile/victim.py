@@ -16,10 +16,8 @@ from bench.hostile.members import REQUEST
 from bench.hostile.public_wire import TOPIC
 from bench.messaging.worker import run_worker
 from bench.sides.node import realm_of
+from dep2p import Lagged, Node, Request
 from dep2p.daemon.gc import collect_in_steps, tune_gc
-from dep2p.gossipsub.topic_types import Lagged
-from dep2p.messaging.service import Request
-from dep2p.node.node import Node
 from dep2p.protocols.timing.percentile import percentile
 
 STAMP = struct.Struct(">Id")

@@ -3,9 +3,9 @@
 from typing import TYPE_CHECKING
 
 try:
-    from dep2p.history.capture.envelope import attributes_of, captured_envelope, message_of
+    from dep2p.node.history.capture.envelope import attributes_of, captured_envelope, message_of
 except ModuleNotFoundError:
-    if not TYPE_CHECKING:  # the path up to release 0.9.0
-        from dep2p.pubsub.capture.envelope import attributes_of, captured_envelope, message_of
+    if not TYPE_CHECKING:  # its path in the last release
+        from dep2p.history.capture.envelope import attributes_of, captured_envelope, message_of
 
 __all__ = ["attributes_of", "captured_envelope", "message_of"]

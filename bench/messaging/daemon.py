@@ -12,7 +12,7 @@ from trio.socket import AF_UNIX, SOCK_DGRAM
 
 from bench.harness.environment import process_rss_kb
 from bench.harness.processes import WorkerError, other_process
-from dep2p.realm.credentials import Realm
+from dep2p import Realm
 
 _READY_TIMEOUT_S = 60.0
 _OPTIONS = (

@@ -14,13 +14,9 @@ from typing import Any, Final
 
 import trio
 
+from dep2p import Node, PushedMessage, Queues, QueueSettings, Realm
 from dep2p.daemon.gc import tune_gc
 from dep2p.errors import Dep2pError, RetryMessage
-from dep2p.node.node import Node
-from dep2p.queues.api.push_consumer import PushedMessage
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.settings import QueueSettings
-from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId
 
 _QUEUE: Final = "orders"

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import trio
 
+from dep2p import QueueSettings
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.settings import QueueSettings
-from dep2p.queues.types import SubscribeOptions
 
 _PUBLISHERS = 4
 _IN_FLIGHT = 50

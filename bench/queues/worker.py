@@ -16,18 +16,15 @@ from pathlib import Path
 import trio
 
 from bench.queues.peers import PEERS, Peer, run_for, work_singly
+from dep2p import Messages, Node, QueueSettings, Realm
 from dep2p.daemon.gc import tune_gc
-from dep2p.node.node import Node
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.ordered_consumer import ExclusiveConsumer
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.protocols.timing.percentile import percentile
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.consumer import Messages
-from dep2p.queues.ordered_consumer import ExclusiveConsumer
-from dep2p.queues.settings import QueueSettings
-from dep2p.queues.types import SubscribeOptions
-from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId
 
 _LINE_BYTES_MAX = 65_536

@@ -13,14 +13,11 @@ import trio
 from bench.messaging.worker import run_worker
 from bench.sides.interface import Arrivals
 from bench.sides.node import dial, realm_of
+from dep2p import Node, Request, Topic, TopicMessage
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError
-from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.messaging.service import Request
-from dep2p.node.node import Node
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.protocols.timing.percentile import percentile
-from dep2p.pubsub.topic import Topic
 from dep2p.types import PeerId
 
 SERVICE = "bench/work"

@@ -11,11 +11,7 @@ from typing import Literal
 import trio
 
 from bench.sides.interface import Arrivals, DialTimes, Send
-from dep2p import Limits
-from dep2p.messaging.service import MessageStream, Notification, Request
-from dep2p.node.node import Node
-from dep2p.node.validation import split_addr
-from dep2p.realm.credentials import Realm
+from dep2p import Limits, MessageStream, Node, Notification, Realm, Request
 from dep2p.types import PeerId
 
 _REQUEST = "bench/request"
@@ -121,8 +117,8 @@ class NodeSide:
 
 async def dial(node: Node, address: str) -> PeerId:
     """Connect and prove membership."""
-    peer, addr = split_addr(address)
-    await node.membership().connect(peer, [addr])
+    peer = address.rpartition("/p2p/")[2]
+    await node.membership().connect(peer, [address])
     return peer
 
 

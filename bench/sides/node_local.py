@@ -7,10 +7,8 @@ import trio
 
 from bench.sides.interface import Arrivals, Send
 from bench.sides.node import NodeClient, NodeServer, NodeSide
+from dep2p import Node, Topic, TopicMessage
 from dep2p.base.limits import Limits
-from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.node.node import Node
-from dep2p.pubsub.topic import Topic
 
 _TOPIC = "bench"
 _LIMITS = Limits(pubsub_publish_per_s=0)

@@ -8,13 +8,8 @@ from pathlib import Path
 import trio
 
 from bench.sides.pubsub import Received
+from dep2p import Lagged, Node, Realm, Topic, TraceSettings
 from dep2p.base.limits import Limits
-from dep2p.gossipsub.topic_types import Lagged
-from dep2p.node.node import Node
-from dep2p.node.validation import split_addr
-from dep2p.pubsub.topic import Topic
-from dep2p.realm.credentials import Realm
-from dep2p.tracing.settings import TraceSettings
 
 _TOPIC = "bench"
 _LISTEN = "/ip4/127.0.0.1/tcp/0"
@@ -35,11 +30,11 @@ class NodeSubscriber:
 
     async def connect(self, address: str) -> None:
         """To a verified member, or to any peer."""
-        peer, addr = split_addr(address)
+        peer = address.rpartition("/p2p/")[2]
         if self._topic.realm_id is None:
-            await self._node.host.dial(peer, [addr])
+            await self._node.host.dial(peer, [address])
             return
-        await self._node.membership().connect(peer, [addr])
+        await self._node.membership().connect(peer, [address])
 
     async def publish(self, data: bytes) -> None:
         """With the default options: it waits while a neighbour's queue is full."""

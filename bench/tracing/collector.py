@@ -8,7 +8,7 @@ import trio
 
 from bench.messaging.worker import run_worker
 from dep2p import CollectedMember, Node, Realm
-from dep2p.node.validation import split_addr
+from dep2p.node.wiring.validation import split_addr
 
 _EVERY_S: Final = 0.25
 """Far below the default, so that the cost of a round's events falls into that round."""

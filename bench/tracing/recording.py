@@ -20,6 +20,7 @@ import trio
 from bench.harness.compare import FULL, QUICK, Run, alternate
 from bench.harness.report import Result, Sample
 from bench.pubsub.benchmark import measure, start_groups
+from dep2p import Tracer, TraceSettings
 from dep2p.gossipsub.rpc import Rpc, RpcMessage
 from dep2p.gossipsub.tracing.libp2p_events import (
     TRACE_TYPES,
@@ -32,9 +33,8 @@ from dep2p.gossipsub.tracing.libp2p_events import (
     trace_to_json,
 )
 from dep2p.identity import Identity
-from dep2p.node.tracer import Tracer, TraceSources
-from dep2p.tracing.event_log import PENDING_MAX
-from dep2p.tracing.settings import TraceSettings
+from dep2p.node.tracing.event_log import PENDING_MAX
+from dep2p.node.wiring.tracer import TraceSources
 from dep2p.types import PeerId
 
 PEER: Final = "libp2p's JSON in the node's thread"

@@ -23,7 +23,7 @@ def _as_json(info: ErrorInfo) -> dict[str, object]:
 
 def _code_of_name(name: str) -> str:
     """Return the code of an exception, by its name in Python or in go-dep2p. Raises ``KeyError``."""
-    from dep2p.api.control.errors import codes_by_class_name
+    from dep2p.control.errors import codes_by_class_name
 
     codes = {each.lower().removesuffix("error"): code for each, code in codes_by_class_name().items()}
     codes["timeout"] = codes["requesttimeout"]

@@ -25,7 +25,7 @@ def events(
 
     async def body(client: "Client") -> None:
         from dep2p.client import FeedInterrupted, FeedResumed
-        from dep2p.gossipsub.topic_types import Lagged
+        from dep2p.topic_types import Lagged
 
         seen = 0
         async with client.events(types or ()) as stream:

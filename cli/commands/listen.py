@@ -33,7 +33,7 @@ def listen(
     check_name(name)
 
     async def body(client: "Client") -> None:
-        from dep2p.gossipsub.topic_types import Lagged
+        from dep2p.topic_types import Lagged
 
         seen = 0
         async with client.listen(name, realm=realm) as notifications:

@@ -14,7 +14,7 @@ def losses(
     acknowledge: Annotated[bool, typer.Option("--acknowledge", help="Stop reporting these losses.")] = False,
 ) -> None:
     """List the accepted messages that the node has dropped, and what it has lost to damaged or missing files."""
-    from dep2p.api.control.losses import DataLosses
+    from dep2p.control.losses import DataLosses
 
     if acknowledge:
         found = run.with_transport(lambda transport: transport.ask("DELETE", "/v1/losses", DataLosses)).losses

@@ -12,7 +12,7 @@ from dep2p.cli.framework.render import table
 from dep2p.errors.outside_text import one_line
 
 if TYPE_CHECKING:
-    from dep2p.api.control.mqtt import MqttClientSummary, MqttSiteSummary
+    from dep2p.control.mqtt import MqttClientSummary, MqttSiteSummary
 
 _BACKLOG_HEAD: Final = ("BACKLOG", "DROPPED", "SUBSCRIPTIONS")
 
@@ -50,7 +50,7 @@ def _client_cells(client: "MqttClientSummary") -> list[str]:
 
 
 def _backlog_cells(receiver: "MqttClientSummary | MqttSiteSummary") -> list[str]:
-    from dep2p.api.control.mqtt import filters_text
+    from dep2p.control.mqtt import filters_text
 
     return [str(receiver.backlog), str(receiver.dropped), one_line(filters_text(receiver.subscriptions)) or "-"]
 
@@ -65,7 +65,7 @@ def end_session(
     yes: YesOption = False,
 ) -> None:
     """End a client's session, with its subscriptions and the messages that wait for it."""
-    from dep2p.api.control.mqtt import EndMqttSession, MqttSessionEnded
+    from dep2p.control.mqtt import EndMqttSession, MqttSessionEnded
 
     ask(run, f"End the session of {client_id!r}, and drop its waiting messages?", yes=yes)
     call = EndMqttSession(client_id=client_id, login="" if login == "-" else login)

@@ -16,8 +16,8 @@ from dep2p.errors.codes import EXIT_OK, EXIT_TIMEOUT
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
-    from dep2p.api.control.replies import ConnectedPeer, ConnectionSummary, PeerSummary
     from dep2p.client import BlockedPeer, Client
+    from dep2p.control.replies import ConnectedPeer, ConnectionSummary, PeerSummary
 
 PeerArgument = Annotated[str, typer.Argument(help="Peer id, or an abbreviation of a known one.", metavar="PEER")]
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from dep2p.api.control.errors import code_of
 from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.files.presence import exists, is_file
 from dep2p.base.system.process import end_group
@@ -21,6 +20,7 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.payloads import RealmOption, check_name, read_payload
 from dep2p.cli.framework.render import byte_count, payload
+from dep2p.control.errors import code_of
 from dep2p.errors import Dep2pError, HandlerError, MessageTooLargeError
 from dep2p.errors.codes import EXIT_NOT_FOUND
 from dep2p.errors.outside_text import environment
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from anyio.abc import ByteReceiveStream, Process
 
     from dep2p.client import Client
-    from dep2p.gossipsub.topic_types import TopicMessage
     from dep2p.protocols.messaging.incoming import IncomingRequest
     from dep2p.protocols.services.options import ServiceOptions
+    from dep2p.topic_types import TopicMessage
 
 Answerer = Callable[["IncomingRequest"], Awaitable[bytes]]
 
@@ -142,7 +142,7 @@ async def _questions(
     run: Invocation, client: "Client", topic: str, group: str | None, realm: str | None
 ) -> "AsyncGenerator[AsyncIterator[IncomingRequest], None]":
     """Yield, as requests, the messages of a topic whose authors wait for answers."""
-    from dep2p.gossipsub.topic_types import TopicMessage
+    from dep2p.topic_types import TopicMessage
 
     async with client.subscribe(topic, group=group, realm=realm) as messages:
 

@@ -21,8 +21,8 @@ from dep2p.errors.outside_text import one_line
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from dep2p.api.control.replies import ServiceAnswer
     from dep2p.client import Client
+    from dep2p.control.replies import ServiceAnswer
     from dep2p.types import PeerId
 
 NameArgument = Annotated[str, typer.Argument(help="The name of the service.", metavar="NAME", autocompletion=services)]

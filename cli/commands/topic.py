@@ -13,8 +13,8 @@ from dep2p.cli.framework.render import table
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
-    from dep2p.api.control.replies import TopicPeers
     from dep2p.client import Client
+    from dep2p.control.replies import TopicPeers
 
 
 def list_topics(run: Invocation) -> None:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, TextIO
 
-from dep2p.api.control.errors import ControlError, cause_fields, code_of, handler_fields
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.base.loading.distributions import NotInstalledError, explained
+from dep2p.control.errors import ControlError, cause_fields, code_of, handler_fields
 from dep2p.errors import Dep2pError
 from dep2p.errors.codes import (
     ERRORS,

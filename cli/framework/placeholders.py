@@ -11,7 +11,7 @@ def warn_of_wildcards(run: Invocation, pattern: str) -> None:
     """Warn of an MQTT filter or a glob, and keep the client from printing the same warning."""
     import logging
 
-    from dep2p.api import mqtt_hint
+    from dep2p.calls import mqtt_hint
 
     if hint := mqtt_hint.mqtt_filter_hint(pattern):
         logging.getLogger(mqtt_hint.__name__).addHandler(logging.NullHandler())

@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from dep2p.api.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
-from dep2p.api.control.encoding import fields_of
-from dep2p.api.control.monitor import MonitorQuery, MonitorView
-from dep2p.api.control.mqtt import MqttClientList
-from dep2p.api.control.replies import Configuration, DrainState, LimitsSummary, ShutdownState
-from dep2p.api.control.rights import CreatedToken, CreateToken, TokenList, TokenSummary
-from dep2p.api.mqtt_hint import warn_of_filters_in_rights
 from dep2p.base.arguments import checks_arguments
+from dep2p.calls.mqtt_hint import warn_of_filters_in_rights
 from dep2p.client.transport import LOOK_TIMEOUT_S, Transport
+from dep2p.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
+from dep2p.control.encoding import fields_of
+from dep2p.control.monitor import MonitorQuery, MonitorView
+from dep2p.control.mqtt import MqttClientList
+from dep2p.control.replies import Configuration, DrainState, LimitsSummary, ShutdownState
+from dep2p.control.rights import CreatedToken, CreateToken, TokenList, TokenSummary
 
 
 @checks_arguments

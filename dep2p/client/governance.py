@@ -4,8 +4,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from dep2p.api.control.calls import Call
-from dep2p.api.control.governance import (
+from dep2p.base.arguments import checks_arguments
+from dep2p.base.text.member_names import is_member_name
+from dep2p.calls.mqtt_hint import warn_of_filters_in_rights
+from dep2p.client.transport import Transport
+from dep2p.control.calls import Call
+from dep2p.control.governance import (
     AdmitMember,
     CreateInvite,
     LedgerReport,
@@ -15,11 +19,7 @@ from dep2p.api.control.governance import (
     ReplaceAuthority,
     RotateRealm,
 )
-from dep2p.api.control.replies import InviteReply
-from dep2p.api.mqtt_hint import warn_of_filters_in_rights
-from dep2p.base.arguments import checks_arguments
-from dep2p.base.text.member_names import is_member_name
-from dep2p.client.transport import Transport
+from dep2p.control.replies import InviteReply
 from dep2p.errors import PeerNotFoundError
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.types import PeerId, parse_peer_id

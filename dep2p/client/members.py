@@ -4,11 +4,11 @@ from typing import Final
 
 import msgspec
 
-from dep2p.api.control.encoding import fields_of
-from dep2p.api.control.replies import MemberEventLine
 from dep2p.client.models import line_or_lag
-from dep2p.gossipsub.topic_types import Lagged
+from dep2p.control.encoding import fields_of
+from dep2p.control.replies import MemberEventLine
 from dep2p.protocols.realm.member_update import MemberChange, MemberUpdate
+from dep2p.topic_types import Lagged
 
 _PREFIX: Final = "member_"
 _KINDS: Final[tuple[MemberChange, ...]] = ("joined", "up", "down", "left", "expired", "changed", "removed")

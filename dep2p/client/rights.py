@@ -2,14 +2,14 @@
 
 from urllib.parse import quote
 
-from dep2p.api.control.rights import (
+from dep2p.base.arguments import checks_arguments
+from dep2p.client.transport import Transport
+from dep2p.control.rights import (
     BlockedPeer,
     BlockedPeers,
     BlockPeer,
     PeerUnblocked,
 )
-from dep2p.base.arguments import checks_arguments
-from dep2p.client.transport import Transport
 
 
 @checks_arguments

@@ -5,7 +5,7 @@ from typing import Final
 
 import anyio
 
-from dep2p.api.control.encoding import encode_item
+from dep2p.control.encoding import encode_item
 
 _PENDING_BYTES_MAX: Final = 262_144
 

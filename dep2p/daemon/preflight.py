@@ -32,8 +32,8 @@ from dep2p.errors import ConfigError, Dep2pError
 from dep2p.host.certificate_dates import read_certificate_dates
 from dep2p.host.libp2p_import import import_libp2p
 from dep2p.identity import Identity
-from dep2p.node.host_factory import optional_path
-from dep2p.node.validation import split_addr
+from dep2p.node.wiring.host_factory import optional_path
+from dep2p.node.wiring.validation import split_addr
 from dep2p.storage.factory import open_url
 
 _Ports = dict[str, tuple[str, int]]

@@ -3,9 +3,9 @@
 from typing import Any
 
 from dep2p.config.loader import Config
+from dep2p.node.queues.access import Access, parse_who
+from dep2p.node.queues.settings import QueueSettings
 from dep2p.protocols.queues.options import QueueOptions
-from dep2p.queues.access import Access, parse_who
-from dep2p.queues.settings import QueueSettings
 
 
 def queue_settings(config: Config) -> QueueSettings:

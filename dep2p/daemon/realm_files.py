@@ -5,11 +5,11 @@ from pathlib import Path
 
 from dep2p.base.files.presence import exists
 from dep2p.base.seams import threads
+from dep2p.calls.credentials import LEFTOVER_S, Realm, remove_leftovers, stored_realm
 from dep2p.config.loader import NO_DATA_DIR
 from dep2p.daemon.problems import Problem
 from dep2p.errors import RealmFileError
 from dep2p.errors.outside_text import file_name
-from dep2p.realm.credentials import LEFTOVER_S, Realm, remove_leftovers, stored_realm
 
 _logger = logging.getLogger("dep2p.daemon")
 

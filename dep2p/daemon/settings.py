@@ -6,8 +6,8 @@ from dep2p.base.limits import Limits
 from dep2p.config.loader import PubSubConfig
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.signing.policy import SigningPolicy
-from dep2p.pubsub.service import params_from
-from dep2p.pubsub.wire_formats import PublicPubSub
+from dep2p.node.pubsub.service import params_from
+from dep2p.node.pubsub.wire_formats import PublicPubSub
 
 
 def gossip_params(chosen: PubSubConfig, limits: Limits) -> GossipParams:

@@ -4,7 +4,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from dep2p.config.trace import TraceConfig
-from dep2p.tracing.settings import TraceSettings, TraceSharing
+from dep2p.node.tracing.settings import TraceSettings, TraceSharing
 
 
 def trace_settings(chosen: TraceConfig) -> TraceSettings:

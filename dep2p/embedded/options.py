@@ -5,18 +5,18 @@ from pathlib import Path
 from typing import Literal
 
 from dep2p.base.limits import Limits
+from dep2p.calls.credentials import Realm
 from dep2p.client.reconnection.outages import ReconnectOptions
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.host.interface import Host
 from dep2p.identity import Identity
-from dep2p.node.services import OutboxKind
+from dep2p.node.pubsub.wire_formats import PublicPubSub
+from dep2p.node.queues.settings import QueueSettings
+from dep2p.node.tracing.settings import TraceSettings, TraceSharing
+from dep2p.node.wiring.services import OutboxKind
 from dep2p.protocols.relay.duties import RelayMode
 from dep2p.protocols.rights.sealing import SealedNames
-from dep2p.pubsub.wire_formats import PublicPubSub
-from dep2p.queues.settings import QueueSettings
-from dep2p.realm.credentials import Realm
-from dep2p.tracing.settings import TraceSettings, TraceSharing
 
 
 class EmbeddedOptions(ReconnectOptions, total=False):

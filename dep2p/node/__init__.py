@@ -1,1 +1,1 @@
-"""The composition: the Node, its public API by feature, its services, its tracer."""
+"""A node: `node.py` has the class, `wiring/` builds its parts, and each other package is one part."""

@@ -9,9 +9,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dep2p.api.control.encoding import fields_of
-from dep2p.api.control.errors import code_of
 from dep2p.client.reconnection.outages import NOT_NOW
+from dep2p.control.encoding import fields_of
+from dep2p.control.errors import code_of
 from dep2p.errors import ConfigError, Dep2pError, QueueMessageNotFoundError, QueueNotFoundError
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.operations.offsets import ReadMark

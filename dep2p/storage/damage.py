@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.checksums import row_sum
+from dep2p.control.losses import DataLoss
 from dep2p.protocols.queues.records import RETAINED_KEY, DeadLetterRow, MessageRow, StoreBatch
 from dep2p.storage.compression import BodyCodec, PackedRow
 from dep2p.storage.kinds import QUEUE_STORE

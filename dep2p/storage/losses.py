@@ -10,11 +10,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dep2p.api.control.losses import DROPS, DataLoss
 from dep2p.base.files.formats import LOSSES
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.files.stored_json import JsonListFile
 from dep2p.base.seams import threads, time
+from dep2p.control.losses import DROPS, DataLoss
 from dep2p.errors import StoreError
 from dep2p.errors.outside_text import one_line
 

@@ -77,14 +77,14 @@ def test_three_nodes_keep_their_promises(seed, faults):
 
 @pytest.mark.long
 def test_without_checksums_a_flipped_bit_reaches_a_handler(monkeypatch):
-    monkeypatch.setattr("dep2p.api.sql.app_outbox.row_sum", lambda *_row: 0)
+    monkeypatch.setattr("dep2p.calls.app_outbox.app_outbox.row_sum", lambda *_row: 0)
     kinds = {each.partition(":")[0] for each in check(run_seed(1, 1)).violations}
     assert kinds == {"wrong payload", "silent loss"}
 
 
 @pytest.mark.long
 def test_without_fresh_epochs_a_restored_sender_loses_new_messages(monkeypatch):
-    monkeypatch.setattr("dep2p.delivery.context.DeliveryContext.new_epoch", lambda _self: bytes(EPOCH_BYTES))
+    monkeypatch.setattr("dep2p.node.delivery.context.DeliveryContext.new_epoch", lambda _self: bytes(EPOCH_BYTES))
     assert any(each.startswith("lost after the last fault: reliable") for each in check(run_seed(18, 1)).violations)
 
 

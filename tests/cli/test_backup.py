@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from dep2p.base.files.checksums import checked_text
+from dep2p.calls.credentials import Realm
 from dep2p.config.contexts import Context, ContextsFile
 from dep2p.config.node_record import update_record
 from dep2p.daemon.backup.directory import RESTORING, require_restored
@@ -22,6 +23,10 @@ from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import Dep2pError, StoreError
 from dep2p.host.connections.peers_file import read_addresses, write_addresses
 from dep2p.identity import Identity
+from dep2p.node.realm.book_file import write_book
+from dep2p.node.realm.ledger.file import StoredLedger, save_ledger
+from dep2p.node.realm.records_file import save_records
+from dep2p.node.realm.rights.block_list import BlockList
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.mqtt.journal import encode_record
 from dep2p.protocols.mqtt.session import SessionRecord
@@ -29,11 +34,6 @@ from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.protocols.realm.address_book import BookContents, BookEntry
 from dep2p.protocols.realm.record_store import StoredRecord
 from dep2p.protocols.rights.right_set import RightSet
-from dep2p.realm.book_file import write_book
-from dep2p.realm.credentials import Realm
-from dep2p.realm.ledger.file import StoredLedger, save_ledger
-from dep2p.realm.records_file import save_records
-from dep2p.realm.rights.block_list import BlockList
 from dep2p.storage.sqlite.integrity import SQLITE_ERRORS
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.testing import MemoryNetwork

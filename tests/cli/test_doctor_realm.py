@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from dep2p.api.control.monitor import Attention, HealthRow
-from dep2p.api.control.vitals import VITALS_NAME, DaemonVitals, decode_vitals
 from dep2p.cli.commands.doctor.members import RealmSurvey, matrix_text, realm_findings
+from dep2p.control.monitor import Attention, HealthRow
+from dep2p.control.vitals import VITALS_NAME, DaemonVitals, decode_vitals
 from dep2p.daemon.vitals import serve_vitals
 from dep2p.errors import Dep2pError, NoHandlerError, ProtocolError
 from dep2p.protocols.netcheck.advice import advise

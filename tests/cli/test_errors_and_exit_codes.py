@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from dep2p.api.control.errors import ControlError, DaemonUnreachableError, error_from_problem
 from dep2p.cli.framework import errors as failure
+from dep2p.control.errors import ControlError, DaemonUnreachableError, error_from_problem
 from dep2p.errors import (
     ConfigError,
     HandlerError,

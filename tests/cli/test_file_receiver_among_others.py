@@ -9,7 +9,7 @@ import anyio
 import cbor2
 import pytest
 
-from dep2p.api.files import receiving
+from dep2p.calls.files import receiving
 from dep2p.cli.commands.stream import receive
 from dep2p.cli.framework.command import Invocation
 from tests.cli.test_file_transfer_io import ANN, BOB, CONTENT, World

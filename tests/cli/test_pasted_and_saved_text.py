@@ -7,10 +7,10 @@ import textwrap
 
 import pytest
 
+from dep2p.calls import credentials
+from dep2p.calls.credentials import Realm
 from dep2p.cli.commands.realm.secret_input import read_invite
 from dep2p.errors import RealmFileError
-from dep2p.realm import credentials
-from dep2p.realm.credentials import Realm
 
 REALM = Realm("team", b"\xff\xff" + b"\xfb\xef\xbe" * 10)  # its invite has runs of - and _
 INVITE = REALM.invite(["/ip4/192.0.2.1/tcp/4001/p2p/12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"])

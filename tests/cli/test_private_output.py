@@ -6,9 +6,9 @@ import stat
 
 import pytest
 
+from dep2p.calls.credentials import Realm
 from dep2p.cli import tree
 from dep2p.cli.framework.value_completion import complete_from
-from dep2p.realm.credentials import Realm
 
 
 @pytest.mark.parametrize(

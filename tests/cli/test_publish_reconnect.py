@@ -20,7 +20,7 @@ from dep2p.cli.framework.errors import CliError
 from dep2p.client import DaemonUnreachableError, FeedInterrupted, FeedResumed
 from dep2p.daemon.lock import hold_lock
 from dep2p.errors import MessageTooLargeError, NoPeersSubscribedError, StreamClosedError
-from dep2p.gossipsub.topic_types import PublishedMany
+from dep2p.topic_types import PublishedMany
 from tests.cli.test_real_daemons import Person, wait_for
 from tests.forks.popen import ForkedPopen
 

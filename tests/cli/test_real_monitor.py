@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from dep2p.calls.credentials import Realm
 from dep2p.cli.commands.dashboard.command import open_in_browser
 from dep2p.cli.commands.top.screen import ConfirmScreen, TopApp
 from dep2p.client import Client, MonitorQuery
-from dep2p.realm.credentials import Realm
 from tests.cli.conftest import Outcome
 from tests.daemon.dashboard.scene import WAIT_S, reject_some
 from tests.daemon.processes import DaemonProcess

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dep2p.api.sql.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.cli import tree
 from dep2p.sync import Client, create_outbox, publish_in
 from tests.daemon.processes import DaemonProcess

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from dep2p.api.control.errors import error_from_problem
 from dep2p.client import ControlError
+from dep2p.control.errors import error_from_problem
 from dep2p.errors import MessageTooLargeError
-from dep2p.gossipsub.topic_types import Lagged, TopicMessage
+from dep2p.topic_types import Lagged, TopicMessage
 from dep2p.types import AnswerOutcome, PeerId
 
 ANN = "12D3KooWHdiAxVd8uMQR1hGWXccidmfCwLqcMpGwR6QcTP6QRMuD"

@@ -6,16 +6,16 @@ import shutil
 import pytest
 import trio
 
+from dep2p.calls.credentials import Realm
 from dep2p.config.node_record import update_record
 from dep2p.daemon.backup.directory import RESTORING
 from dep2p.daemon.tokens import TokenTable
 from dep2p.identity import Identity
+from dep2p.node.realm.ledger.file import append_joins, read_ledger
+from dep2p.node.realm.rights.block_list import BlockList
 from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate, sign_entry
 from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT
 from dep2p.protocols.rights.right_set import RightSet
-from dep2p.realm.credentials import Realm
-from dep2p.realm.ledger.file import append_joins, read_ledger
-from dep2p.realm.rights.block_list import BlockList
 from dep2p.testing import MemoryNetwork
 from tests.cli.test_backup import PEER, blocks_of, write_small_files
 

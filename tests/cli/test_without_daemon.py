@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from dep2p.api.control.replies import RealmSummary
+from dep2p.calls.credentials import Realm
 from dep2p.cli.commands.realm.files import realm_file_name
+from dep2p.control.replies import RealmSummary
 from dep2p.errors import NotInRealmError, RequestTimeoutError
-from dep2p.realm.credentials import Realm
 from dep2p.types import RealmId
 
 

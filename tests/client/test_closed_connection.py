@@ -5,8 +5,8 @@ import pickle
 import pytest
 
 from dep2p import NotMemberError, StreamClosedError
-from dep2p.api.control.errors import error_from_problem
 from dep2p.cli.framework.errors import describe
+from dep2p.control.errors import error_from_problem
 from dep2p.daemon.problems import problem_of
 from dep2p.errors.closed_connection import connection_lost
 

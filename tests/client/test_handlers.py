@@ -7,14 +7,14 @@ from functools import partial
 import anyio
 import pytest
 
-from dep2p.api.control.replies import DeliveryReceipt
 from dep2p.client import Client, ClientStream, ControlError, Notification, Request
 from dep2p.client.delivery import ClientReceipt, ClientTopicPublish
+from dep2p.control.replies import DeliveryReceipt
 from dep2p.errors import DeliveryFailedError, HandlerError
-from dep2p.gossipsub.topic_types import PublishResult
-from dep2p.messaging.handlers import HandlerAwayError
+from dep2p.node.messaging.handlers import HandlerAwayError
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.testing import MemoryRealm
+from dep2p.topic_types import PublishResult
 from dep2p.types import PeerId
 from tests.daemon.api.fake_node import ANN, BOB, FakeStream, Message
 from tests.daemon.api.harness import Served, serving

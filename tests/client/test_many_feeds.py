@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from dep2p import Limits, Realm
-from dep2p.api.control.errors import DaemonUnreachableError
 from dep2p.client import Client
 from dep2p.client.link.asyncio_shell import AsyncioLink
 from dep2p.client.models import FeedInterrupted
 from dep2p.client.reconnection.outages import DaemonWatch, Outages, ReconnectBounds
+from dep2p.control.errors import DaemonUnreachableError
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.errors import Dep2pError
 from tests.daemon.api.fake_node import ANN

@@ -7,8 +7,8 @@ import anyio
 import pytest
 import trio
 
-from dep2p.api.control.link import ReliablePublishOp
 from dep2p.client import Client
+from dep2p.control.link import ReliablePublishOp
 from tests.client.faults.proxy import FaultyProxy
 from tests.compatibility.data_directories.daemons import two_daemons
 

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from dep2p.api.control.link import RouteOp
 from dep2p.client import Client, FeedInterrupted
+from dep2p.control.link import RouteOp
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.protocols.control_link.opening import HEARTBEAT_ID
 from dep2p.protocols.wire.frame import FrameType, encode_frame

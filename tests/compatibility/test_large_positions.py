@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p import Identity, Node, Realm
-from dep2p.history.capture.service import Captures
+from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.capture.wire import Save, SaveDifference
 from dep2p.testing import MemoryNetwork
 from tests.history.capture.test_capture import all_of, numbered

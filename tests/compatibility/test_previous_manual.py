@@ -64,6 +64,10 @@ def old_manual(tree_of, tmp_path_factory):
     for name in ("node_gather.py", "node_publish_reliably.py"):
         example = folder / "docs/reference/python/examples" / name
         example.write_text(example.read_text().replace("Topic.subscribe, ", "", 1))
+    # So do two helpers of its tests.
+    shutil.copy(THIS_TREE / "tests/forks/server.py", folder / "tests/forks")
+    programs = folder / "tests/examples/programs.py"
+    programs.write_text(programs.read_text().replace("from dep2p.realm.credentials import", "from dep2p import"))
     return folder
 
 

@@ -14,15 +14,15 @@ import pytest
 import trio
 from msgspec import structs
 
+from dep2p.calls.credentials import Realm
 from dep2p.identity import Identity
+from dep2p.node.queues.access import Access
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.types import SubscribeOptions
+from dep2p.node.realm.records_file import load_records
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire.admin import reply_fields
 from dep2p.protocols.realm.member_record import open_envelope
-from dep2p.queues.access import Access
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.types import SubscribeOptions
-from dep2p.realm.credentials import Realm
-from dep2p.realm.records_file import load_records
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.storage.sqlite.store import SqliteStore
 

@@ -5,7 +5,7 @@ import pytest
 from dep2p.base.text.secret_text import SecretText
 from dep2p.config.loader import load_config
 from dep2p.errors import ConfigError
-from dep2p.queues.settings import QueueSettings
+from dep2p.node.queues.settings import QueueSettings
 
 
 @pytest.mark.parametrize(

@@ -18,9 +18,9 @@ import httpx
 import pytest
 import trio
 
+from dep2p.calls.credentials import Realm
 from dep2p.client import Client, ClientStream
 from dep2p.identity import Identity
-from dep2p.realm.credentials import Realm
 from tests.daemon.api.test_routes import DATA
 from tests.daemon.processes import DaemonProcess, NotifySocket
 

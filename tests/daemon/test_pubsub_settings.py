@@ -12,8 +12,8 @@ from dep2p.errors import ConfigError
 from dep2p.errors.codes import EXIT_USAGE
 from dep2p.gossipsub.messages.message_id import MessageIds
 from dep2p.identity import Identity
-from dep2p.pubsub.service import params_from
-from dep2p.pubsub.wire_formats import PublicPubSub
+from dep2p.node.pubsub.service import params_from
+from dep2p.node.pubsub.wire_formats import PublicPubSub
 from dep2p.types import peer_id_bytes
 from tests.daemon.processes import DaemonProcess
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import trio
 
 from dep2p import Node, Realm
-from dep2p.node.validation import split_addr
+from dep2p.node.wiring.validation import split_addr
 from dep2p.protocols.messaging.incoming import Notification
 
 PAUSE_EVERY = 7

@@ -4,11 +4,11 @@ from unittest.mock import Mock, patch
 
 import trio
 
-from dep2p.delivery.accepting.audience_finder import AudienceFinder
-from dep2p.delivery.readers.known import KnownReaders
-from dep2p.delivery.types import TopicDraft
 from dep2p.gossipsub.headers import NO_HEADERS
-from dep2p.gossipsub.topic_types import Acknowledgement
+from dep2p.node.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.node.delivery.readers.known import KnownReaders
+from dep2p.node.delivery.types import TopicDraft
+from dep2p.topic_types import Acknowledgement
 from tests.delivery.test_client_lanes import publish as publish_for_client
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, read
 from tests.simulation.audiences import compared_audiences

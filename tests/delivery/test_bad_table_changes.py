@@ -4,8 +4,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from dep2p.delivery.readers.known import KnownReaders
-from dep2p.delivery.readers.links import ReaderLinks
+from dep2p.node.delivery.readers.known import KnownReaders
+from dep2p.node.delivery.readers.links import ReaderLinks
 from dep2p.protocols.delivery.readers.changes import LinkTables
 from dep2p.protocols.delivery.readers.rows import ROWS_MAX, ReaderRow
 from dep2p.protocols.delivery.readers.wire import FRAME_BYTES_MAX, TableChange

@@ -10,11 +10,11 @@ from trio.testing import MockClock
 from dep2p import Node
 from dep2p.base.limits import Limits
 from dep2p.errors import DeliveryFailedError, ErrorCode
-from dep2p.messaging.handlers import HandlerAwayError
+from dep2p.node.messaging.handlers import HandlerAwayError
+from dep2p.node.realm.links.pull_link import SessionLink
 from dep2p.protocols.delivery.wire import encode_batch
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.wire.frame import HEADERS, Frame, FrameType, encode_frame
-from dep2p.realm.links.pull_link import SessionLink
 from dep2p.testing import MemoryNetwork
 from tests.delivery.test_hostile import HEAD, Raw, hello, listen, message
 from tests.pubsub.nodes import pubsub_nodes, until

@@ -11,7 +11,6 @@ from trio.testing import MockClock
 
 from dep2p import Node, Realm
 from dep2p.base.limits import Limits
-from dep2p.delivery.receipts import Receipt
 from dep2p.errors import (
     DeliveryExpiredError,
     DeliveryFailedError,
@@ -24,12 +23,13 @@ from dep2p.errors import (
     StoreError,
     StoreLockedError,
 )
-from dep2p.gossipsub.topic_types import Lagged, TopicMessage
+from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.states import DeliveryState, DeliveryStatus
 from dep2p.protocols.delivery.wire import Ack, Hello, encode_ack, encode_hello
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.storage.delivery_store import DeliveryBatch, InboxRow, SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork
+from dep2p.topic_types import Lagged, TopicMessage
 from tests.pubsub.nodes import host_of, joined, pubsub_nodes, take, until
 
 

@@ -12,8 +12,8 @@ from trio.testing import MockClock
 
 from dep2p import Node, Realm
 from dep2p.base.limits import Limits
-from dep2p.delivery.receipts import Receipt
 from dep2p.errors import DeliveryFailedError, HandlerError, StoreError, StreamClosedError
+from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.sender import SendWindow
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import WINDOW_MAX

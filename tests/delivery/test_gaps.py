@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dep2p import Lagged
-from dep2p.delivery.losses.gaps import GapReports
 from dep2p.errors import StoreError
+from dep2p.node.delivery.losses.gaps import GapReports
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 

@@ -8,9 +8,9 @@ from trio.testing import MockClock
 
 from dep2p import Node
 from dep2p.base.limits import Limits
-from dep2p.delivery.receipts import Receipt
 from dep2p.errors import DeliveryFailedError, DeliveryQueueFullError, ErrorCode
 from dep2p.host.interface import ByteStream
+from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import (
     WINDOW_MAX,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from dep2p.delivery.base.journal import Journal
 from dep2p.errors import StoreError, StoreFullError
+from dep2p.node.delivery.base.journal import Journal
 from dep2p.storage.delivery_store import DeliveryBatch, InboxRow, OutboxRow, SendWindowRow, SqliteDeliveryStore
 
 REALM, ANN = "a" * 64, "ann"

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dep2p import NoPeersSubscribedError
-from dep2p.delivery.programs.seat_store import SeatStore
+from dep2p.node.delivery.programs.seat_store import SeatStore
 from tests.delivery.daemons import Readers, at_a_site, send
 
 

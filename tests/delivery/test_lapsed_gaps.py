@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dep2p.delivery.losses.gaps import GapReports
+from dep2p.node.delivery.losses.gaps import GapReports
 
 
 @pytest.mark.parametrize("expired", [0, 3])

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import trio
 
 from dep2p.base.limits import Limits
-from dep2p.delivery.readers.known import KnownReaders
+from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.protocols.delivery.readers.rows import ReaderKind
 from dep2p.protocols.mqtt.reasons import ReasonCode
 from tests.daemon.mqtt.world import Site
@@ -83,7 +83,7 @@ async def test_what_expires_on_a_cut_off_leaf_stays_lost_only_if_it_had_an_unkno
 
 
 @in_a_fleet
-@patch("dep2p.delivery.log.bounds.Limits", lambda: Limits(delivery_queue_items_max=ROOM))
+@patch("dep2p.node.delivery.log.bounds.Limits", lambda: Limits(delivery_queue_items_max=ROOM))
 async def test_a_program_that_waits_for_room_on_a_cut_off_leaf_has_no_reading_refused(fleet):
     """The small limit must pass for the default, since one that the operator has set also binds readings."""
     async with (

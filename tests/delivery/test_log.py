@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from dep2p import Identity, InviteTerms, Lagged, Limits, Node, Realm
-from dep2p.delivery.types import TopicDraft
 from dep2p.errors import DeliveryFailedError, DeliveryQueueFullError
 from dep2p.gossipsub.headers import NO_HEADERS
-from dep2p.gossipsub.topic_types import Acknowledgement
+from dep2p.node.delivery.types import TopicDraft
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.testing import MemoryNetwork, run_seeded
+from dep2p.topic_types import Acknowledgement
 from tests.outboxes import with_outbox
 
 WEEK_S = 7 * 86_400

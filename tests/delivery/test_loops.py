@@ -8,8 +8,8 @@ import trio
 
 from dep2p import Node, Realm
 from dep2p.client import Client
-from dep2p.delivery.log.moving_receipts import MovingReceipts
-from dep2p.delivery.sending.frames import FrameWriter
+from dep2p.node.delivery.log.moving_receipts import MovingReceipts
+from dep2p.node.delivery.sending.frames import FrameWriter
 from dep2p.testing import MemoryNetwork, run_seeded
 
 LATENCY_S = 0.003

@@ -96,7 +96,7 @@ async def test_an_alarm_does_not_wait_for_the_slow_readers_of_another_topic(flee
 @in_a_fleet
 async def test_an_alarm_takes_its_own_links_when_slow_readers_have_filled_the_mesh(fleet):
     async with small_crowd(fleet, "a.>", "alarm") as (author, _, works, alarms):
-        with patch("dep2p.delivery.mesh.author._UNCONFIRMED_MAX", 4):
+        with patch("dep2p.node.delivery.mesh.author._UNCONFIRMED_MAX", 4):
             assert await alarm_behind_slow_work(author, works, alarms) < 5
 
 

@@ -13,7 +13,7 @@ from dep2p import (
     NoPeersSubscribedError,
     RightSet,
 )
-from dep2p.delivery.forwarding.packing import sign_parcel
+from dep2p.node.delivery.forwarding.packing import sign_parcel
 from dep2p.protocols.delivery.mesh import MeshAddress, MeshParcel
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.testing import open_nodes

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from dep2p import Dep2pError, Node, Realm, StoreError, TraceSettings
 from dep2p.client import Client
-from dep2p.delivery.accepting.topic_entry import TopicEntry
-from dep2p.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.history.capture.chain import Chain
-from dep2p.history.capture.service import Captures
+from dep2p.node.delivery.accepting.topic_entry import TopicEntry
+from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.node.history.capture.chain import Chain
+from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork, run_seeded
@@ -40,7 +40,7 @@ def test_a_chained_run_has_the_same_headers_and_notes(batches, seqno, pattern):
     singly, by_runs = (Chain(lambda: 2**50, SimpleNamespace(notes=each, note_all=each.update)) for each in notes)
     for headers, numbers in batches:
         topics = [pattern.replace(">", str(each)) for each in numbers]
-        with patch("dep2p.history.capture.chain._STORED_MAX", 4):
+        with patch("dep2p.node.history.capture.chain._STORED_MAX", 4):
             for topic, encoded in zip(topics, by_runs.extend(headers, topics, seqno, pattern, []), strict=True):
                 chained = singly.headers(headers, topic, [pattern], [])
                 singly.published(RpcMessage(b"", b"", seqno.to_bytes(8), topic, b"", headers=chained), [pattern])
@@ -97,7 +97,7 @@ def test_both_paths_store_the_same_bytes_at_the_same_offsets(tmp_path, seed):
                 inspector, realm_id = hub.queue_store.engine.inspector, hub.membership().realm_id
                 rows.extend(await inspector.read_log(realm_id, "readings", after=None, items_max=200))
 
-        with patch("dep2p.history.capture.realm_clock.RealmClock.now_us", return_value=2**50):
+        with patch("dep2p.node.history.capture.realm_clock.RealmClock.now_us", return_value=2**50):
             run_seeded(main, seed=seed)
         return [(each.seq, each.attributes, each.body) for each in rows]
 

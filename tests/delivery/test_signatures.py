@@ -7,7 +7,7 @@ import trio
 from msgspec import structs
 
 from dep2p import DeliveryFailedError
-from dep2p.delivery.base.signatures import sign_records
+from dep2p.node.delivery.base.signatures import sign_records
 from dep2p.testing import open_nodes
 from tests.delivery.test_holders import visit_and_publish, visit_and_read
 from tests.delivery.test_log import in_a_fleet
@@ -22,7 +22,7 @@ def forging(module):
         changed = [structs.replace(each, data=b"other") if each.data == b"forged" else each for each in records]
         return sign_records(author, changed, sign)
 
-    return patch(f"dep2p.delivery.{module}.sign_records", sign_other)
+    return patch(f"dep2p.node.delivery.{module}.sign_records", sign_other)
 
 
 async def test_a_capture_does_not_confirm_a_wrong_signature(autojump_clock):
@@ -37,7 +37,7 @@ async def test_a_capture_does_not_confirm_a_wrong_signature(autojump_clock):
 async def test_a_capture_refuses_a_forgery_that_arrives_behind_a_true_message(
     autojump_clock, monkeypatch, records_per_frame
 ):
-    monkeypatch.setattr("dep2p.delivery.sending.frames.RECORDS_MAX", records_per_frame)
+    monkeypatch.setattr("dep2p.node.delivery.sending.frames.RECORDS_MAX", records_per_frame)
     async with capturing(2, options={"capture": "a.>"}) as (hub, device):
         await (await device.publish_reliably("a.0", b"true")).wait()
         with forging("sending.frames"):

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dep2p import InviteTerms, MemberTerms, Realm
-from dep2p.delivery.types import AWAITS_SUCCESSOR
 from dep2p.errors import NoPeersSubscribedError
+from dep2p.node.delivery.types import AWAITS_SUCCESSOR
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 

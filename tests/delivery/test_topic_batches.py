@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from dep2p import Limits, Node, Realm
-from dep2p.api.control.link import ReceiptOp, ReliablePublishOp
 from dep2p.client import Client
-from dep2p.delivery.base.journal import Journal
+from dep2p.control.link import ReceiptOp, ReliablePublishOp
 from dep2p.errors import DeliveryUnknownError, StoreError
+from dep2p.node.delivery.base.journal import Journal
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork, run_seeded
 from tests.delivery.test_log import numbers, read

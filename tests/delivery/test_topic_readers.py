@@ -14,8 +14,8 @@ from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.http.listeners import open_unix
 from dep2p.daemon.http.server import HttpServer
-from dep2p.delivery.base import journal
 from dep2p.errors import DeliveryFailedError
+from dep2p.node.delivery.base import journal
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.nodes import pubsub_nodes, take, take_items, until
 

@@ -5,7 +5,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dep2p.base.limits import Limits
-from dep2p.delivery.base.backpressure import LogAdmission
+from dep2p.node.delivery.base.backpressure import LogAdmission
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.testing import open_nodes
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dep2p.delivery.receiving.windows import SenderWindows
-from dep2p.delivery.types import TTL_MAX_S
+from dep2p.node.delivery.receiving.windows import SenderWindows
+from dep2p.node.delivery.types import TTL_MAX_S
 from dep2p.protocols.delivery.lanes import lane_key
 from tests.effort import examples
 from tests.seeding import seed_of

@@ -20,7 +20,7 @@ def top_level_names(path: Path) -> set[str]:
 
 
 def test_classes_are_in_the_files_that_the_page_names() -> None:
-    """`Messaging` (`dep2p/messaging/service.py`); a method, `Node.request`, stands for its class."""
+    """`Messaging` (`dep2p/node/messaging/service.py`); a method, `Node.request`, stands for its class."""
     pages = PAGE + (ROOT / "docs/design/log.md").read_text()
     named = re.findall(r"`([A-Z]\w+)(?:\.\w+)?`\s+\(`([\w/]+\.py)`", pages)
     assert len(named) > 15

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dep2p import Dep2pError, MessageTooLargeError, QueueFullError, QueueNotFoundError
+from dep2p.node.queues.service.realm_queues import RealmQueues
 from dep2p.protocols.queues.names import parse_message_id
-from dep2p.queues.service.realm_queues import RealmQueues
 from dep2p.testing import MemoryNetwork
 from tests.embedded.test_embedded_client import in_memory
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from dep2p import Identity, Node, Realm, TraceSettings
-from dep2p.api.sql.relay_database import OutboxDatabase
 from dep2p.base.files.home_paths import home_path, home_place
+from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.client import ControlError
 from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem

@@ -4,8 +4,8 @@ import anyio
 import pytest
 
 from dep2p import Limits, NoPeersSubscribedError, RateLimitedError
-from dep2p.messaging.handlers import RequestWork
-from dep2p.messaging.worker_pool import Workers
+from dep2p.node.messaging.handlers import RequestWork
+from dep2p.node.messaging.worker_pool import Workers
 from dep2p.testing.memory_realm import MemoryRealm
 
 

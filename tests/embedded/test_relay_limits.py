@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dep2p import publish_in
-from dep2p.api.sql.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from tests.embedded.test_embedded_client import in_memory
 from tests.embedded.test_joined_publishes import jobs_at
 from tests.queues.api.test_outbox import app as app
@@ -59,8 +59,8 @@ def test_a_relay_reports_a_frozen_database_and_ends_without_it(run, app, monkeyp
                 await anyio.sleep(0.01)
 
     monkeypatch.setattr(OutboxDatabase, "_claim", frozen)
-    monkeypatch.setattr("dep2p.api.queues.relay._SILENT_S", 0.1)
-    monkeypatch.setattr("dep2p.api.queues.relay._CLOSE_S", 0.1)
+    monkeypatch.setattr("dep2p.calls.queues.relay._SILENT_S", 0.1)
+    monkeypatch.setattr("dep2p.calls.queues.relay._CLOSE_S", 0.1)
     app.order(1)
     try:
         run(main)

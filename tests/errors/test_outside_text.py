@@ -97,15 +97,15 @@ _MAY_WRITE = {
 _NAMES_FROM_OUTSIDE = {"name", "topic", "key", "reason", "text", "agent", "queue", "channel", "label", "tag", "title"}
 _MAY_LOG = {
     ("dep2p/host/connections/peerstore.py", "name"): "of a file that this node named",
-    ("dep2p/realm/records_file.py", "name"): "of a file that this node named",
+    ("dep2p/node/realm/records_file.py", "name"): "of a file that this node named",
     ("dep2p/storage/sqlite/versions.py", "name"): "of a file that this node named",
     ("dep2p/host/connections/swarm.py", "reason"): "our own sentence",
     ("dep2p/host/discovery/interface.py", "name"): "of a class of ours",
     ("dep2p/host/supervisor.py", "name"): "of a part of ours",
     ("dep2p/host/transports/tcp.py", "text"): "an address of our own listener",
-    ("dep2p/pubsub/router_shell.py", "reason"): "our own sentence",
-    ("dep2p/queues/broker/connection.py", "reason"): "our own sentence",
-    ("dep2p/tracing/file_writer.py", "reason"): "the operating system's",
+    ("dep2p/node/pubsub/router_shell.py", "reason"): "our own sentence",
+    ("dep2p/node/queues/broker/connection.py", "reason"): "our own sentence",
+    ("dep2p/node/tracing/file_writer.py", "reason"): "the operating system's",
 }
 
 

@@ -14,7 +14,7 @@ from itertools import combinations, filterfalse
 from pathlib import Path
 from typing import NamedTuple
 
-from dep2p.realm.credentials import Realm
+from dep2p.calls.credentials import Realm
 from dep2p.types import PeerId
 from tests.daemon.processes import DaemonProcess
 from tests.examples.starvation import Starvation

@@ -12,7 +12,7 @@ from dep2p import (
     RequestTimeoutError,
     StreamClosedError,
 )
-from dep2p.api.files.partial_file import PartialFile
+from dep2p.calls.files.partial_file import PartialFile
 from dep2p.protocols.messaging.file_transfer import FileSender
 from tests.files.world import MIB, result
 

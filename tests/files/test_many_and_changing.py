@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dep2p import FileTransfer, FileTransferError
-from dep2p.api.files.parts import unfinished
+from dep2p.calls.files.parts import unfinished
 from tests.files.world import MIB
 
 

@@ -20,8 +20,7 @@ from dep2p.base.concurrency.imports import lasting_objects
 from dep2p.cli import tree
 from dep2p.host.libp2p_import import import_libp2p
 
-_PACKAGES = """cli.commands client daemon delivery history messaging node pubsub queues realm sessions storage.sqlite
-tracing"""
+_PACKAGES = "cli.commands client daemon node storage.sqlite"
 _MODULES = ["dep2p.host.host", "anyio._backends._asyncio", "anyio._backends._trio", "unittest.mock"]
 _REQUEST_BYTES_MAX = 1 << 20
 _CLONE_NEWNET = 0x40000000

@@ -54,7 +54,7 @@ def test_dep2p_is_loaded_unless_the_interpreter_gets_other_settings(script):
 
 def test_captures_and_retained_values_are_loaded(script):
     """A node loads them with their first use, which each forked daemon would otherwise pay for."""
-    modules = "dep2p.history.capture.recording.recorder, dep2p.history.retained.value_copy"
+    modules = "dep2p.node.history.capture.recording.recorder, dep2p.node.history.retained.value_copy"
     code = f"import sys; before = set(sys.modules); import {modules}; print(*set(sys.modules) - before)"
     assert run_forked(script(code), timeout_s=60).stdout == "\n"
 

@@ -7,6 +7,7 @@ from random import Random
 import cbor2
 
 from dep2p.errors import ProtocolError
+from dep2p.node.realm.ledger.report import ledger_problems, ledger_report
 from dep2p.protocols.realm.handshake import PeerAuthenticated
 from dep2p.protocols.realm.keys import length_prefixed
 from dep2p.protocols.realm.ledger.admission import RealmAdmission
@@ -23,7 +24,6 @@ from dep2p.protocols.realm.ledger.messages import (
 )
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.wire.frame import FrameDecoder, encode_error
-from dep2p.realm.ledger.report import ledger_problems, ledger_report
 from tests.fuzz.engine import Target
 from tests.fuzz.test_fuzz_handshake import feed, handshake, sent
 from tests.protocols.realm.ledger.test_vectors import AUTHORITY, INVITE, KEY, NEXT, REALM, A, B, C, T, in_spec

@@ -8,9 +8,9 @@ import trio
 import trio.testing
 from msgspec import msgpack
 
-from dep2p.api.control.errors import error_from_problem
-from dep2p.api.control.link import NotifyOp, PublishBatchOp, ReplyOp, RequestOp, RouteOp, TopicBodies
 from dep2p.config.loader import load_config
+from dep2p.control.errors import error_from_problem
+from dep2p.control.link import NotifyOp, PublishBatchOp, ReplyOp, RequestOp, RouteOp, TopicBodies
 from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.link.server import ControlLink

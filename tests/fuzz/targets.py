@@ -15,10 +15,9 @@ from msgspec import msgpack
 
 from dep2p.base.encoding.length_prefixed import LengthPrefixedDecoder
 from dep2p.base.public_keys import parse_public_key
+from dep2p.calls.credentials import INVITE_PREFIX, Realm
 from dep2p.config.loader import load_config
 from dep2p.daemon.http.connection import RefusedRequestError, scope_of
-from dep2p.delivery.arrival import message_of_record
-from dep2p.delivery.base.signatures import SignedRecords
 from dep2p.errors import (
     ConfigError,
     ProtocolError,
@@ -42,6 +41,8 @@ from dep2p.host.addresses import parse_address
 from dep2p.host.connections.signed_records import open_signed_record
 from dep2p.host.transports.quic.certificate import verify_certificate
 from dep2p.identity import Identity
+from dep2p.node.delivery.arrival import message_of_record
+from dep2p.node.delivery.base.signatures import SignedRecords
 from dep2p.protocols.delivery.mesh import MeshMessage, MeshParcel
 from dep2p.protocols.delivery.outcomes import OutcomeSpan, RunOutcomes
 from dep2p.protocols.delivery.parcels import LaneReport, Parcel, ParcelAddress, ParcelUpload, decode_upload, decoded
@@ -64,7 +65,6 @@ from dep2p.protocols.sessions import wire as session_wire
 from dep2p.protocols.sessions.resume_token import decode_token
 from dep2p.protocols.wire.frame import Frame, FrameDecoder, FrameType, encode_frame
 from dep2p.protocols.wire.headers import HeaderReader, decode_headers, encode_headers
-from dep2p.realm.credentials import INVITE_PREFIX, Realm
 from dep2p.traces.files import read_events
 from dep2p.traces.libp2p import TraceFormatError, import_files
 from dep2p.types import parse_peer_id, peer_id_bytes, with_base58_peers
@@ -449,7 +449,7 @@ TARGETS: dict[str, Target] = {
     "log-parcels": Target(_parcels, _parcel_seeds(), ["protocols/delivery/parcels.py"]),
     "log-readers": Target(_readers, _reader_seeds(), ["protocols/delivery/readers/wire.py"]),
     "log-records": Target(
-        _records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/delivery/base/signatures.py"]
+        _records, _record_seeds(), ["protocols/delivery/records.py", "dep2p/node/delivery/base/signatures.py"]
     ),
     "member-records": Target(_member_record, _member_seeds(), ["protocols/realm/member_record.py"]),
     "realm-rpcs": Target(
@@ -485,7 +485,7 @@ TARGETS: dict[str, Target] = {
             Realm.governed("fuzz", admin=_OWN.peer_id, authority=Identity(b"\7" * 32)).to_file_bytes(),
             _REALM.invite().encode(),
         ],
-        ["dep2p/realm/credentials.py"],
+        ["dep2p/calls/credentials.py"],
     ),
     "queue-wire": Target(_queue, _queue_seeds(), ["protocols/queues/wire/frames.py", "protocols/queues/wire/admin.py"]),
     "session-wire": Target(

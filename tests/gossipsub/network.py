@@ -25,7 +25,7 @@ from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import Rpc, RpcMessage, SubscriptionChange
 from dep2p.gossipsub.scoring.params import ScoreParams
 from dep2p.gossipsub.signing.policy import MessageSigning
-from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.topic_types import TopicMessage
 from dep2p.types import PeerId, peer_id_from_bytes
 
 

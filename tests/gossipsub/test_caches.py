@@ -12,7 +12,7 @@ from dep2p.gossipsub.messages.seen_ranges import SeenRanges
 from dep2p.gossipsub.signing.policy import Seqnos
 from dep2p.gossipsub.state.backoff import Backoffs
 from dep2p.gossipsub.state.promises import Promises
-from dep2p.pubsub.seqno_validator import SeqnoValidator
+from dep2p.node.pubsub.seqno_validator import SeqnoValidator
 from tests.gossipsub.network import message_from, peer, public_message
 
 

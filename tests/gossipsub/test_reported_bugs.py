@@ -43,7 +43,7 @@ from dep2p.gossipsub.state.control_rate import (
     CONTROL_ITEMS_PER_S,
 )
 from dep2p.gossipsub.tracing.libp2p_events import DropRpc
-from dep2p.pubsub.seqno_validator import SeqnoValidator
+from dep2p.node.pubsub.seqno_validator import SeqnoValidator
 from tests.gossipsub.network import connect, inline, make_router, message_from, peer, public_message, run_until, sends
 
 HOUR = 3_600.0

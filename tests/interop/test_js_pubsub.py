@@ -11,7 +11,7 @@ import trio
 
 from dep2p import Node, PublicPubSub, Subscription, Topic, TopicMessage
 from dep2p.gossipsub.signing.policy import SigningPolicy
-from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
+from dep2p.node.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2
 from dep2p.types import PeerId
 from tests.interop.conftest import FOLDER, JsPeer, run_js
 from tests.tools import missing

@@ -10,11 +10,11 @@ import trio.testing
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, NotMemberError
 from dep2p.host.interface import Connection
-from dep2p.messaging.caller import OutboundLink
-from dep2p.messaging.service import Messaging, message_protocol
-from dep2p.messaging.stream_service import stream_protocol
+from dep2p.node.messaging.caller import OutboundLink
+from dep2p.node.messaging.service import Messaging, message_protocol
+from dep2p.node.messaging.stream_service import stream_protocol
+from dep2p.node.realm.links.fairness import Fairness
 from dep2p.protocols.rights.member_rights import MemberRights
-from dep2p.realm.links.fairness import Fairness
 from dep2p.testing.memory import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId, RealmId
 from tests.protocols.rights.keys import sealer_of

@@ -7,8 +7,8 @@ from dep2p import Node, Realm
 from dep2p.base.limits import Limits
 from dep2p.errors import HandlerError, NoHandlerError, PeerNotFoundError, RequestTimeoutError
 from dep2p.identity import Identity
-from dep2p.messaging.broadcast import to_each
-from dep2p.messaging.service import Notification, Request
+from dep2p.node.messaging.broadcast import to_each
+from dep2p.node.messaging.service import Notification, Request
 from dep2p.testing import MemoryNetwork
 from dep2p.types import PeerId
 from tests.messaging.nodes import settled, sides

@@ -7,7 +7,7 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, StreamClosedError
-from dep2p.messaging.service import MessageStream, Notification, Request
+from dep2p.node.messaging.service import MessageStream, Notification, Request
 from dep2p.testing.memory import MemoryNetwork
 from tests.messaging.checkpoints import cancelled_at_step, every_cancellation
 from tests.messaging.nodes import Side, settled, sides

@@ -6,7 +6,7 @@ import trio.testing
 
 from dep2p.base.limits import Limits
 from dep2p.errors import ErrorCode, OverloadedError, StreamClosedError
-from dep2p.messaging.service import MessageStream, Notification, Request
+from dep2p.node.messaging.service import MessageStream, Notification, Request
 from dep2p.protocols.fairness.turns import UNITS_PER_TURN
 from dep2p.protocols.wire.frame import HEADERS, FrameDecoder, FrameType, decode_error, encode_frame
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers

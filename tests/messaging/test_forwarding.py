@@ -2,8 +2,8 @@
 
 import trio
 
-from dep2p.messaging.context import MessageCall
-from dep2p.messaging.handlers import ForwardingHandler
+from dep2p.node.messaging.context import MessageCall
+from dep2p.node.messaging.handlers import ForwardingHandler
 from tests.messaging.nodes import quietly, sides
 
 

@@ -11,7 +11,7 @@ import trio.testing
 from dep2p.base.concurrency.coroutines import never_waits
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, HandlerError, MessageTooLargeError, NoHandlerError
-from dep2p.messaging.service import Request
+from dep2p.node.messaging.service import Request
 from tests.messaging.nodes import Side, sides
 
 Clock = trio.testing.MockClock

@@ -7,7 +7,7 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import RequestTimeoutError
-from dep2p.messaging.service import MessageStream
+from dep2p.node.messaging.service import MessageStream
 from dep2p.testing.memory import MemoryNetwork
 from tests.messaging.nodes import settled, sides
 

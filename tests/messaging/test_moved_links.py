@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p.errors import NotMemberError, RequestTimeoutError
-from dep2p.messaging.service import Notification, Request
+from dep2p.node.messaging.service import Notification, Request
 from tests.messaging.nodes import Side, settled, sides
 
 

@@ -13,7 +13,7 @@ from dep2p.errors import NoHandlerError, StreamClosedError
 from dep2p.host.host import HostOptions, LibP2PHost
 from dep2p.host.interface import Connection
 from dep2p.identity import Identity
-from dep2p.messaging.service import MessageStream, Messaging, Notification, Request
+from dep2p.node.messaging.service import MessageStream, Messaging, Notification, Request
 from dep2p.protocols.rights.member_rights import MemberRights
 from dep2p.types import PeerId
 from tests.messaging.nodes import REALM

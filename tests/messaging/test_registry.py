@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from dep2p.messaging.service import MessageStream, Messaging, Notification, Request
+from dep2p.node.messaging.service import MessageStream, Messaging, Notification, Request
 from tests.messaging.nodes import settled, sides
 
 

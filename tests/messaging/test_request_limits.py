@@ -10,7 +10,7 @@ from dep2p.errors import (
     RateLimitedError,
     RequestTimeoutError,
 )
-from dep2p.messaging.service import Request
+from dep2p.node.messaging.service import Request
 from tests.messaging.nodes import Side, quietly, settled, sides
 
 

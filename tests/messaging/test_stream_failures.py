@@ -11,7 +11,7 @@ from dep2p.errors import (
     LocalProtocolError,
     StreamClosedError,
 )
-from dep2p.messaging.service import MessageStream
+from dep2p.node.messaging.service import MessageStream
 from tests.messaging.nodes import settled, sides
 
 

@@ -13,7 +13,7 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
-from dep2p.messaging.service import MessageStream
+from dep2p.node.messaging.service import MessageStream
 from dep2p.testing.memory import MemoryNetwork
 from tests.messaging.nodes import settled, sides
 

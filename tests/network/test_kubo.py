@@ -12,7 +12,7 @@ import pytest
 from bench.network.daemons import LabDaemon, daemons_on, wait_for
 from bench.network.internet import LISTEN, Internet, Site
 from bench.network.lab import Lab
-from dep2p.api.control.replies import DaemonStatus, PeerList
+from dep2p.control.replies import DaemonStatus, PeerList
 
 KUBO = Path(__file__).parents[1] / "interop" / "go" / "kubo"
 _ENVIRONMENT = ("IPFS_TELEMETRY=off", "GOLOG_LOG_LEVEL=autonatv2=debug")

@@ -8,7 +8,7 @@ import pytest
 from bench.network.daemons import LabDaemon, daemons_on, wait_for
 from bench.network.gateway import GatewayServer, gateway_on
 from bench.network.lab import Host, Lab
-from dep2p.api.control.replies import PeerList
+from dep2p.control.replies import PeerList
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -7,8 +7,8 @@ import trio
 from dep2p import InviteTerms, Node, Realm
 from dep2p.host.interface import CircuitUse
 from dep2p.identity import Identity
-from dep2p.realm import idle_connections
-from dep2p.realm.links import link
+from dep2p.node.realm import idle_connections
+from dep2p.node.realm.links import link
 from dep2p.testing import MemoryNetwork
 
 

@@ -19,8 +19,8 @@ from dep2p import (
     Topic,
 )
 from dep2p.errors import PublishRefusedError, TopicNotFoundError
-from dep2p.messaging.message_stream import MessageStream
-from dep2p.sessions.service import Session
+from dep2p.node.messaging.message_stream import MessageStream
+from dep2p.node.sessions.service import Session
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.nodes import joined, pubsub_nodes, take, take_items
 

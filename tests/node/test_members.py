@@ -8,12 +8,12 @@ import trio
 import trio.testing
 
 from dep2p.errors import NotInRealmError
-from dep2p.gossipsub.topic_types import Lagged
-from dep2p.node.member_watch import WATCH_ITEMS_MAX, MemberWatch
 from dep2p.node.node import Node
+from dep2p.node.realm.interface import MemberEvent
+from dep2p.node.wiring.member_watch import WATCH_ITEMS_MAX, MemberWatch
 from dep2p.protocols.realm.member_update import MemberUpdate
-from dep2p.realm.interface import MemberEvent
 from dep2p.testing import MemoryNetwork
+from dep2p.topic_types import Lagged
 from tests.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
 Clock = trio.testing.MockClock

@@ -7,15 +7,15 @@ import trio
 import trio.testing
 
 from dep2p import Node, NotInRealmError
+from dep2p.calls.credentials import Realm
 from dep2p.errors import HandlerError, ProtocolError, RateLimitedError
 from dep2p.host.interface import CircuitUse
-from dep2p.node.network_check import LARGE_S, NetworkCheck
-from dep2p.node.network_reports import NetworkReports
+from dep2p.node.wiring.network_check import LARGE_S, NetworkCheck
+from dep2p.node.wiring.network_reports import NetworkReports
 from dep2p.protocols.netcheck.member_report import ASK_BYTES_MAX, NETWORK_NAME, decode_report
 from dep2p.protocols.netcheck.report import MemberPath, NetworkReport
 from dep2p.protocols.netcheck.state import HeldReservation, NetworkState, RelayService
 from dep2p.protocols.reachability.model import NatKind, Reachability, ReachabilityReport, TransportReachability
-from dep2p.realm.credentials import Realm
 from dep2p.testing import MemoryHost, open_nodes
 
 Clock = trio.testing.MockClock

@@ -254,7 +254,7 @@ async def opened_world():
 
 @pytest.mark.parametrize(("set_up", "end_waits"), [each for each in product(CALLS, ENDS) if each not in UNORDERED])
 async def test_calls_keep_their_order_while_they_wait(autojump_clock, monkeypatch, set_up, end_waits):
-    monkeypatch.setattr("dep2p.queues.remote.publisher._PENDING_BYTES_MAX", 8_000)
+    monkeypatch.setattr("dep2p.node.queues.remote.publisher._PENDING_BYTES_MAX", 8_000)
     async with opened_world() as world:
         call, waiting, started = await set_up(world), {}, []
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p import Node, QueueNotFoundError, Realm, StoreError, StreamClosedError
-from dep2p.node import queue_store
+from dep2p.node.wiring import queue_store
 from dep2p.testing import open_nodes
 
 

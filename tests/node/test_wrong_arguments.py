@@ -10,15 +10,15 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from dep2p import QueueLimits, Timing
-from dep2p.messaging.service import Messaging, Request
+from dep2p.calls.credentials import Realm
+from dep2p.node.messaging.service import Messaging, Request
 from dep2p.node.node import Node
-from dep2p.node.queues_api import NodeQueues
-from dep2p.node.sessions import Sessions
-from dep2p.pubsub.topic import Topic
-from dep2p.queues.api.queues import QueueHandle
-from dep2p.queues.api.simple_consumer import SimpleConsumer
-from dep2p.queues.service.realm_queues import RemoteQueues
-from dep2p.realm.credentials import Realm
+from dep2p.node.pubsub.topic import Topic
+from dep2p.node.queues.public.queues import QueueHandle
+from dep2p.node.queues.public.simple_consumer import SimpleConsumer
+from dep2p.node.queues.service.realm_queues import RemoteQueues
+from dep2p.node.wiring.queues_api import NodeQueues
+from dep2p.node.wiring.sessions import Sessions
 from tests.node.test_node import nodes, until_up
 from tests.node.wrong_arguments import Wrong, WrongCall, call_wrongly, calls_of, wrong_values
 

@@ -27,26 +27,26 @@ from dep2p.client import (
     ClientTopicPublish,
     ClientTracer,
 )
-from dep2p.delivery.receipts import Receipt, TopicPublish
-from dep2p.messaging.message_stream import MessageStream
+from dep2p.node.delivery.receipts import Receipt, TopicPublish
+from dep2p.node.messaging.message_stream import MessageStream
 from dep2p.node.node import Node
-from dep2p.node.outbox import Outbox
-from dep2p.node.queues_api import NodeQueues
-from dep2p.node.sessions import Sessions
-from dep2p.node.tracer import Tracer
-from dep2p.pubsub.gathers import Gathering
-from dep2p.pubsub.subscription import Subscription
-from dep2p.pubsub.topic import Topic
-from dep2p.queues.api.outbox import OutboxRelay
-from dep2p.queues.api.producer import Producer
-from dep2p.queues.api.push_consumer import PushConsumer, PushedMessage
-from dep2p.queues.api.queues import QueueHandle
-from dep2p.queues.api.simple_consumer import SimpleConsumer
-from dep2p.queues.consumer import QueueMessage
-from dep2p.realm.ledger.governance import Governance
-from dep2p.realm.rights.block_list import BlockList
-from dep2p.sessions.client_session import OpenSession
-from dep2p.sessions.server_session import Session, SessionRequest
+from dep2p.node.pubsub.gathers import Gathering
+from dep2p.node.pubsub.subscription import Subscription
+from dep2p.node.pubsub.topic import Topic
+from dep2p.node.queues.consumer import QueueMessage
+from dep2p.node.queues.public.outbox import OutboxRelay
+from dep2p.node.queues.public.producer import Producer
+from dep2p.node.queues.public.push_consumer import PushConsumer, PushedMessage
+from dep2p.node.queues.public.queues import QueueHandle
+from dep2p.node.queues.public.simple_consumer import SimpleConsumer
+from dep2p.node.realm.ledger.governance import Governance
+from dep2p.node.realm.rights.block_list import BlockList
+from dep2p.node.sessions.client_session import OpenSession
+from dep2p.node.sessions.server_session import Session, SessionRequest
+from dep2p.node.wiring.outbox import Outbox
+from dep2p.node.wiring.queues_api import NodeQueues
+from dep2p.node.wiring.sessions import Sessions
+from dep2p.node.wiring.tracer import Tracer
 
 PAIRS = (
     (Node, Client),

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from dep2p.api.handler_names import HandlerName
+from dep2p.calls.handler_names import HandlerName
 from tests.openings.world import covers, until
 
 

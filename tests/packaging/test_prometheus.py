@@ -15,8 +15,8 @@ from urllib.request import ProxyHandler, build_opener
 import anyio
 import pytest
 
+from dep2p.calls.credentials import Realm
 from dep2p.client import Client
-from dep2p.realm.credentials import Realm
 from tests.daemon.dashboard.scene import WAIT_S, reject_some, until
 from tests.daemon.processes import DaemonProcess
 from tests.services.servers import free_port, missing

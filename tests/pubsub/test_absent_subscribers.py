@@ -137,7 +137,7 @@ def test_late_and_reliable_messages_and_a_restart_are_no_loss():
 
 
 async def test_in_a_large_realm_a_publisher_finds_subscribers_that_are_no_neighbours(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.pubsub.announced_topics.KEPT_MAX", 2)
+    monkeypatch.setattr("dep2p.node.pubsub.announced_topics.KEPT_MAX", 2)
     monkeypatch.setattr(member_table, "PeerSelection", lambda own, kept_max: PeerSelection(own, kept_max=0))
     network, realm = MemoryNetwork(), Realm.generate("team")
     async with pubsub_nodes(1, network=network, realm=realm) as (hub,):

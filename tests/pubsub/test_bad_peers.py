@@ -12,8 +12,8 @@ from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import Rpc, RpcMessage, SubscriptionChange
 from dep2p.identity import Identity
+from dep2p.node.pubsub.wire_formats import pubsub_protocol
 from dep2p.protocols.wire.frame import FrameDecoder, FrameType, decode_error, encode_frame
-from dep2p.pubsub.wire_formats import pubsub_protocol
 from dep2p.testing import MemoryNetwork
 from dep2p.types import peer_id_bytes
 from tests.pubsub.nodes import host_of, joined, pubsub_nodes, take, until

@@ -18,10 +18,10 @@ from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage, SubscriptionChange
 from dep2p.gossipsub.state.control_rate import CONTROL_FLOOD_S, CONTROL_ITEMS_BURST, CONTROL_ITEMS_PER_S
 from dep2p.host.interface import ByteStream, Connection
+from dep2p.node.pubsub.validation import Validation
+from dep2p.node.pubsub.wire_formats import MESHSUB_1_2, pubsub_protocol
 from dep2p.protocols.fairness.turns import UNITS_PER_TURN
 from dep2p.protocols.wire.frame import FrameType, encode_frame
-from dep2p.pubsub.validation import Validation
-from dep2p.pubsub.wire_formats import MESHSUB_1_2, pubsub_protocol
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId, peer_id_bytes
 from tests.pubsub.nodes import joined, pubsub_nodes, take, until

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dep2p.gossipsub.rpc import Extent, ReaderReport, Rpc, Watch
-from dep2p.pubsub.flushes import Flushes
+from dep2p.node.pubsub.flushes import Flushes
 
 TIMEOUT_S = 2.0
 pytestmark = pytest.mark.usefixtures("autojump_clock")

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dep2p.delivery.jobs.moves import JobMoves
+from dep2p.node.delivery.jobs.moves import JobMoves
 from tests.history.capture.test_capture import fleet
 from tests.history.capture.test_clients import two_clients
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dep2p.errors import RateLimitedError
-from dep2p.pubsub.missed_messages import PUBLISHED_NAME, MissedMessages
+from dep2p.node.pubsub.missed_messages import PUBLISHED_NAME, MissedMessages
 from dep2p.testing import open_nodes
 from tests.pubsub.test_hub_changes import open_site
 

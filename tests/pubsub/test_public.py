@@ -14,7 +14,7 @@ from dep2p.gossipsub.rpc import Rpc
 from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.signing.policy import SigningPolicy
 from dep2p.gossipsub.subscriptions import allow_topics
-from dep2p.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2, Pace
+from dep2p.node.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2, Pace
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId
 from tests.pubsub.nodes import host_of, joined, pubsub_nodes, take, until

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import GossipParams
-from dep2p.delivery.readers import own_table
+from dep2p.node.delivery.readers import own_table
 from dep2p.protocols.delivery.readers.own_rows import OwnRows
 from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
 from tests.pubsub.members import LooseMembers, bodies_of

@@ -10,8 +10,8 @@ from dep2p import Limits
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.rpc import IHave, Rpc, RpcMessage
 from dep2p.host.interface import ByteStream
-from dep2p.pubsub.send_queue import PeerQueue, UnsentMessage
-from dep2p.pubsub.wire_formats import Pace
+from dep2p.node.pubsub.send_queue import PeerQueue, UnsentMessage
+from dep2p.node.pubsub.wire_formats import Pace
 from dep2p.testing import MemoryNetwork
 from dep2p.types import PeerId
 

@@ -14,8 +14,8 @@ from dep2p.gossipsub.messages.message_id import go_id
 from dep2p.gossipsub.rpc import Rpc
 from dep2p.host.interface import ByteStream
 from dep2p.identity import Identity
-from dep2p.pubsub.topic import Topic
-from dep2p.pubsub.wire_formats import MESHSUB_1_2
+from dep2p.node.pubsub.topic import Topic
+from dep2p.node.pubsub.wire_formats import MESHSUB_1_2
 from dep2p.types import peer_id_bytes
 from tests.pubsub.nodes import host_of, pubsub_nodes, take, until
 from tests.pubsub.test_public import public_pair

@@ -5,11 +5,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import fields
 
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, operation_of
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.wire.admin import reply_fields
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.engine import QueueEngine
 
 HANDLE: Final = "0000010000000001-1"
 PEER: Final = "12D3KooWGF3PZd2mXoURctJ2pECg78hdjPMWCm7uVyrATqJErX8h"

@@ -9,13 +9,13 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.identity import Identity
+from dep2p.node.queues.access import Access, Rights, Who
+from dep2p.node.queues.broker.engine import EngineBounds, QueueEngine
+from dep2p.node.queues.broker.ownership import StoreOwnership
+from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.service.realm_queues import RemoteQueues
+from dep2p.node.queues.service.service import QueueService
 from dep2p.protocols.queues.admin import MessageInfo
-from dep2p.queues.access import Access, Rights, Who
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.engine import EngineBounds, QueueEngine
-from dep2p.queues.broker.ownership import StoreOwnership
-from dep2p.queues.service.realm_queues import RemoteQueues
-from dep2p.queues.service.service import QueueService
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
 from dep2p.testing.memory import MemoryHost, MemoryNetwork

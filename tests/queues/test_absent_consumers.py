@@ -3,11 +3,11 @@
 import pytest
 import trio
 
+from dep2p.node.queues import own_consumers
+from dep2p.node.queues.own_consumers import OwnConsumers
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire import admin
-from dep2p.queues import own_consumers
-from dep2p.queues.own_consumers import OwnConsumers
-from dep2p.queues.types import SubscribeOptions
 from tests.queues.broker.test_exclusive import put
 from tests.queues.distributed.test_distributed import cluster, make
 from tests.queues.distributed.test_repair import _backup, _restore

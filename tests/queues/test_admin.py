@@ -11,6 +11,8 @@ import trio.testing
 
 from dep2p.base.encoding.structs import FieldError
 from dep2p.errors import ProtocolError
+from dep2p.node.queues.broker.admin import BrokerAdmin
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import (
     EmptyQueue,
     ListDeadLetters,
@@ -31,8 +33,6 @@ from dep2p.protocols.queues.wire.admin import (
     reply_fields,
 )
 from dep2p.protocols.wire.frame import encode_frame
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.admin import BrokerAdmin
 from tests.queues.admin_cases import KINDS, VALID, Malformed, malformed, prepare, state
 from tests.queues.nodes import queue_sides
 

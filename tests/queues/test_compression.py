@@ -2,9 +2,9 @@
 
 import pytest
 
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from tests.queues.nodes import running_engine
 

@@ -5,12 +5,12 @@ import trio
 import trio.testing
 
 from dep2p.daemon.api.resources.watched_consumer import WatchedConsumer
+from dep2p.node.queues.consumer import QueueMessage
+from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.remote.link import QueueLink
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.protocols.wire.frame import Frame
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.consumer import QueueMessage
-from dep2p.queues.remote.link import QueueLink
-from dep2p.queues.types import SubscribeOptions
 from tests.queues.nodes import queue_sides
 
 Clock = trio.testing.MockClock

@@ -8,9 +8,9 @@ import trio.testing
 
 from dep2p.base.limits import Limits
 from dep2p.errors import OverloadedError, QueueFullError
+from dep2p.node.queues.service.member_quotas import CHANGES_BURST
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.admin import ReceiveMessages
-from dep2p.queues.service.member_quotas import CHANGES_BURST
-from dep2p.queues.types import SubscribeOptions
 from tests.queues.nodes import QueueSide, queue_sides
 
 

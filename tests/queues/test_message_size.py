@@ -11,9 +11,9 @@ from dep2p.config.loader import load_config
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.queue_settings import queue_settings
 from dep2p.errors import Dep2pError, MessageTooLargeError, QueueExistsError
+from dep2p.node.queues.distributed.repair import CHECK_S
 from dep2p.protocols.queues.options import options_as_dict
 from dep2p.protocols.queues.repeated_create import OF_SETTINGS
-from dep2p.queues.distributed.repair import CHECK_S
 from dep2p.testing import MemoryNetwork
 from tests.queues.distributed.test_distributed import cluster, key_at, make
 

@@ -10,8 +10,8 @@ import trio
 from dep2p import Identity, Node, Realm
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.errors import QueueExistsError, QueueNotFoundError
-from dep2p.node.queue_names import _REVIEW_S
-from dep2p.queues.settings import QueueSettings
+from dep2p.node.queues.settings import QueueSettings
+from dep2p.node.wiring.queue_names import _REVIEW_S
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.queues.failover.nodes import MemoryStores, SharedMemory
 from tests.rights.certificates import certify
@@ -193,7 +193,7 @@ async def test_a_name_follows_a_failover(autojump_clock, tmp_path, monkeypatch, 
     server = SharedMemory()
     monkeypatch.setattr(QueueSettings, "shared_stores", lambda _self, peer: MemoryStores(server, peer))
     if not is_announced:  # as in dep2p 0.3
-        monkeypatch.setattr("dep2p.node.queue_names.FAILOVER_KIND", "$dep2p/unknown")
+        monkeypatch.setattr("dep2p.node.wiring.queue_names.FAILOVER_KIND", "$dep2p/unknown")
     async with shop(tmp_path) as (members, hub, producer, storage):
         await hub.queues.of().delete("orders")
         shared = QueueSettings(store="postgresql://127.0.0.1/queues", standby=True)

@@ -5,10 +5,10 @@ from unittest.mock import Mock
 import trio
 import trio.testing
 
+from dep2p.node.queues.ordered_consumer import ExclusiveConsumer
+from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.ordering.consumer_group import Lease
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.ordered_consumer import ExclusiveConsumer
-from dep2p.queues.types import MessageDelivery
 
 EPOCH = 7
 

@@ -16,7 +16,7 @@ from dep2p.errors import (
     QueueFullError,
     QueueNotFoundError,
 )
-from dep2p.queues.consumer import Messages, QueueMessage
+from dep2p.node.queues.consumer import Messages, QueueMessage
 from tests.queues.nodes import exported, queue_sides
 
 

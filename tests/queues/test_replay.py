@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.testing
 
-from dep2p.api.control.queues import PublishedMessage
+from dep2p.control.queues import PublishedMessage
 from dep2p.errors import ProtocolError, QueueAccessError, QueueMessageNotFoundError
+from dep2p.node.queues.broker import log_reader
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import MessageInfo
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker import log_reader
 from tests.queues.distributed.test_distributed import cluster
 from tests.queues.nodes import exported, queue_sides
 

@@ -32,13 +32,13 @@ import trio.testing
 
 from dep2p.base.limits import Limits
 from dep2p.errors import NotInFlightError, StoreError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.consumer import Messages
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.consumer import Messages
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.messaging.nodes import REALM

@@ -10,14 +10,14 @@ from dep2p import Identity, Limits, Node, Realm
 from dep2p.base.seams import time
 from dep2p.config.loader import load_config
 from dep2p.daemon.controlled_node import open_controlled_node
+from dep2p.node.realm.handshake_responder import FEATURES
+from dep2p.node.realm.records_file import StoredRecord, load_records, save_records
 from dep2p.protocols.addresses.dialable import AddressScope
 from dep2p.protocols.delivery.readers.rows import ReaderRow, ReaderTable
 from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.protocols.realm.ledger.entries import MemberGrant
 from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, seal_record
 from dep2p.protocols.rights.roles import Role
-from dep2p.realm.handshake_responder import FEATURES
-from dep2p.realm.records_file import StoredRecord, load_records, save_records
 from dep2p.testing import MemoryNetwork
 from dep2p.types import peer_id_bytes
 from tests.outboxes import with_outbox

@@ -9,14 +9,14 @@ from random import Random
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.calls.credentials import Realm
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
+from dep2p.node.realm.handshake_responder import FEATURES, RealmResponder
+from dep2p.node.realm.idle_connections import IdleConnections
+from dep2p.node.realm.interface import MemberEvent
+from dep2p.node.realm.membership import Membership, MembershipOptions
 from dep2p.protocols.wire.frame import Frame, FrameDecoder
-from dep2p.realm.credentials import Realm
-from dep2p.realm.handshake_responder import FEATURES, RealmResponder
-from dep2p.realm.idle_connections import IdleConnections
-from dep2p.realm.interface import MemberEvent
-from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId
 

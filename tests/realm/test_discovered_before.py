@@ -13,7 +13,7 @@ from dep2p.errors import PeerNotFoundError
 from dep2p.host.discovery.mdns import MdnsServices
 from dep2p.host.discovery.named_peers import NamedPeers
 from dep2p.host.interface import Connection, PeerDiscovered
-from dep2p.realm.handshake_scheduler import DISCOVERED_MAX, HandshakeScheduler
+from dep2p.node.realm.handshake_scheduler import DISCOVERED_MAX, HandshakeScheduler
 from dep2p.types import PeerId
 from tests.realm.realm_nodes import realm_nodes, until
 

@@ -8,7 +8,7 @@ import pytest
 
 from dep2p.base.limits import Limits
 from dep2p.errors import StreamClosedError
-from dep2p.realm.handshakes import Attempt, Handshakes
+from dep2p.node.realm.handshakes import Attempt, Handshakes
 
 
 async def test_an_attempt_on_an_ended_connection_is_freed_at_once(nursery):

@@ -12,7 +12,7 @@ SITES = 6
 
 @pytest.fixture(autouse=True)
 def small_answers(monkeypatch):
-    for module in ("protocols.realm.lookups", "history.capture.service", "node.queue_copies"):
+    for module in ("protocols.realm.lookups", "node.history.capture.service", "node.wiring.queue_copies"):
         monkeypatch.setattr(f"dep2p.{module}.ANSWER_MAX", 3)
 
 

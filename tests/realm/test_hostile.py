@@ -10,6 +10,10 @@ from dep2p.base.limits import Limits
 from dep2p.errors import ErrorCode, NotMemberError, StreamClosedError
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
+from dep2p.node.realm.handshake_responder import RESPONDING_MAX, RESPONDING_PER_CONNECTION_MAX
+from dep2p.node.realm.handshake_scheduler import AGAIN_PER_CONNECTION_MAX, AGAIN_WINDOW_S, RETRY_AFTER_MAX_S
+from dep2p.node.realm.member_links import GOSSIP_UNSENT_BYTES_MAX, LINKS_PER_CONNECTION_MAX
+from dep2p.node.realm.membership import Membership
 from dep2p.protocols.realm.anti_entropy import SendFrames
 from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, seal_record
@@ -24,10 +28,6 @@ from dep2p.protocols.realm.messages import (
 )
 from dep2p.protocols.wire.frame import ENCRYPTED, HEADERS, FrameType, decode_error, encode_error, encode_frame
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers, headers_end
-from dep2p.realm.handshake_responder import RESPONDING_MAX, RESPONDING_PER_CONNECTION_MAX
-from dep2p.realm.handshake_scheduler import AGAIN_PER_CONNECTION_MAX, AGAIN_WINDOW_S, RETRY_AFTER_MAX_S
-from dep2p.realm.member_links import GOSSIP_UNSENT_BYTES_MAX, LINKS_PER_CONNECTION_MAX
-from dep2p.realm.membership import Membership
 from dep2p.testing import MemoryHost
 from tests.realm.realm_nodes import OTHER, TEAM, WALL_S, Node, Nodes, read_frames, realm_nodes, until
 

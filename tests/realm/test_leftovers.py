@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from dep2p.calls.credentials import LEFTOVER_S, Realm
 from dep2p.cli.commands.realm import files
 from dep2p.daemon.realm_files import RealmFiles
 from dep2p.identity import Identity
-from dep2p.realm.credentials import LEFTOVER_S, Realm
 
 TEAM = Realm.from_psk(bytes(range(32)), "team")
 
@@ -61,7 +61,7 @@ def test_a_writer_that_is_killed_leaves_nothing_for_long(tmp_path: Path) -> None
     """A process that is killed between the write and the rename; the next one, a minute later, cleans up."""
     code = (
         "import os, signal, pathlib, sys\n"
-        "from dep2p.realm.credentials import Realm\n"
+        "from dep2p.calls.credentials import Realm\n"
         "os.replace = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
         "Realm.from_psk(bytes(range(32)), 'team').save(sys.argv[1])\n"
     )

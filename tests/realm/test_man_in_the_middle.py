@@ -17,10 +17,10 @@ from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.host import HostOptions, LibP2PHost
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
+from dep2p.node.realm.handshake_responder import FEATURES, RealmResponder
+from dep2p.node.realm.handshakes import Handshakes
 from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from dep2p.protocols.realm.keys import derive_keys
-from dep2p.realm.handshake_responder import FEATURES, RealmResponder
-from dep2p.realm.handshakes import Handshakes
 from tests.host.conftest import eventually
 
 pytestmark = pytest.mark.real

@@ -7,15 +7,15 @@ import trio
 import trio.testing
 
 from dep2p.base.limits import Limits
+from dep2p.calls.credentials import Realm
 from dep2p.errors import NotInRealmError, NotMemberError, PeerNotFoundError, RequestTimeoutError
 from dep2p.host.interface import Connection
 from dep2p.identity import Identity
+from dep2p.node.realm.handshake_responder import FEATURES
+from dep2p.node.realm.interface import MemberEvent, RealmGate
 from dep2p.protocols.realm import own_record
 from dep2p.protocols.realm.member_record import LIFE_MS
 from dep2p.protocols.realm.peer_selection import PROBES_MAX
-from dep2p.realm.credentials import Realm
-from dep2p.realm.handshake_responder import FEATURES
-from dep2p.realm.interface import MemberEvent, RealmGate
 from tests.realm.realm_nodes import OTHER, TEAM, Node, Nodes, realm_nodes, until
 
 Clock = trio.testing.MockClock

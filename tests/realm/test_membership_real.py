@@ -12,9 +12,9 @@ from dep2p.host.connections.connection import PeerConnection
 from dep2p.host.host import LibP2PHost
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
+from dep2p.node.realm.handshake_responder import FEATURES
+from dep2p.node.realm.membership import Membership
 from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
-from dep2p.realm.handshake_responder import FEATURES
-from dep2p.realm.membership import Membership
 from tests.realm.realm_nodes import OTHER, TEAM
 
 pytestmark = pytest.mark.real

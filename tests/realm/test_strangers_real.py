@@ -9,9 +9,9 @@ from dep2p.host.connections.identify import IDENTIFY
 from dep2p.host.host import LibP2PHost
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
+from dep2p.node.realm.membership import Membership
 from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from dep2p.protocols.realm.messages import members_protocol
-from dep2p.realm.membership import Membership
 from dep2p.types import RealmId
 from tests.host.conftest import eventually
 from tests.realm.realm_nodes import OTHER, TEAM

@@ -9,13 +9,13 @@ import trio
 import trio.lowlevel
 
 from dep2p.base.limits import Limits
+from dep2p.calls.credentials import Realm
 from dep2p.errors import PeerNotFoundError
 from dep2p.identity import Identity
+from dep2p.node.realm.membership import Membership, MembershipOptions
 from dep2p.protocols.realm import member_table
 from dep2p.protocols.realm.clone_watch import QUIET_S, CloneWatch
 from dep2p.protocols.realm.statement import ServiceOffer, TopicGroup
-from dep2p.realm.credentials import Realm
-from dep2p.realm.membership import Membership, MembershipOptions
 from dep2p.storage.losses import LossRecord
 from dep2p.testing import MemoryNetwork
 from tests.realm.realm_nodes import TEAM, WALL_S
@@ -386,7 +386,7 @@ async def test_a_clone_is_named_where_it_matters_until_it_is_stopped(
         if copy_is == "a snapshot of the memory":
             twin = CloneWatch(Random(0))
             twin._run = original.membership._table._own_record._clones._run
-            monkeypatch.setattr("dep2p.realm.membership.CloneWatch", lambda rng: twin)
+            monkeypatch.setattr("dep2p.node.realm.membership.CloneWatch", lambda rng: twin)
         await copy.start()
         knowing = [hub, original, copy]
         await until(lambda: all("dep2p id --renew" in each.problems for each in knowing), timeout_s=180)

@@ -1,6 +1,6 @@
 """A new token as a program holds it."""
 
-from dep2p.api.control.rights import CreatedToken, TokenSummary
+from dep2p.control.rights import CreatedToken, TokenSummary
 
 
 def test_logging_a_new_token_shows_its_name_and_not_its_secret():

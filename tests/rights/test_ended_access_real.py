@@ -6,11 +6,11 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 
 from dep2p import Dep2pError
+from dep2p.calls.credentials import Realm
 from dep2p.client import Client
-from dep2p.gossipsub.topic_types import Lagged
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
-from dep2p.realm.credentials import Realm
+from dep2p.topic_types import Lagged
 from tests.cli.test_real_daemons import WAIT_S, Person
 from tests.rights.test_ended_access import NEED_A_RIGHT, USES
 

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from dep2p import AccessDeniedError, Dep2pError, Identity, MemberTerms, NotMemberError, Realm, RightSet
-from dep2p.api.control.link import PublishBatchOp, QueuePublishOp, TopicBodies
 from dep2p.config.loader import load_config
+from dep2p.control.link import PublishBatchOp, QueuePublishOp, TopicBodies
 from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.monitor.feeds import following

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dep2p import Identity, InviteTerms, MemberTerms, Node, Realm, RightSet, TopicMessage
-from dep2p.history.past_rights import could_publish
-from dep2p.history.retained.checks import AuthorWatch
+from dep2p.node.history.past_rights import could_publish
+from dep2p.node.history.retained.checks import AuthorWatch
 from dep2p.testing import MemoryNetwork
 from dep2p.types import peer_id_bytes
 from tests.history.capture.test_repair import add_copy, cut_off, stored

@@ -3,7 +3,7 @@
 import trio
 from msgspec import msgpack
 
-from dep2p.api.control.link import QueuePublishOp
+from dep2p.control.link import QueuePublishOp
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.wire.frame import FrameType, encode_frame
 from tests.rights.matrix.ways import LinkWay

@@ -16,12 +16,14 @@ from dep2p import (
     SessionFailedError,
     TopicMessage,
 )
-from dep2p.api.control.vitals import VITALS_NAME
+from dep2p.control.vitals import VITALS_NAME
 from dep2p.daemon.mqtt.links import LINK_NAME
-from dep2p.delivery.jobs.offers import OFFER_REQUEST
 from dep2p.gossipsub.events import RpcReceived
 from dep2p.gossipsub.rpc import Rpc
-from dep2p.history.retained.keepers import RETAINED
+from dep2p.node.delivery.jobs.offers import OFFER_REQUEST
+from dep2p.node.history.retained.keepers import RETAINED
+from dep2p.node.pubsub.missed_messages import PUBLISHED_BY_NAME, PUBLISHED_NAME
+from dep2p.node.pubsub.viewers import VIEWER_NAME
 from dep2p.protocols.capture.wire import HISTORY_REQUEST
 from dep2p.protocols.messaging.answers import ANSWER_NAME
 from dep2p.protocols.netcheck.member_report import NETWORK_NAME
@@ -31,8 +33,6 @@ from dep2p.protocols.rights.member_rights import REQUESTS_OF_EVERY_MEMBER
 from dep2p.protocols.rights.roles import Role
 from dep2p.protocols.services.info import INFO_NAME
 from dep2p.protocols.services.waiting import WAITING_NAME
-from dep2p.pubsub.missed_messages import PUBLISHED_BY_NAME, PUBLISHED_NAME
-from dep2p.pubsub.viewers import VIEWER_NAME
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.rights.certificates import bodies, certify
 

@@ -7,11 +7,11 @@ import pytest
 
 from dep2p import Limits, Realm
 from dep2p.errors import ErrorCode
+from dep2p.node.pubsub.peer_link import InboundStream
+from dep2p.node.pubsub.peers import RealmNeighbours
+from dep2p.node.realm.member_links import MemberLinks
 from dep2p.protocols.realm.messages import RECORDS_PER_TURN, encode_records
 from dep2p.protocols.wire.frame import FrameDecoder, decode_error, encode_error
-from dep2p.pubsub.peer_link import InboundStream
-from dep2p.pubsub.peers import RealmNeighbours
-from dep2p.realm.member_links import MemberLinks
 from dep2p.testing import MemoryNetwork, open_nodes
 
 

@@ -7,8 +7,8 @@ import trio.testing
 from dep2p import Node, NoPeersSubscribedError, RequestTimeoutError, TopicMessage
 from dep2p.errors import Dep2pError, HandlerError, NotInRealmError
 from dep2p.gossipsub.headers import OwnHeader, message_headers
+from dep2p.node.pubsub.gathers import Gathering
 from dep2p.protocols.messaging.answers import ANSWER_NAME, TOKEN_HEADER, TopicAnswer
-from dep2p.pubsub.gathers import Gathering
 from dep2p.testing import MemoryNetwork
 from tests.pubsub.nodes import joined, pubsub_nodes, until
 

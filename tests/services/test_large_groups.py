@@ -35,7 +35,7 @@ async def test_a_group_of_more_leaves_than_a_usual_answer_names_runs_each_job_on
 
 @pytest.mark.parametrize("leaf", [True, False])
 async def test_a_full_group_with_leaves_refuses_a_further_worker_until_one_has_left(autojump_clock, monkeypatch, leaf):
-    monkeypatch.setattr("dep2p.pubsub.topic_groups.GROUP_LEAVES_MAX", 3)
+    monkeypatch.setattr("dep2p.node.pubsub.topic_groups.GROUP_LEAVES_MAX", 3)
     async with open_star() as star:
         runs, (leaving, *staying) = Counter(), [await star.add(leaf=True) for _ in range(3)]
         for node in staying:
@@ -55,7 +55,7 @@ async def test_a_full_group_with_leaves_refuses_a_further_worker_until_one_has_l
 
 
 async def test_a_client_is_told_why_a_full_group_refuses_it(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.pubsub.topic_groups.GROUP_LEAVES_MAX", 1)
+    monkeypatch.setattr("dep2p.node.pubsub.topic_groups.GROUP_LEAVES_MAX", 1)
     async with open_star() as star:
         await star.read(await star.add(leaf=True), "jobs", group="workers")
         await trio.sleep(10)
@@ -67,7 +67,7 @@ async def test_a_client_is_told_why_a_full_group_refuses_it(autojump_clock, monk
 
 
 async def test_a_leaf_reports_a_group_that_has_outgrown_its_answer(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.pubsub.topic_groups.GROUP_ANSWER_MAX", 2)
+    monkeypatch.setattr("dep2p.node.pubsub.topic_groups.GROUP_ANSWER_MAX", 2)
     async with open_star() as star:
         for is_reported in (False, True):
             await star.read(leaf := await star.add(leaf=True), "jobs", group="workers")
@@ -76,7 +76,7 @@ async def test_a_leaf_reports_a_group_that_has_outgrown_its_answer(autojump_cloc
 
 
 async def test_a_group_of_full_members_has_no_such_limit(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.pubsub.topic_groups.GROUP_LEAVES_MAX", 2)
+    monkeypatch.setattr("dep2p.node.pubsub.topic_groups.GROUP_LEAVES_MAX", 2)
     async with open_star() as star:
         runs = Counter()
         for _ in range(3):

@@ -24,11 +24,11 @@ from dep2p.errors import (
     StreamClosedError,
     error_from_wire,
 )
-from dep2p.messaging.any_call import failure_of
-from dep2p.messaging.handlers import HandlerGoneError
-from dep2p.messaging.member_services import ServiceMemberInfo
-from dep2p.messaging.offered_services import OfferedService
-from dep2p.messaging.responder import InboundLink
+from dep2p.node.messaging.any_call import failure_of
+from dep2p.node.messaging.handlers import HandlerGoneError
+from dep2p.node.messaging.member_services import ServiceMemberInfo
+from dep2p.node.messaging.offered_services import OfferedService
+from dep2p.node.messaging.responder import InboundLink
 from dep2p.node.node import Node
 from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.messaging.request import Job

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from dep2p.calls.credentials import Realm
 from dep2p.client import Client
 from dep2p.errors import ServiceNotFoundError
 from dep2p.protocols.messaging.incoming import Request
-from dep2p.realm.credentials import Realm
 from tests.daemon.processes import DaemonProcess
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]

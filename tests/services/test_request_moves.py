@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p.errors import HandlerError, RequestTimeoutError
-from dep2p.messaging.member_services import MemberServices
+from dep2p.node.messaging.member_services import MemberServices
 from dep2p.protocols.fairness.shares import MemberShares
 from dep2p.protocols.services.waiting import WAITING_NAME
 from dep2p.testing import open_nodes

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import Node, Realm
-from dep2p.messaging.offered_services import offered_service
+from dep2p.node.messaging.offered_services import offered_service
 from dep2p.testing import MemoryNetwork
 
 

@@ -9,7 +9,7 @@ import trio
 
 from dep2p import OverloadedError, Realm, RequestTimeoutError, ServiceNotFoundError
 from dep2p.client import Client
-from dep2p.messaging.stream_service import StreamService
+from dep2p.node.messaging.stream_service import StreamService
 from dep2p.testing import MemoryNetwork, open_nodes
 
 

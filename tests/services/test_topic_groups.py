@@ -9,12 +9,12 @@ import trio.testing
 
 from dep2p.errors import PeerNotFoundError
 from dep2p.host.interface import Host
+from dep2p.node.pubsub.service import PubSub
+from dep2p.node.pubsub.topic_groups import CONNECTED_READERS_MAX, REACH_OUT_INTERVAL_S, TopicGroups
+from dep2p.node.realm.membership import Membership
 from dep2p.protocols.realm.offer_index import OfferIndex
 from dep2p.protocols.realm.statement import MemberStatement, TopicGroup
 from dep2p.protocols.rights.member_rights import MemberRights
-from dep2p.pubsub.service import PubSub
-from dep2p.pubsub.topic_groups import CONNECTED_READERS_MAX, REACH_OUT_INTERVAL_S, TopicGroups
-from dep2p.realm.membership import Membership
 from dep2p.types import PeerId
 
 Clock = trio.testing.MockClock

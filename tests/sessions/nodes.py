@@ -8,9 +8,9 @@ from random import Random
 import trio
 
 from dep2p.base.limits import Limits
+from dep2p.node.sessions.server_session import SessionRequest
+from dep2p.node.sessions.service import OpenSession, Session, SessionEntry, SessionHandlers, SessionService
 from dep2p.protocols.sessions.options import SessionOptions
-from dep2p.sessions.server_session import SessionRequest
-from dep2p.sessions.service import OpenSession, Session, SessionEntry, SessionHandlers, SessionService
 from dep2p.testing.memory import MemoryHost, MemoryNetwork
 from tests.messaging.nodes import REALM, FakeGate
 

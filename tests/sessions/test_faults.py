@@ -5,8 +5,8 @@ import trio
 import trio.testing
 
 from dep2p.errors import HandlerError, SessionClosedError, SessionFailedError
-from dep2p.sessions.server_session import SessionRequest
-from dep2p.sessions.service import OpenSession, Session
+from dep2p.node.sessions.server_session import SessionRequest
+from dep2p.node.sessions.service import OpenSession, Session
 from tests.sessions.nodes import session_sides
 
 

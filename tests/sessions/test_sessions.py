@@ -20,10 +20,10 @@ from dep2p.errors import (
     SessionResetError,
     SessionTokenError,
 )
+from dep2p.node.sessions.server_session import SessionRequest
+from dep2p.node.sessions.service import OpenSession, Session
 from dep2p.protocols.sessions.options import SessionOptions
 from dep2p.protocols.sessions.wire import PUSH
-from dep2p.sessions.server_session import SessionRequest
-from dep2p.sessions.service import OpenSession, Session
 from dep2p.testing.memory import MemoryNetwork
 from tests.sessions.nodes import SessionSide, forever, session_sides, take
 

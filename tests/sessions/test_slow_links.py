@@ -5,8 +5,8 @@ import random
 import trio
 import trio.testing
 
-from dep2p.sessions.server_session import SessionRequest
-from dep2p.sessions.service import Session
+from dep2p.node.sessions.server_session import SessionRequest
+from dep2p.node.sessions.service import Session
 from dep2p.testing import MemoryNetwork
 from tests.sessions.nodes import session_sides
 

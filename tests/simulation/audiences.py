@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 from msgspec.structs import asdict
 
-from dep2p.delivery.accepting.audience_cache import AudienceCache
-from dep2p.delivery.accepting.audience_finder import BrokerShares, ProgramPublish
+from dep2p.node.delivery.accepting.audience_cache import AudienceCache
+from dep2p.node.delivery.accepting.audience_finder import BrokerShares, ProgramPublish
 from dep2p.testing.virtual_time import machine
 
 

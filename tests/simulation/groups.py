@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from dep2p.queues.settings import QueueSettings
+from dep2p.node.queues.settings import QueueSettings
 from tests.queues.failover.nodes import MemoryStores, SharedMemory
 from tests.simulation.fleet import Fleet
 

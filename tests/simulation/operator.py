@@ -7,7 +7,7 @@ from collections import Counter
 import trio
 
 from dep2p import Dep2pError, TopicMessage
-from dep2p.api.control.losses import DataLosses
+from dep2p.control.losses import DataLosses
 from tests.simulation.contract import is_settled
 from tests.simulation.costs import IDLE_STORE_BYTES, METERED_BYTES
 from tests.simulation.faults import Faults

@@ -14,7 +14,7 @@ from bench.upgrade.releases import PREVIOUS_RELEASE, THIS_TREE, export_commit
 PACKAGE = "dep2p_previous"
 _SHARED = r"(?!\.(?:base\.seams|errors|host\.interface|testing)\b)"
 """Both releases run on one simulated machine and network, so they share the modules through which they meet these."""
-_IMPORT = re.compile(rf'(^\s*from |import_module\(f?")dep2p\b{_SHARED}', re.MULTILINE)
+_IMPORT = re.compile(rf'(^\s*from |(?:import_module|import_in_thread)\(f?")dep2p\b{_SHARED}', re.MULTILINE)
 _MODULE_NAME = re.compile(rf'(")dep2p\b{_SHARED}')
 _OWN_REMOVAL = re.compile(
     r"^(from dep2p.errors.)closed_connection import (.*?)(?:, )?((?:is_)?own_removal.*)", re.MULTILINE

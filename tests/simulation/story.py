@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import trio
 
-from dep2p.delivery.log.message_log import MessageLog
-from dep2p.delivery.sending.sender import PeerSender
+from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery import lanes
 from dep2p.testing.virtual_time import machine
 from tests.simulation.history import Event

@@ -36,5 +36,5 @@ def test_the_first_message_arrives(topology, source, kind, pause_s):
 
 
 def test_the_checker_finds_a_subscribe_that_does_not_wait(monkeypatch):
-    monkeypatch.setattr("dep2p.pubsub.flushes.Flushes._asked", lambda _self: [])
+    monkeypatch.setattr("dep2p.node.pubsub.flushes.Flushes._asked", lambda _self: [])
     assert "false receipt: publish to program" in breaches()

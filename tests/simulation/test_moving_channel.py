@@ -2,8 +2,8 @@
 
 import pytest
 
-from dep2p.delivery.receiving.topic_receiver import TopicReceiver
-from dep2p.history.capture.repairing.channel_order import ChannelOrders
+from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.node.history.capture.repairing.channel_order import ChannelOrders
 from dep2p.protocols.capture.shadows import Shadow
 from dep2p.protocols.queues.ordering.author_order import AuthorOrder
 from tests.simulation.contract import breaches_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dep2p.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.test_two_copies import numbers_of

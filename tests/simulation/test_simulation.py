@@ -12,10 +12,10 @@ import trio
 from bench.network.lab import why_not
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.site_values import SiteValues
-from dep2p.delivery.log.message_log import MessageLog
-from dep2p.delivery.readers.backfill import Backfill
 from dep2p.errors import StreamClosedError
-from dep2p.queues.remote.link import QueueLink
+from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.readers.backfill import Backfill
+from dep2p.node.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of
 from tests.simulation.features import featured_plan_of
 from tests.simulation.loss_reports import SESSION_BOUND, Report
@@ -145,7 +145,7 @@ def test_a_subscriber_hears_once_of_what_expired_at_a_leaf_without_a_hub(is_know
 @pytest.mark.parametrize("options", [(), ("governed",)])
 @pytest.mark.parametrize("reader", ["program", "capture", "mqtt1"])
 def test_a_site_that_crashes_remembers_a_reader_that_has_just_joined(reader, options, monkeypatch):
-    monkeypatch.setattr("dep2p.realm.member_files.SAVE_DELAY_S", 50)  # as with a thousand members
+    monkeypatch.setattr("dep2p.node.realm.member_files.SAVE_DELAY_S", 50)  # as with a thousand members
     senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", reader, 1, "topic"),)
     steps = Step(0, "kill", 1, lasts_s=30), Step(1, "kill", 0, lasts_s=1), Step(10, "send", 0, "s")
     history = simulate(Plan(0, hubs=2, options=options, senders=senders, readers=readers, steps=steps))

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
-from dep2p.delivery.readers.audience import ReaderLanes
-from dep2p.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.gossipsub.events import Verdict
-from dep2p.pubsub.validation import Validator
+from dep2p.node.delivery.readers.audience import ReaderLanes
+from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.node.pubsub.validation import Validator
 from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step

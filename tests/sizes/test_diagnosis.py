@@ -2,8 +2,8 @@
 
 import trio
 
-from dep2p.api.control.monitor import MonitorQuery
 from dep2p.config.loader import load_config
+from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.monitor import service
 from tests.sizes.rollout import MIB, around, each_large, rollout

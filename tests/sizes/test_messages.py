@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p.errors import MessageTooLargeError, SessionFailedError, StreamClosedError
-from dep2p.realm.links.size_budgets import SKIPPED_BURST_BYTES
+from dep2p.node.realm.links.size_budgets import SKIPPED_BURST_BYTES
 from tests.sizes.rollout import LARGE, MIB, NOISE, SMALL, all_at_once, around, each_large, refused_of, rollout
 
 
@@ -127,7 +127,7 @@ async def test_a_request_of_a_session(autojump_clock, large):
 async def test_a_request_of_a_session_whose_server_ends_the_link_as_earlier_releases_do(
     autojump_clock, large, monkeypatch
 ):
-    monkeypatch.setattr("dep2p.realm.links.size_budgets.SKIPPED_BURST_BYTES", 1)
+    monkeypatch.setattr("dep2p.node.realm.links.size_budgets.SKIPPED_BURST_BYTES", 1)
     async with rollout() as world:
         high, low = await world.add(), await world.add(MIB)
         low.sessions.serve("feed", stay_open, on_request=echo_of(large))
@@ -187,7 +187,7 @@ async def test_beyond_its_budget_a_member_loses_the_link_and_no_other_member_doe
 
 @each_large
 async def test_beyond_its_budget_a_publisher_is_penalised(autojump_clock, large, monkeypatch):
-    monkeypatch.setattr("dep2p.realm.links.size_budgets.SKIPPED_BURST_BYTES", 1)
+    monkeypatch.setattr("dep2p.node.realm.links.size_budgets.SKIPPED_BURST_BYTES", 1)
     async with rollout() as world:
         high, low = await world.add(), await world.add(MIB, leaf=True)
         low.on_message("news")(collector([]))

@@ -15,8 +15,8 @@ from unittest.mock import patch
 import trio
 from msgspec.structs import replace
 
-from dep2p.delivery.accepting.topic_entry import TopicEntry
-from dep2p.delivery.log.entry import LogEntry
+from dep2p.node.delivery.accepting.topic_entry import TopicEntry
+from dep2p.node.delivery.log.entry import LogEntry
 from dep2p.spark_analytics.api import analyze
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.job import ReportOptions, report_of

@@ -20,10 +20,10 @@ from msgspec import msgpack
 import dep2p.spark
 from bench.__main__ import main as bench
 from dep2p import Realm, SealedNames
-from dep2p.api.control.errors import ControlError, DaemonUnreachableError
-from dep2p.api.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
 from dep2p.client.link.blocking_shell import BlockingLink
 from dep2p.client.transport import Transport
+from dep2p.control.errors import ControlError, DaemonUnreachableError
+from dep2p.control.queues import STAGED_ROWS_MAX, StageInfo, StageRows
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.api.resources.stages import StageFiles
 from dep2p.daemon.backup.directory import state_files

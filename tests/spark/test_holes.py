@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import trio
 
+from dep2p.node.tracing.settings import TraceSettings
 from dep2p.spark_analytics import dataframes
 from dep2p.spark_analytics.api import analyze, why
 from dep2p.spark_analytics.kernels.partials import bucket_of
 from dep2p.spark_analytics.metrics.summary import histogram
 from dep2p.traces import schema
-from dep2p.tracing.settings import TraceSettings
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.virtual import _Daemon
 from tests.spark.app_trace import START_US, write_node

@@ -7,13 +7,13 @@ from random import Random
 import pytest
 import trio
 
+from dep2p.node.tracing.event_log import sample_below
+from dep2p.node.tracing.settings import TraceSettings
 from dep2p.spark_analytics.api import analyze
 from dep2p.spark_analytics.findings.findings import findings
 from dep2p.spark_analytics.job import check_places
 from dep2p.spark_analytics.metrics.summary import estimate
 from dep2p.spark_analytics.report.page import page
-from dep2p.tracing.event_log import sample_below
-from dep2p.tracing.settings import TraceSettings
 from tests.pubsub.nodes import joined, pubsub_nodes, take, until
 
 MESSAGES = 60

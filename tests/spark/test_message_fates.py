@@ -10,11 +10,11 @@ import trio.testing
 
 from dep2p import Realm
 from dep2p.base.topic_patterns import has_wildcard, matches
+from dep2p.node.tracing.settings import TraceSettings
 from dep2p.protocols.queues.names import message_id
 from dep2p.spark_analytics.api import InputError, TraceSelection, analyze, why
 from dep2p.spark_analytics.metrics.message_ids import parse_printed_id
 from dep2p.spark_analytics.metrics.topics import pattern_regex
-from dep2p.tracing.settings import TraceSettings
 from tests.pubsub.nodes import pubsub_nodes, take
 from tests.spark.edited import read_files, write_files
 

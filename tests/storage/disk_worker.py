@@ -7,9 +7,9 @@ from pathlib import Path
 import trio
 
 from dep2p.errors import StoreError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.sqlite.store import SqliteStore
 
 PUBLISHER = bytes(16)

@@ -4,11 +4,11 @@ import pytest
 import trio
 
 from dep2p.errors import QueueFullError
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues import channel as channel_core
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.types import SubscribeOptions
 from tests.queues.nodes import running_engine
 from tests.storage.conftest import DURABLE
 

@@ -15,10 +15,10 @@ import pytest
 import trio
 
 from dep2p.errors import StoreFullError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SqliteDeliveryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.cli.test_real_daemons import Person

@@ -12,10 +12,10 @@ import trio.testing
 
 from dep2p import Identity, Limits, Node
 from dep2p.daemon.nsq.stats import health_of
-from dep2p.delivery.base.journal import Journal
 from dep2p.errors import StoreError, StoreFullError, StoreUnknownError
+from dep2p.node.delivery.base.journal import Journal
+from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.queues.message import NewMessage
-from dep2p.queues.broker.engine import QueueEngine
 from dep2p.storage import calls, health, writer_thread
 from dep2p.storage.delivery_store import OutboxRow, SendWindowRow, SqliteDeliveryStore
 from dep2p.storage.health import StoreHealth

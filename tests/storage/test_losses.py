@@ -10,12 +10,12 @@ from random import Random
 
 import pytest
 
-from dep2p.api.control.losses import DataLoss
+from dep2p.calls.credentials import Realm
+from dep2p.control.losses import DataLoss
 from dep2p.errors import StoreError
 from dep2p.node.node import Node
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
-from dep2p.realm.credentials import Realm
 from dep2p.storage.delivery_store import DeliveryBatch, InboxRow, OutboxRow, SendWindowRow, SqliteDeliveryStore
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.sqlite.integrity import files_of

@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from dep2p.errors import StoreError, StoreUnknownError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.local_consumer import LocalConsumer
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import Cursor, CursorChange, MessageRow, StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.local_consumer import LocalConsumer
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.factory import open_url
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis import store as redis

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from dep2p.api.sql.postgres import ServerPatience, connect
-from dep2p.api.sql.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.postgres import ServerPatience, connect
+from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.storage.postgres.store import PostgresStore
 
 BOUNDS = ("connect_timeout", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout")

@@ -9,14 +9,15 @@ import pytest
 import zstandard
 
 from dep2p import Identity, Realm
-from dep2p.api.files.partial_file import PartialFile
 from dep2p.base.files.formats import BLOCKED
 from dep2p.base.files.private_file import replace_private_file
 from dep2p.base.seams import time
+from dep2p.calls.files.partial_file import PartialFile
 from dep2p.daemon.backup.unfinished import new_file
+from dep2p.node.realm.ledger.file import append_joins
+from dep2p.node.tracing.file_writer import _Growing
 from dep2p.protocols.messaging.file_transfer import FileOffer
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
-from dep2p.realm.ledger.file import append_joins
 from dep2p.storage.sqlite import backup
 from dep2p.storage.sqlite.connection import connect
 from dep2p.storage.sqlite.store import SYNC_INTERVAL_S, SqliteStore
@@ -25,7 +26,6 @@ from dep2p.storage.sqlite.wal import spare_of
 from dep2p.traces.files import FileName, GrowingFile
 from dep2p.traces.places import DirectoryPlace
 from dep2p.traces.salvage import salvage
-from dep2p.tracing.file_writer import _Growing
 from tests.storage.power_loss import watching
 from tests.storage.sqlite.test_bad_sectors import damaged_files, everything, opened, sound
 from tests.storage.test_losses import Outbox, Queues

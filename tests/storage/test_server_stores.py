@@ -13,10 +13,10 @@ import redis
 import trio
 
 from dep2p.errors import StoreError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, MessageRow, StateRow, StoreBatch
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.mysql.store import MysqlStore
 from dep2p.storage.postgres.primary import PostgresServers

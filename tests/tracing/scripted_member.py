@@ -5,7 +5,7 @@ import json
 import zstandard
 
 from dep2p import MemberTrace
-from dep2p.api.trace_collector.collector import CollectorNode, collect
+from dep2p.calls.trace_collector.collector import CollectorNode, collect
 from dep2p.protocols.traces.collection import ChunkPlace, TraceChunk
 
 

@@ -13,9 +13,9 @@ import trio.testing
 
 from dep2p import MessageStream, Notification
 from dep2p.errors import SessionGapError
-from dep2p.queues.trace_events import queue_message_id
-from dep2p.sessions.service import Session
-from dep2p.tracing.settings import TraceSettings
+from dep2p.node.queues.trace_events import queue_message_id
+from dep2p.node.sessions.service import Session
+from dep2p.node.tracing.settings import TraceSettings
 from tests.pubsub.nodes import joined, pubsub_nodes, take, until
 from tests.tracing.test_tracing import BARE, events_in, of_kind
 

@@ -11,8 +11,8 @@ import pytest
 import zstandard
 
 from dep2p import TraceError
-from dep2p.api.trace_collector import collector, folder, hour_keeper, merging, tidying
-from dep2p.api.trace_collector.hour_keeper import HourKeeper
+from dep2p.calls.trace_collector import collector, folder, hour_keeper, merging, tidying
+from dep2p.calls.trace_collector.hour_keeper import HourKeeper
 from dep2p.protocols.traces.collection import RunPosition
 from dep2p.traces.files import partition_of, read_events, trace_sizes
 from dep2p.traces.hours import acknowledge, is_registered, read_hours

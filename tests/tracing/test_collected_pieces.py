@@ -4,7 +4,7 @@ import pytest
 import zstandard
 
 from dep2p import CollectorTakenError
-from dep2p.api.trace_collector.folder import CollectorFolder
+from dep2p.calls.trace_collector.folder import CollectorFolder
 from dep2p.protocols.traces.collection import RunPosition
 from dep2p.traces.files import read_events, trace_files
 from dep2p.traces.places import open_place

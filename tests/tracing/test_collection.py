@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from dep2p import CollectorTakenError, Node, NotInRealmError, Realm, TraceError, TraceSettings, TraceSharing
-from dep2p.api.trace_collector import collector, hour_keeper
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed
 from dep2p.base.seams import time
+from dep2p.calls.trace_collector import collector, hour_keeper
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.protocols.traces.collection import trace_protocol
 from dep2p.testing import MemoryNetwork

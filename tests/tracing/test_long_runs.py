@@ -3,12 +3,12 @@
 import trio
 
 from dep2p import Realm
+from dep2p.node.tracing.event_log import TraceLog
+from dep2p.node.tracing.periodic import PeriodicEvents
+from dep2p.node.tracing.state import StandingFacts
 from dep2p.protocols.timing.clock_sync import ClockExchange
 from dep2p.traces import schema
 from dep2p.traces.files import partition_of, read_events, trace_files
-from dep2p.tracing.event_log import TraceLog
-from dep2p.tracing.periodic import PeriodicEvents
-from dep2p.tracing.state import StandingFacts
 from tests.pubsub.nodes import joined, pubsub_nodes
 from tests.tracing.test_files import NODE, T_US, made, publishes
 from tests.tracing.test_tracing import assert_whole, events_in

@@ -16,10 +16,10 @@ from dep2p.errors import TraceError, TraceRunningError
 from dep2p.gossipsub.rpc import IHave, Rpc
 from dep2p.gossipsub.tracing.libp2p_events import AddPeer, RecvRpc
 from dep2p.gossipsub.tracing.schema_events import trace_events
+from dep2p.node.tracing.event_log import TraceLog
+from dep2p.node.tracing.settings import TraceSettings
 from dep2p.traces.files import parse_file_name, read_events, trace_files
 from dep2p.traces.schema import IHAVE_IDS_MAX, SCHEMA_VERSION, AddPeerEvent, JoinEvent, RecvRpcEvent
-from dep2p.tracing.event_log import TraceLog
-from dep2p.tracing.settings import TraceSettings
 from dep2p.types import PeerId
 from tests.gossipsub.network import connect, make_router
 from tests.pubsub.nodes import joined, pubsub_nodes, take, until

@@ -2,7 +2,7 @@
 
 import trio
 
-from dep2p.tracing.settings import TraceSettings
+from dep2p.node.tracing.settings import TraceSettings
 
 HOUR_S = 1_700_002_800
 """A full hour of Unix time."""

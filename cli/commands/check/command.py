@@ -15,8 +15,8 @@ from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 
 if TYPE_CHECKING:
-    from dep2p.api.control.monitor import Attention, HealthRow
     from dep2p.client import Client, MonitorView
+    from dep2p.control.monitor import Attention, HealthRow
 
 _STATES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 _OK, _WARNING, _CRITICAL, _UNKNOWN = range(4)
@@ -41,10 +41,10 @@ def check(
     import anyio
     from msgspec.structs import asdict
 
-    from dep2p.api.control.monitor import AttentionKind
     from dep2p.cli.commands.check.members import named_findings, read_health
     from dep2p.client import DaemonUnreachableError, MonitorQuery
     from dep2p.config.values import nearest
+    from dep2p.control.monitor import AttentionKind
     from dep2p.errors import ConfigError
 
     members: list[HealthRow] = []

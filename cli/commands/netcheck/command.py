@@ -5,10 +5,10 @@ from typing import Annotated
 
 import typer
 
-from dep2p.api.control.defaults import NETCHECK_TIMEOUT_S
 from dep2p.cli.commands.netcheck.text import report_text
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.quantities import time_option
+from dep2p.control.defaults import NETCHECK_TIMEOUT_S
 
 
 def netcheck(

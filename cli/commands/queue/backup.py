@@ -13,8 +13,8 @@ from dep2p.cli.framework.render import byte_count
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
-    from dep2p.api.control.queues import BackupSummary
     from dep2p.client import Client
+    from dep2p.control.queues import BackupSummary
 
 
 def backup(

@@ -9,14 +9,14 @@ from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
+    from dep2p.calls.credentials import Realm
     from dep2p.client import Client
     from dep2p.config.loader import Config
-    from dep2p.realm.credentials import Realm
 
 
 async def refuse_last_admin(client: "Client", realm: str) -> None:
     """Raises :class:`CliError` when the daemon's node is the last admin of a realm that has other members."""
-    from dep2p.api.control.governance import is_last_admin
+    from dep2p.control.governance import is_last_admin
 
     ledger = await client.governance(realm).ledger()
     present = {each.peer for each in await client.members(realm) if each.state != "left"}
@@ -30,8 +30,8 @@ def refuse_last_admin_on_disk(config: "Config", realm: "Realm") -> None:
     if not exists(path):  # also where only dep2p-client is installed, which cannot read one
         return
     from dep2p.identity import Identity
+    from dep2p.node.realm.ledger.file import read_ledger
     from dep2p.protocols.realm.ledger.state import RealmLedger
-    from dep2p.realm.ledger.file import read_ledger
 
     ledger = RealmLedger(realm.realm_id, realm.charter_id)
     try:

@@ -24,8 +24,8 @@ from dep2p.cli.framework.value_completion import BY_PARAMETER
 from dep2p.errors.outside_text import one_line, printable
 
 if TYPE_CHECKING:
-    from dep2p.api.control.governance import CertifiedMember, LedgerReport
     from dep2p.client import Client
+    from dep2p.control.governance import CertifiedMember, LedgerReport
 
 MemberArgument = Annotated[str, typer.Argument(help="A member's name, peer id, or a part of the id.", metavar="PEER")]
 

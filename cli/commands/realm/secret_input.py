@@ -99,7 +99,7 @@ def _ask_for_invite() -> str:
     """Read lines until they hold a whole invite. `getpass` reads one, and leaves the others to the shell."""
     from getpass import getpass
 
-    from dep2p.realm.credentials import Realm
+    from dep2p.calls.credentials import Realm
 
     text = ""
     with _hidden_typing():

@@ -10,7 +10,7 @@ from dep2p.cli.framework.render import byte_count, duration
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
-    from dep2p.api.files.transfer import FileTransfer
+    from dep2p.calls.files.transfer import FileTransfer
 
 _T = TypeVar("_T")
 _TICK_S: Final = 1.0

@@ -4,9 +4,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
-from dep2p.api.control.monitor import AnyRow, BacklogRow, ChannelBacklogRow, PeerRow, ReliableMessageRow
 from dep2p.cli.framework.names import member_label
 from dep2p.client import Client
+from dep2p.control.monitor import AnyRow, BacklogRow, ChannelBacklogRow, PeerRow, ReliableMessageRow
 from dep2p.types import PeerId
 
 

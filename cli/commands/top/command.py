@@ -38,10 +38,10 @@ def top(
     read_only: Annotated[bool, typer.Option("--read-only", help="Disable actions.")] = False,
 ) -> None:
     """Watch rates, members, topics and queues in the terminal; sort, filter and act on them."""
-    from dep2p.api.control.monitor import MonitorQuery
     from dep2p.base.encoding.structs import FieldError, convert_fields
     from dep2p.cli.commands.top.text import view_text
     from dep2p.config.values import nearest
+    from dep2p.control.monitor import MonitorQuery
 
     if table not in _TABLES.split(", "):
         raise typer.BadParameter(f"unknown table {table!r}; {nearest(table, _TABLES.split(', '))}")

@@ -13,7 +13,10 @@ from textual.screen import ModalScreen
 from textual.types import AnimationLevel
 from textual.widgets import DataTable, Footer, Input, Static, Tab, Tabs
 
-from dep2p.api.control.monitor import (
+from dep2p.cli.commands.top.actions import RowAction, actions_of
+from dep2p.cli.commands.top.text import NUMBER_KINDS, cell_text, head_lines
+from dep2p.client import Client
+from dep2p.control.monitor import (
     AnyRow,
     BacklogRow,
     CaptureRow,
@@ -24,9 +27,6 @@ from dep2p.api.control.monitor import (
     TableName,
     TopicRow,
 )
-from dep2p.cli.commands.top.actions import RowAction, actions_of
-from dep2p.cli.commands.top.text import NUMBER_KINDS, cell_text, head_lines
-from dep2p.client import Client
 from dep2p.errors import Dep2pError
 from dep2p.errors.outside_text import one_line
 

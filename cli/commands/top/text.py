@@ -8,7 +8,7 @@ from dep2p.cli.framework.render import byte_count, duration, short_peer, table
 from dep2p.errors.outside_text import one_line
 
 if TYPE_CHECKING:
-    from dep2p.api.control.monitor import MonitorColumn, MonitorRow, MonitorView, NodeFigures
+    from dep2p.control.monitor import MonitorColumn, MonitorRow, MonitorView, NodeFigures
 
 _UNKNOWN: Final = "-"
 

@@ -16,8 +16,8 @@ from dep2p.cli.framework.render import byte_count, duration
 from dep2p.errors.outside_text import printable
 
 if TYPE_CHECKING:
-    from dep2p.api.control.replies import TraceState
     from dep2p.client import Client
+    from dep2p.control.replies import TraceState
     from dep2p.protocols.traces.collection import RemoteTraceOptions
 
 _AllOption = Annotated[bool, typer.Option("--all", help="Apply to every member of the realm; needs the right `trace`.")]

@@ -6,7 +6,7 @@ import anyio
 import anyio.lowlevel
 import anyio.to_thread
 
-from dep2p.api.queues.async_library import AsyncLibrary
+from dep2p.calls.queues.async_library import AsyncLibrary
 
 
 class _ParkingLot:

@@ -6,8 +6,8 @@ from typing import TypedDict, Unpack
 
 from msgspec import convert
 
-from dep2p.api.control.encoding import encode_headers, fields_of
-from dep2p.api.control.queues import BatchMessage, NewQueueMessages
+from dep2p.control.encoding import encode_headers, fields_of
+from dep2p.control.queues import BatchMessage, NewQueueMessages
 from dep2p.protocols.queues.options import MessageOptions
 from dep2p.types import Headers
 

@@ -8,10 +8,10 @@ from typing import Final
 import anyio
 import anyio.to_thread
 
-from dep2p.api.control.queues import BackupSummary, BatchMessage, NewQueueBatch, PublishedBatch
-from dep2p.api.queues.batch_room import BatchRoom, import_in_parts
 from dep2p.base.seams import time
+from dep2p.calls.queues.batch_room import BatchRoom, import_in_parts
 from dep2p.client.queues.calls import BrokerCalls, queue_path
+from dep2p.control.queues import BackupSummary, BatchMessage, NewQueueBatch, PublishedBatch
 from dep2p.protocols.queues.admin import MessageInfo, QueueInfo
 from dep2p.protocols.queues.clients.replay import delay_left_s
 from dep2p.protocols.queues.wire.admin import reply_fields

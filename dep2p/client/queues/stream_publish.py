@@ -9,13 +9,13 @@ import anyio
 from msgspec.json import encode
 from msgspec.structs import replace
 
-from dep2p.api.control.encoding import encode_item
-from dep2p.api.control.errors import DaemonUnreachableError, code_of
-from dep2p.api.control.queues import BatchMessage, NewQueueBatch, PublishedBatch, QueuedMany
-from dep2p.api.queues.batch_room import BatchRoom
 from dep2p.base.seams import entropy
+from dep2p.calls.queues.batch_room import BatchRoom
 from dep2p.client.queues.calls import BrokerCalls, is_malformed, queue_path
 from dep2p.client.reconnection.outages import NOT_NOW, Outages
+from dep2p.control.encoding import encode_item
+from dep2p.control.errors import DaemonUnreachableError, code_of
+from dep2p.control.queues import BatchMessage, NewQueueBatch, PublishedBatch, QueuedMany
 from dep2p.errors import Dep2pError, QueueFullError, QueueIsDistributedError, RequestTimeoutError
 from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.operations.catalog import ANSWER_TIMEOUT_S

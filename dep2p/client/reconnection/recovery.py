@@ -8,9 +8,9 @@ from typing import Final, Generic, TypeVar
 
 import anyio
 
-from dep2p.api.control.errors import DaemonUnreachableError
 from dep2p.client.background import runs_in_trio
 from dep2p.client.reconnection.outages import DaemonWatch
+from dep2p.control.errors import DaemonUnreachableError
 
 T = TypeVar("T")
 

@@ -5,10 +5,10 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from dep2p.api.control.errors import code_of
 from dep2p.client.reconnection.outages import repeated_quietly
 from dep2p.client.reconnection.recovery import RecoveryTask
 from dep2p.client.transport import Transport
+from dep2p.control.errors import code_of
 from dep2p.errors import Dep2pError, SessionNotFoundError
 from dep2p.errors.outside_text import one_line
 

@@ -8,7 +8,7 @@ from dep2p.daemon.api.context import Control
 from dep2p.daemon.asgi import Scope
 from dep2p.daemon.http.connection import WAS_UNREAD
 from dep2p.errors.outside_text import one_line
-from dep2p.tracing.event_log import PROGRAM
+from dep2p.node.tracing.event_log import PROGRAM
 
 _logger = logging.getLogger("dep2p.daemon.events")
 _FEEDS_NAMED: Final = 3

@@ -9,8 +9,8 @@ from dep2p.protocols.queues.failover_group import NODES_MAX
 from dep2p.protocols.queues.names import check_name
 
 if TYPE_CHECKING:
-    from dep2p.queues.api.queues import Queues
-    from dep2p.queues.service.realm_queues import RealmQueues
+    from dep2p.node.queues.public.queues import Queues
+    from dep2p.node.queues.service.realm_queues import RealmQueues
 
 
 async def chosen_queues(control: Control, query: Fields) -> "Queues":

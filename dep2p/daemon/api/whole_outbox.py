@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from dep2p.api.control.replies import OutboxList, OutboxMessage
+from dep2p.control.replies import OutboxList, OutboxMessage
 from dep2p.daemon.api.context import Control
 
 if TYPE_CHECKING:

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.presence import exists
 from dep2p.base.system.permissions import give_to_owner
+from dep2p.control.losses import DataLoss
 from dep2p.daemon.backup.parts import NodeFiles, kind_of
 from dep2p.errors import StoreError
 from dep2p.storage.damage import QUEUED

@@ -6,9 +6,9 @@ from typing import Final
 
 import trio
 
-from dep2p.api.control.dashboard import DashboardLink
 from dep2p.base.seams import threads
 from dep2p.config.loader import Config
+from dep2p.control.dashboard import DashboardLink
 from dep2p.daemon.asgi import ASGIApp
 from dep2p.daemon.dashboard.logins import LINK_TTL_S, DashboardLogins
 from dep2p.daemon.http.listeners import open_dashboard

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final
 
-from dep2p.api.control.replies import OutboxMessage
+from dep2p.control.replies import OutboxMessage
 from dep2p.daemon.mqtt.bridge import MqttBridge
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.errors import StoreFullError

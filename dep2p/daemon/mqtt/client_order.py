@@ -11,10 +11,10 @@ from typing import Final
 import trio
 
 from dep2p.base.concurrency.wait_queue import WaitQueue
-from dep2p.delivery.log.entry import LogEntry
-from dep2p.delivery.sending.sender import PeerSender
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
-from dep2p.gossipsub.topic_types import TopicMessage
+from dep2p.node.delivery.log.entry import LogEntry
+from dep2p.node.delivery.sending.sender import PeerSender
+from dep2p.topic_types import TopicMessage
 from dep2p.types import PeerId
 
 _CLIENTS_MIN: Final = 1_024

@@ -5,8 +5,8 @@ from typing import Final
 
 import trio
 
-from dep2p.api.control.losses import MQTT_MESSAGES
 from dep2p.base.token_bucket import TokenBucket
+from dep2p.control.losses import MQTT_MESSAGES
 from dep2p.protocols.mqtt.backlog import BrokerSpace
 from dep2p.storage.losses import DropRecorder, OnLoss
 

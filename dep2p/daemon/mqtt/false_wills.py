@@ -5,8 +5,8 @@ from contextlib import suppress
 from dep2p.daemon.mqtt.headers import mqtt_topic
 from dep2p.daemon.mqtt.publisher import RealmPublisher
 from dep2p.gossipsub.headers import MessageHeaders
-from dep2p.history.retained.service import RetainedValues
-from dep2p.history.retained.site_tags import is_in_place_of
+from dep2p.node.history.retained.service import RetainedValues
+from dep2p.node.history.retained.site_tags import is_in_place_of
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError

@@ -7,9 +7,9 @@ commits the packet id with the message, and takes a repeated PUBLISH only if it 
 from collections.abc import Container, Iterable
 from typing import Final
 
-from dep2p.delivery.context import DeliveryContext
-from dep2p.delivery.log.entry import LogEntry
 from dep2p.errors import StoreError
+from dep2p.node.delivery.context import DeliveryContext
+from dep2p.node.delivery.log.entry import LogEntry
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.session import digest_of
 

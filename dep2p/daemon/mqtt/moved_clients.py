@@ -1,7 +1,7 @@
 """Undoes the retained will that a client has left behind at another site, while it is connected to this one."""
 
 from dep2p.gossipsub.headers import OwnHeader
-from dep2p.history.retained.service import RetainedValues
+from dep2p.node.history.retained.service import RetainedValues
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import Will
 

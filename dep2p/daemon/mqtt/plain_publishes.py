@@ -7,8 +7,8 @@ import trio
 
 from dep2p.daemon.mqtt.uplink_patience import UplinkPatience
 from dep2p.gossipsub.headers import MessageHeaders
+from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.timing.linger import BATCH_BYTES, linger_s
-from dep2p.pubsub.service import PubSub
 
 _Batch = tuple[list[str], list[bytes], list[MessageHeaders]]
 

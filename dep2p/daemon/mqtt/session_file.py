@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.formats import MQTT_SESSIONS
+from dep2p.control.losses import DataLoss
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
 from dep2p.protocols.mqtt.recovery import stored_partitions
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY

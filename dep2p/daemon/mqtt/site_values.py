@@ -11,20 +11,20 @@ import trio
 
 from dep2p.base.topic_patterns import PatternSet, has_wildcard
 from dep2p.daemon.mqtt.headers import FOLLOWER_TTL_S, comes_by_link, mqtt_message, mqtt_topic, will_id_of
-from dep2p.delivery.arrival import Arrival
 from dep2p.gossipsub.headers import MessageHeaders, OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.gossipsub.topic_types import TopicMessage
-from dep2p.history.capture.last_values import stamp_of
-from dep2p.history.retained.keepers import ValueNews
-from dep2p.history.retained.service import RetainedValues
-from dep2p.history.retained.site_tags import is_in_place_of, is_in_update, leaves_out, lists_sites
+from dep2p.node.delivery.arrival import Arrival
+from dep2p.node.history.capture.last_values import stamp_of
+from dep2p.node.history.retained.keepers import ValueNews
+from dep2p.node.history.retained.service import RetainedValues
+from dep2p.node.history.retained.site_tags import is_in_place_of, is_in_update, leaves_out, lists_sites
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.protocols.mqtt.reasons import MqttError
 from dep2p.protocols.mqtt.routing import TopicRoute
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.value_door import StampedMessage, ValueDebt, ValueDoor, ValueVersion
+from dep2p.topic_types import TopicMessage
 from dep2p.types import PeerId, peer_id_bytes
 
 _ASK_S: Final = 10.0

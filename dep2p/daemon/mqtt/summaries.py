@@ -1,6 +1,6 @@
 """Sessions and sites as the control API lists them."""
 
-from dep2p.api.control.mqtt import MqttClientSummary, MqttSiteSummary
+from dep2p.control.mqtt import MqttClientSummary, MqttSiteSummary
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 

@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 from cachetools import FIFOCache
 
 from dep2p.base.topic_patterns import includes, matches
+from dep2p.node.pubsub.subscription import Subscription
+from dep2p.node.pubsub.trace_sink import IndirectReader, ReaderTrace, RouterTrace
 from dep2p.protocols.mqtt.backlog import BacklogEntry, BrokerSpace
 from dep2p.protocols.mqtt.dispatch import MqttDispatch
 from dep2p.protocols.mqtt.packets import MqttMessage
@@ -15,8 +17,6 @@ from dep2p.protocols.mqtt.routing import Reader, RoutingTable, SharedGroup
 from dep2p.protocols.mqtt.session import MqttSession
 from dep2p.protocols.mqtt.site import MqttSite
 from dep2p.protocols.mqtt.topics import parse_filter
-from dep2p.pubsub.subscription import Subscription
-from dep2p.pubsub.trace_sink import IndirectReader, ReaderTrace, RouterTrace
 from dep2p.traces.schema import MQTT_CLIENT, HoldEvent
 from dep2p.traces.schema import SCHEMA_VERSION as V
 

@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from dep2p.pubsub.backpressure import ROOM_DEADLINE
+from dep2p.node.pubsub.backpressure import ROOM_DEADLINE
 
 _BYTES_PER_S: Final = 12_500_000
 _MESSAGES_PER_S: Final = 10_000

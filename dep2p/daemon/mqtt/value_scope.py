@@ -7,7 +7,7 @@ import trio
 from cachetools import TTLCache
 
 from dep2p.daemon.mqtt.cover import is_covered, listed
-from dep2p.history.retained.service import RetainedValues
+from dep2p.node.history.retained.service import RetainedValues
 
 _LINGER_S: Final = 86_400.0
 """A device that sleeps without a session still finds its value if it wakes while the uplink is down."""

@@ -10,12 +10,12 @@ from msgspec import UNSET, Struct, UnsetType
 from dep2p.daemon.nsq.connection import NsqConnection
 from dep2p.daemon.nsq.context import NsqContext
 from dep2p.errors import Dep2pError
+from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.nsq.compression import DeflateCompression, SnappyCompression
 from dep2p.protocols.nsq.identify import VERSION
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.flow.meter import percentile_s
 from dep2p.protocols.queues.queue import Queue
-from dep2p.queues.broker.engine import QueueEngine
 
 TOPICS_MAX: Final = 10_000
 

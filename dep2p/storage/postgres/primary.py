@@ -17,8 +17,8 @@ import psycopg
 from psycopg.abc import PQGen
 from psycopg.rows import TupleRow
 
-from dep2p.api.sql.postgres import ServerPatience, with_patience
 from dep2p.base.system.sockets import UNIX_FAMILY
+from dep2p.calls.app_outbox.postgres import ServerPatience, with_patience
 from dep2p.storage.relational.dialect import TIMEOUT_S
 from dep2p.storage.replication import address_of_each_host, ask_each, without_password
 

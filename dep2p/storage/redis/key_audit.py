@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from dep2p.api.control.losses import DataLoss
+from dep2p.control.losses import DataLoss
 from dep2p.errors import StoreError
 from dep2p.storage.damage import DEAD, QUEUED, DamageReport
 from dep2p.storage.redis.commands import RedisDb

@@ -8,9 +8,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.base.seams import time
 from dep2p.base.system.files import open_descriptor
+from dep2p.control.losses import DataLoss
 from dep2p.errors import StoreError
 from dep2p.storage.losses import OnLoss
 

@@ -31,10 +31,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import time
 from dep2p.base.system.files import sync_file
+from dep2p.control.losses import DataLoss
 from dep2p.errors import StoreError, StoreFullError
 from dep2p.protocols.queues.range_set import as_ranges, joined
 from dep2p.protocols.queues.records import (

@@ -20,11 +20,11 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.base.files.bounded_files import read_bytes
 from dep2p.base.files.checksums import row_sum
 from dep2p.base.seams import entropy
 from dep2p.base.system.files import open_descriptor, write_at
+from dep2p.control.losses import DataLoss
 from dep2p.storage.sqlite.uncounted import find_uncounted
 from dep2p.storage.sqlite.wal import has_log
 

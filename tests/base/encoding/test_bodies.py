@@ -12,8 +12,8 @@ import pydantic
 import pytest
 
 from dep2p import HandlerError, InvalidBodyError, WrongTypeError, decode_body, encode_body
-from dep2p.api.control.errors import error_from_problem
 from dep2p.base.encoding.bodies import JSON, TEXT, encode_all, encode_message
+from dep2p.control.errors import error_from_problem
 from dep2p.daemon.problems import problem_of
 from dep2p.errors import ErrorCode, error_from_wire
 from dep2p.testing import MemoryRealm

@@ -8,12 +8,12 @@ from typing import Any, cast
 import pytest
 import trio
 
-from dep2p.delivery.service import ReliableDelivery
+from dep2p.calls.credentials import Realm, RealmChoice
 from dep2p.errors import HandlerError
 from dep2p.identity import Identity
+from dep2p.node.delivery.service import ReliableDelivery
 from dep2p.node.node import Node
 from dep2p.protocols.messaging.incoming import Notification
-from dep2p.realm.credentials import Realm, RealmChoice
 from dep2p.testing import MemoryNetwork
 from dep2p.types import PeerId
 from tests.daemon.api.harness import Served

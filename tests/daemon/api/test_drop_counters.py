@@ -6,9 +6,9 @@ from fnmatch import fnmatchcase
 import pytest
 import trio
 
-from dep2p.api.control.monitor import MonitorQuery
 from dep2p.base.limits import Limits
 from dep2p.config.loader import load_config
+from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.monitor import service
 from dep2p.daemon.api.monitor.drop_counters import SHOWN, shown_as

@@ -3,7 +3,7 @@
 import trio
 
 from dep2p import Node, Realm
-from dep2p.api.control.monitor import MonitorQuery
+from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.monitor.member_health import health_rows
 from dep2p.daemon.api.monitor.service import NodeMonitor
 from dep2p.testing import MemoryNetwork

@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from dep2p import InviteTerms, Limits, MemberTerms, Node, NoPeersSubscribedError, NotInRealmError, Realm, RightSet
-from dep2p.api.control.monitor import MonitorQuery
 from dep2p.config.loader import load_config
+from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.hub_health import certificate_findings, relay_findings, relay_use
 from dep2p.daemon.api.metrics.collector import render

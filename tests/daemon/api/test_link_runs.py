@@ -11,7 +11,7 @@ import trio
 from msgspec import msgpack
 from trio.testing import wait_all_tasks_blocked
 
-from dep2p.api.control.link import PublishOp, ReliablePublishOp
+from dep2p.control.link import PublishOp, ReliablePublishOp
 from dep2p.daemon.api.link.operation import LinkOperation
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
 from dep2p.daemon.api.routing import CallJoining

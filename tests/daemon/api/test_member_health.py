@@ -9,8 +9,8 @@ import pytest
 import trio
 
 import dep2p
-from dep2p.api.control.monitor import AttentionKind, MonitorQuery
 from dep2p.config.loader import load_config
+from dep2p.control.monitor import AttentionKind, MonitorQuery
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.metrics.collector import render
 from dep2p.daemon.api.monitor import member_health, own_health, service

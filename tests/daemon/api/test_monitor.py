@@ -11,8 +11,9 @@ import trio
 import trio.testing
 
 from dep2p import Node
-from dep2p.api.control.losses import LEDGER_CHANGES
-from dep2p.api.control.monitor import (
+from dep2p.config.loader import load_config
+from dep2p.control.losses import LEDGER_CHANGES
+from dep2p.control.monitor import (
     BacklogRow,
     MemberRow,
     MonitorQuery,
@@ -21,7 +22,6 @@ from dep2p.api.control.monitor import (
     NodeFigures,
     TableName,
 )
-from dep2p.config.loader import load_config
 from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import Control, open_control
 from dep2p.daemon.api.monitor import service
@@ -29,7 +29,7 @@ from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.feeds import SAMPLE_ITEMS, topic_samples
 from dep2p.daemon.api.monitor.readings import CountRates, FigureHistory
 from dep2p.daemon.api.monitor.service import HISTORY_S, NodeMonitor
-from dep2p.delivery.types import AWAITS_SUCCESSOR, AWAITS_WORKER, OutboxItem
+from dep2p.node.delivery.types import AWAITS_SUCCESSOR, AWAITS_WORKER, OutboxItem
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.queues.attendance import DEPLOY_S, PAUSE_MAX_S
 from dep2p.protocols.queues.message import NewMessage

@@ -6,7 +6,7 @@ import re
 import httpx
 import pytest
 
-from dep2p.api.mqtt_hint import mqtt_filter_hint
+from dep2p.calls.mqtt_hint import mqtt_filter_hint
 from dep2p.config.loader import load_config
 from dep2p.daemon.api.app import all_routes
 from dep2p.daemon.bounds import ControlBounds

@@ -9,8 +9,8 @@ import httpx
 import pytest
 import trio
 
-from dep2p.api.control.encoding import encode_item
 from dep2p.client import Client
+from dep2p.control.encoding import encode_item
 from dep2p.identity import Identity
 from tests.daemon.api.harness import Served
 

@@ -6,8 +6,8 @@ import pytest
 
 from dep2p import Limits
 from dep2p.daemon.api.resources.receipts import ReceiptTable
-from dep2p.delivery.receipts import Receipt
 from dep2p.errors import DeliveryUnknownError
+from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.states import DeliveryState
 
 LIMITS = Limits(delivery_queue_bytes_max=2_000_000)

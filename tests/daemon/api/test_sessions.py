@@ -12,12 +12,12 @@ import httpx
 import pytest
 import trio
 
+from dep2p.calls.credentials import Realm
 from dep2p.client import Client, ClientServedSession, ClientSessionRequest
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.identity import Identity
 from dep2p.node.node import Node
-from dep2p.realm.credentials import Realm
-from dep2p.sessions.service import OpenSession, Session
+from dep2p.node.sessions.service import OpenSession, Session
 from dep2p.testing import MemoryNetwork
 from tests.daemon.api.harness import Served, serving
 

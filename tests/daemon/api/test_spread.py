@@ -5,12 +5,12 @@ import trio
 import trio.testing
 
 from dep2p import Request
-from dep2p.api.control.vitals import SEEN_NAME
+from dep2p.control.vitals import SEEN_NAME
 from dep2p.daemon.api.monitor.spread import spread_of
 from dep2p.daemon.vitals import serve_seen
 from dep2p.gossipsub.events import Verdict
-from dep2p.gossipsub.topic_types import TopicMessage
 from dep2p.testing import open_nodes
+from dep2p.topic_types import TopicMessage
 
 
 async def test_the_spread_has_the_author_a_slow_reader_an_outsider_and_a_node_of_an_app(

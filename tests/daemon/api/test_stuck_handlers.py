@@ -6,7 +6,7 @@ import trio
 from dep2p import Realm
 from dep2p.client import Client
 from dep2p.daemon.api.monitor import service
-from dep2p.pubsub.unconfirmed import Unconfirmed
+from dep2p.node.pubsub.unconfirmed import Unconfirmed
 from dep2p.testing import MemoryNetwork
 
 FOREVER = 1e6

@@ -10,10 +10,10 @@ from typing import Any
 import httpx
 import pytest
 
-from dep2p.api.control.encoding import encode_item
+from dep2p.control.encoding import encode_item
 from dep2p.daemon.bounds import ControlBounds
-from dep2p.gossipsub.topic_types import OnNoPeers
 from dep2p.protocols.realm.statement import TopicGroup
+from dep2p.topic_types import OnNoPeers
 from tests.daemon.api.fake_node import ANN, BOB
 from tests.daemon.api.fake_pubsub import FakePubSub
 from tests.daemon.api.harness import Served, serving

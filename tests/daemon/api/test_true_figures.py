@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import NoPeersSubscribedError
-from dep2p.api.control.monitor import MonitorQuery
+from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.monitor.live_topics import live_topics
 from dep2p.daemon.api.monitor.service import INTERVAL_S, NodeMonitor
 from tests.daemon.api.test_monitor import reading_costs_nothing, watched

@@ -17,12 +17,12 @@ import anyio
 from anyio.abc import TaskStatus
 from anyio.from_thread import start_blocking_portal
 
+from dep2p.calls.credentials import Realm
 from dep2p.client import Client, ClientServedSession, ClientStream
 from dep2p.errors import Dep2pError
 from dep2p.identity import Identity
 from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME, FileOffer, FileSender
 from dep2p.protocols.messaging.incoming import Request
-from dep2p.realm.credentials import Realm
 from dep2p.types import PeerId
 from tests.daemon.processes import DaemonProcess
 from tests.forks.popen import without_forks

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from playwright.sync_api import Page, expect
 
-from dep2p.api.control.monitor import TableName
 from dep2p.cli.commands.top.command import view_with_rates
 from dep2p.cli.commands.top.screen import TopApp
 from dep2p.client import Client, MonitorQuery
+from dep2p.control.monitor import TableName
 from tests.daemon.dashboard.scene import WAIT_S, Scene
 
 _GO = """hash => location.hash === hash || new Promise(drawn => {

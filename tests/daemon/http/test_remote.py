@@ -21,10 +21,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from dep2p.api.control.errors import ControlError, DaemonUnreachableError
 from dep2p.client.tls import TlsTrust
 from dep2p.client.transport import Transport
 from dep2p.config.contexts import certificate_fingerprint
+from dep2p.control.errors import ControlError, DaemonUnreachableError
 from dep2p.daemon.api.link.server import ControlLink, LinkApi
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.asgi import Receive, Scope, Send

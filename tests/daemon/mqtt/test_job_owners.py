@@ -106,7 +106,7 @@ async def test_a_returning_site_gets_only_the_jobs_that_a_leaf_has_not_moved(aut
 
 
 async def test_the_jobs_of_a_site_that_never_returns_are_reported_if_they_must_not_move(autojump_clock, monkeypatch):
-    monkeypatch.setattr("dep2p.delivery.jobs.moves.SITE_GONE_S", 60)
+    monkeypatch.setattr("dep2p.node.delivery.jobs.moves.SITE_GONE_S", 60)
     network = MemoryNetwork()
     async with open_sites(2, network=network) as (here, lost):
         await lost.subscriber(SHARE)

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
-from dep2p.history.retained.service import RetainedValues
-from dep2p.history.retained.value_copy import ValueCopy
+from dep2p.node.history.retained.service import RetainedValues
+from dep2p.node.history.retained.value_copy import ValueCopy
 from dep2p.protocols.capture.retained_wire import PutValues
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.test_sites import isolate
@@ -40,7 +40,7 @@ async def test_a_client_that_subscribes_between_the_two_gets_it_once(autojump_cl
 
 @pytest.mark.parametrize("qos", [0, 2])
 async def test_a_record_brings_its_value_among_very_many_sites(autojump_clock, monkeypatch, qos):
-    monkeypatch.setattr("dep2p.history.retained.site_tags._TAGGED_SITES_MAX", 0)
+    monkeypatch.setattr("dep2p.node.history.retained.site_tags._TAGGED_SITES_MAX", 0)
     async with open_sites(2) as (one, other):
         early, go = await other.subscriber("a"), hold_back(monkeypatch, PutValues)
         await (await one.connect()).publish("a", b"x", qos, retain=True)

@@ -119,7 +119,7 @@ async def test_a_write_replaces_an_unwanted_value_whatever_the_clocks_say(autoju
 
 def with_wrong_clock(read, error_s):
     def read_wrongly():
-        with mock.patch("dep2p.history.retained.keepers.time", time=lambda: seams.time.time() + error_s):
+        with mock.patch("dep2p.node.history.retained.keepers.time", time=lambda: seams.time.time() + error_s):
             return read()
 
     return read_wrongly

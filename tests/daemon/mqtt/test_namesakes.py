@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import trio
 
-from dep2p.api.control.mqtt import EndMqttSession
+from dep2p.control.mqtt import EndMqttSession
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.api.routes import mqtt as routes
 from dep2p.daemon.mqtt.session_file import SessionFile

@@ -14,10 +14,10 @@ from dep2p.config.nsq import NsqConfig
 from dep2p.daemon.http.client_listeners import NO_DEMANDS, ListenerDemands
 from dep2p.daemon.nsq.connection import NsqConnection
 from dep2p.daemon.nsq.server import NsqServer
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.ownership import StoreOwnership
 from dep2p.protocols.nsq.limits import NsqLimits
 from dep2p.protocols.queues.options import QueueOptions
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.ownership import StoreOwnership
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
 

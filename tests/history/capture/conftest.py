@@ -1,6 +1,6 @@
 import pytest
 
-from dep2p.history.capture.index.log_copy import LogCopy
+from dep2p.node.history.capture.index.log_copy import LogCopy
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
-from dep2p.history.capture.chain import Chain
+from dep2p.node.history.capture.chain import Chain
 
 PATTERN = "sensors.>"
 OF_CLIENT = message_headers(None, {OwnHeader.MQTT_QOS: 1})

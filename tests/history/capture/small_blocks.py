@@ -10,15 +10,15 @@ SIZES = {
     "protocols.capture.key_set._SPARE_PAGES": 0,
     "protocols.queues.recent._BYTES_MAX": 4_000,
     "protocols.queues.body_sizes._COARSE_ITEMS": 16,
-    "queues.broker.time_search._TAIL_ITEMS": 16,
+    "node.queues.broker.time_search._TAIL_ITEMS": 16,
     "protocols.queues.time_stretches._FINENESS": 2,
-    "history.capture.repairing.repair.LONG_JOB_ITEMS": 8,
-    "history.capture.index.latest_seqnos._KEPT": 4,
-    "history.capture.index.latest_seqnos._FEW": 4,
-    "history.capture.index.log_copy._LONG_BACKLOG": 16,
-    "history.capture.index.log_copy._SHORT_BACKLOG": 4,
-    "history.capture.index.log_copy._UNSAVED_PER_STREAM": 1,
-    "history.capture.recording.history._UNSAVED_PER_TOPIC": 1,
+    "node.history.capture.repairing.repair.LONG_JOB_ITEMS": 8,
+    "node.history.capture.index.latest_seqnos._KEPT": 4,
+    "node.history.capture.index.latest_seqnos._FEW": 4,
+    "node.history.capture.index.log_copy._LONG_BACKLOG": 16,
+    "node.history.capture.index.log_copy._SHORT_BACKLOG": 4,
+    "node.history.capture.index.log_copy._UNSAVED_PER_STREAM": 1,
+    "node.history.capture.recording.history._UNSAVED_PER_TOPIC": 1,
 }
 
 

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p import ChannelLimits, ChannelNotFoundError, ProtocolError, StoreFullError
-from dep2p.history.capture.repairing.repair import Repair
-from dep2p.queues.broker.dead_letters import DeadLetters
+from dep2p.node.history.capture.repairing.repair import Repair
+from dep2p.node.queues.broker.dead_letters import DeadLetters
 from tests.history.capture.hubs import ROUND_S, billing, findings, hubs_and_app, publish, running, work
 
 
@@ -28,7 +28,7 @@ async def test_held_delayed_dead_and_replayed_jobs_come_again_from_a_log_in_anot
     async def dead_ids(*numbers):
         return [each.id for each in await queues.dead_letters("events", "billing") if int(each.body) in numbers]
 
-    monkeypatch.setattr("dep2p.history.capture.recording.history._PAGE_ITEMS", 3)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 3)
     async with hubs_and_app(tmp_path) as (hubs, app, first, second):
         await hubs.stop(second)
         await store_only_at(first, range(10))
@@ -179,7 +179,7 @@ async def test_a_member_that_may_not_administer_a_copy_cannot_make_it_skip_messa
 
 
 async def test_more_channels_than_a_copy_can_follow_are_reported(autojump_clock, tmp_path, monkeypatch):
-    monkeypatch.setattr("dep2p.history.capture.channels.channel_reports.LISTED_MAX", 2)
+    monkeypatch.setattr("dep2p.node.history.capture.channels.channel_reports.LISTED_MAX", 2)
     async with hubs_and_app(tmp_path) as (hubs, app, first, _), running(await billing(app)) as got:
         for name in ("second", "third"):
             await first.queues.of().create_channel("events", name)

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from dep2p.history.capture.reading import reader
-from dep2p.history.capture.recording.history import History
+from dep2p.node.history.capture.reading import reader
+from dep2p.node.history.capture.recording.history import History
 from tests.history.capture.hubs import hubs_and_app, publish
 
 

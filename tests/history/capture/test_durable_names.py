@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import HistoryGap, QueueMessageNotFoundError, SubscriptionTakenError
-from dep2p.history.capture.positions import durable_names, saved_positions
+from dep2p.node.history.capture.positions import durable_names, saved_positions
 from dep2p.testing import MemoryNetwork
 from tests.history.capture.test_capture import all_of, fleet, numbered, reliably, take
 from tests.history.capture.test_repair import cut_off

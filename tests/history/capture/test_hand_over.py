@@ -7,7 +7,7 @@ import trio
 
 from dep2p import SubscriptionTakenError
 from dep2p.client import FeedEndedError
-from dep2p.history.capture.sources import CaptureSource
+from dep2p.node.history.capture.sources import CaptureSource
 from dep2p.protocols.capture.wire import Capture, HandedOver, HandOver, TakeOver
 from tests.history.capture.test_capture import fleet, reliably, take
 from tests.history.capture.test_clients import two_clients

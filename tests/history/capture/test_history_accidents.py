@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dep2p.api.control.losses import DataLoss
 from dep2p.config.loader import load_config
+from dep2p.control.losses import DataLoss
 from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.api.context import open_control
 from dep2p.errors import StoreError

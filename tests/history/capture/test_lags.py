@@ -5,9 +5,9 @@ import re
 import pytest
 import trio
 
-from dep2p.api.control.monitor import MonitorQuery
 from dep2p.cli.commands.top.text import cell_text
-from dep2p.history.capture.positions import durable_names
+from dep2p.control.monitor import MonitorQuery
+from dep2p.node.history.capture.positions import durable_names
 from tests.history.capture.test_clients import two_clients
 
 
@@ -77,7 +77,7 @@ async def test_a_partial_count_is_marked_and_never_looks_up_to_date(autojump_clo
 
 async def test_a_partial_count_of_zero_without_a_search_may_be_behind(autojump_clock, monkeypatch):
     monkeypatch.setattr(durable_names, "_COUNTED_MAX", 2)
-    monkeypatch.setattr("dep2p.history.capture.positions.durable_lags._SEARCH_PAGES", 0)
+    monkeypatch.setattr("dep2p.node.history.capture.positions.durable_lags._SEARCH_PAGES", 0)
     async with two_clients() as (hub, other):
         await hub.queues.of("team").create("events", {"capture": "shop.>"})
         async with other.subscribe("shop.placed", durable="placed"):

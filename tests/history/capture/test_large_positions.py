@@ -8,8 +8,8 @@ import trio
 from msgspec.structs import replace
 
 from dep2p.errors import HandlerError, ProtocolError
-from dep2p.history.capture.positions.stored_positions import StoredPositions
-from dep2p.history.capture.service import Captures
+from dep2p.node.history.capture.positions.stored_positions import StoredPositions
+from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.capture.differences import applied, difference
 from dep2p.protocols.capture.position import Position
 from dep2p.protocols.capture.wire import FetchPositions, Save, Saved, SaveDifference, encode

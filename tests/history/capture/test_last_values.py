@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dep2p import HistoryGap
-from dep2p.history.capture.last_values import CapturedVersion, LastOfHistory
-from dep2p.history.capture.recording.history import History
+from dep2p.node.history.capture.last_values import CapturedVersion, LastOfHistory
+from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.capture.position import Position
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import MemoryNetwork
@@ -57,7 +57,7 @@ async def test_an_authors_wrong_clock_neither_pins_a_value_nor_hides_its_own(aut
         now_us = keeper.queues.ownership.engine.wall_us
         for author, body, by_ns in ((device, b"1", 0), (device, b"2", error_ns), (panel, b"3", 0)):
             clock = SimpleNamespace(time_ns=lambda by_ns=by_ns: now_us() * 1_000 + by_ns)
-            monkeypatch.setattr("dep2p.history.capture.realm_clock.time", clock)
+            monkeypatch.setattr("dep2p.node.history.capture.realm_clock.time", clock)
             await (await author.publish_reliably("sensors.a", body)).wait()
             assert await last(keeper) == [body]
 

@@ -12,8 +12,8 @@ import trio
 from bench.hub.past import FleetPast, write_past
 from dep2p import Identity, Node, Realm
 from dep2p.errors import StoreUnknownError
-from dep2p.history.capture.envelope import envelope_in, message_of
-from dep2p.history.capture.recording.history import History
+from dep2p.node.history.capture.envelope import envelope_in, message_of
+from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.queues.columns import numbers_in
 from dep2p.protocols.queues.operations.offsets import FindOffsets, ReadColumns
 from dep2p.protocols.queues.options import QueueOptions
@@ -125,8 +125,8 @@ async def test_a_start_a_rare_topic_and_last_values_do_not_read_the_history(auto
 
 
 async def test_a_slow_reader_leaves_its_backlog_on_disk(autojump_clock, hubs, reads, monkeypatch):
-    monkeypatch.setattr("dep2p.history.capture.reading.subscription._READ_AHEAD_ITEMS", 8)
-    monkeypatch.setattr("dep2p.history.capture.recording.history._PAGE_ITEMS", 4)
+    monkeypatch.setattr("dep2p.node.history.capture.reading.subscription._READ_AHEAD_ITEMS", 8)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 4)
     async with hubs.run() as hub:
         await add_copy(hub)
         await send(hub, numbered(0, 60))

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 import trio
 
-from dep2p.history.capture.envelope import attributes_of
-from dep2p.history.capture.index.log_copy import LogCopy
-from dep2p.history.capture.live_first import LiveFirst
-from dep2p.history.capture.repairing.repair import Repair
+from dep2p.node.history.capture.envelope import attributes_of
+from dep2p.node.history.capture.index.log_copy import LogCopy
+from dep2p.node.history.capture.live_first import LiveFirst
+from dep2p.node.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.queues.message import NewMessage
@@ -60,7 +60,7 @@ async def test_a_new_copy_reads_through_goes_on_after_a_restart_and_refuses_a_fo
         fetched.extend(rows)
         await store(repair, peer, other, rows, clock)
 
-    monkeypatch.setattr("dep2p.history.capture.recording.history._PAGE_ITEMS", 4)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 4)
     monkeypatch.setattr(Repair, "_store", store_slowly)
     async with hubs.run("other") as other:
         await add_copy(other)

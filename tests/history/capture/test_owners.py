@@ -11,7 +11,7 @@ import trio
 from dep2p import MemberTerms, Realm, Role
 from dep2p.client import Client
 from dep2p.errors import QueueFullError
-from dep2p.history.capture.positions import saved_positions
+from dep2p.node.history.capture.positions import saved_positions
 from dep2p.protocols.capture.wire import SavedPosition, encode
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork

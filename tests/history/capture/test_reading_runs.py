@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from dep2p.gossipsub.chained_headers import ChainedHeaders, decoded_chained_headers
 from dep2p.gossipsub.headers import decoded_headers
-from dep2p.history.capture.reading.reader import Reader
-from dep2p.history.capture.recording.history import History
+from dep2p.node.history.capture.reading.reader import Reader
+from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.capture.position import StepRun
 from dep2p.protocols.capture.wire import encode
 from tests.history.capture.mixed_site import PATTERN, signed_by

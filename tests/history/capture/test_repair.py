@@ -9,7 +9,7 @@ from bench.history.virtual import simulate, start_with_key
 from dep2p import DeliveryFailedError, Identity, InviteTerms, Limits, Node, NotCapturedError, Realm
 from dep2p.base.seams import time
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
-from dep2p.history.capture.envelope import attributes_of, envelope_in, message_of
+from dep2p.node.history.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.testing import MemoryNetwork
 from tests.history.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take

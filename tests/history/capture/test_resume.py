@@ -6,7 +6,7 @@ import trio
 from dep2p import Node, Realm
 from dep2p.client.reconnection.feeds import Feed
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
-from dep2p.gossipsub.topic_types import CatchUp
+from dep2p.topic_types import CatchUp
 from tests.history.capture.test_capture import all_of, fleet, gaps_marked, numbered, reliably
 from tests.history.capture.test_clients import capturing_client
 from tests.history.capture.test_repair import add_copy

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from dep2p.errors import ProtocolError
-from dep2p.history.capture.live_first import LONG_JOB_ITEMS
-from dep2p.history.capture.repairing import missed_by_retention
-from dep2p.history.capture.repairing.missed_by_retention import FinishedRound, MissedByRetention
-from dep2p.history.capture.sources import PATIENCE_S
+from dep2p.node.history.capture.live_first import LONG_JOB_ITEMS
+from dep2p.node.history.capture.repairing import missed_by_retention
+from dep2p.node.history.capture.repairing.missed_by_retention import FinishedRound, MissedByRetention
+from dep2p.node.history.capture.sources import PATIENCE_S
 from dep2p.protocols.capture.log_index import key_of
 
 RELIABLE, PLAIN = b"a" * 15 + b"r", b"a" * 15 + b"p"

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import AccessDeniedError, HistoryGap, NotCapturedError, QueueAccessError
-from dep2p.history.capture.envelope import attributes_of, envelope_in, message_of
+from dep2p.node.history.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.protocols.queues.message import NewMessage
 from tests.history.capture.test_capture import all_of, fleet
 from tests.history.capture.test_repair import add_copy, stored
@@ -42,7 +42,7 @@ async def test_a_new_copy_leaves_out_each_message_that_its_author_may_not_publis
 
 @pytest.mark.parametrize("is_batch", [False, True])
 async def test_a_forgery_behind_true_messages_is_neither_read_nor_copied(autojump_clock, monkeypatch, is_batch):
-    monkeypatch.setattr("dep2p.history.capture.envelope._CHECKED_TOGETHER", 3)
+    monkeypatch.setattr("dep2p.node.history.capture.envelope._CHECKED_TOGETHER", 3)
     async with fleet() as (keeper, device, reader):
         for name in "abcd":
             await (device.publish_reliably(f"sensors.{name}", name.encode()) if is_batch else publish_to(device, name))

@@ -89,7 +89,7 @@ async def test_a_fetched_reading_has_its_first_time(autojump_clock, hubs, monkey
         return structs.replace(NewMessage(*fields, **named), published_us=0)
 
     if stores_arrival:
-        monkeypatch.setattr("dep2p.history.capture.recording.recorder.NewMessage", undated)
+        monkeypatch.setattr("dep2p.node.history.capture.recording.recorder.NewMessage", undated)
     async with hubs.run("other") as other, hubs.run(beside=other) as hub:
         await add_copy(other)
         await send(other, numbered(0, 12))

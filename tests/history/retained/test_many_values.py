@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from dep2p import Dep2pError, Limits, PeerNotFoundError, QueueFullError, StoreError
 from dep2p.base.topic_patterns import matcher, matches
-from dep2p.history.retained import table
-from dep2p.history.retained.service import RetainedValues
-from dep2p.history.retained.table import KeptValue, ValueTable
+from dep2p.node.history.retained import table
+from dep2p.node.history.retained.service import RetainedValues
+from dep2p.node.history.retained.table import KeptValue, ValueTable
 from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.history.capture.test_capture import all_of

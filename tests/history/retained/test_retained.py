@@ -21,8 +21,7 @@ from dep2p import (
 )
 from dep2p.base.seams import time
 from dep2p.gossipsub.headers import OwnHeader, message_headers
-from dep2p.gossipsub.topic_types import Acknowledgement
-from dep2p.history.retained import table, writing
+from dep2p.node.history.retained import table, writing
 from dep2p.protocols.capture.retained_wire import (
     DescribeValues,
     PutValues,
@@ -32,6 +31,7 @@ from dep2p.protocols.capture.retained_wire import (
     ValuesPut,
 )
 from dep2p.testing import MemoryNetwork, open_nodes
+from dep2p.topic_types import Acknowledgement
 from tests.history.capture.test_capture import all_of, isolate, take
 from tests.pubsub.fleet import open_fleet
 from tests.pubsub.nodes import until

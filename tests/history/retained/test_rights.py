@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dep2p import AccessDeniedError, MemberTerms, RightSet, StoreError
-from dep2p.history.retained.checks import authentic, parsed
-from dep2p.history.retained.table import KEY_BYTES
+from dep2p.node.history.retained.checks import authentic, parsed
+from dep2p.node.history.retained.table import KEY_BYTES
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import Reconciliation
 from dep2p.protocols.capture.retained_wire import CompareValues, FetchValues, ValuesCompared, ValuesPage
@@ -99,7 +99,7 @@ async def test_each_unconfirmed_value_is_retried_only_while_its_author_has_the_r
             with pytest.raises(StoreError, match="no keeper confirmed"):
                 await leaf.publish(topic, b"true", retain=True)
 
-        with patch("dep2p.history.retained.write_batches.ask_all", return_value=({}, [TimeoutError()])):
+        with patch("dep2p.node.history.retained.write_batches.ask_all", return_value=({}, [TimeoutError()])):
             async with trio.open_nursery() as nursery:
                 for topic in "abc":
                     nursery.start_soon(publish, topic)

@@ -21,10 +21,10 @@ from dep2p.host.hole_punching.own_side import OwnSide
 from dep2p.host.interface import ByteStream, NetworkChanged
 from dep2p.host.reachability.observations import _port_use
 from dep2p.identity import Identity
+from dep2p.node.realm.verified_connections import _dialed_addr
 from dep2p.protocols.hole_punching import targets
 from dep2p.protocols.hole_punching.messages import DCUTR, MESSAGE_BYTES_MAX, HolePunch, MessageType, decode, encode
 from dep2p.protocols.reachability.observed import Observation
-from dep2p.realm.verified_connections import _dialed_addr
 
 pytestmark = pytest.mark.real
 

@@ -11,9 +11,9 @@ import pytest
 
 import dep2p
 from dep2p import Dep2pError, InviteTerms, MemberTerms, QueueOptions, Realm, RightSet, SealedNames
-from dep2p.api.mqtt_hint import mqtt_filter_hint
 from dep2p.base.mistake_warnings import warn_once
 from dep2p.base.topic_patterns import matches
+from dep2p.calls.mqtt_hint import mqtt_filter_hint
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork, open_nodes
 

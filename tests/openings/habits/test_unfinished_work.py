@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from dep2p import Dep2pError, QueueOptions, RetryMessage
-from dep2p.api import unentered
+from dep2p.calls import unentered
 from dep2p.testing import run_seeded
 from tests.openings.program import Program
 from tests.openings.test_handlers import KINDS, served

@@ -6,9 +6,9 @@ import random
 import pytest
 from msgspec import msgpack, structs
 
-from dep2p.api.control.errors import error_from_problem
-from dep2p.api.control.link import FinishOp, NotifyOp, QueuePublishOp, RequestOp, RouteOp
 from dep2p.client.link.lanes import lane_of
+from dep2p.control.errors import error_from_problem
+from dep2p.control.link import FinishOp, NotifyOp, QueuePublishOp, RequestOp, RouteOp
 from dep2p.protocols.control_link.caller import GRACE_S, LinkCaller, LinkSilentError
 from dep2p.protocols.control_link.opening import HEARTBEAT_ID
 from dep2p.protocols.wire.frame import FrameType

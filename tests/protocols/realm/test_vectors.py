@@ -6,6 +6,7 @@ from pathlib import Path
 
 import cbor2
 
+from dep2p.calls.credentials import Realm
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
     HandshakeBytes,
@@ -21,7 +22,6 @@ from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, seal_reco
 from dep2p.protocols.realm.messages import encode_digest, encode_summary, encode_want
 from dep2p.protocols.realm.record_store import Applied, RecordStore
 from dep2p.protocols.realm.statement import MemberStatement, ServiceOffer, TopicGroup
-from dep2p.realm.credentials import Realm
 
 SPEC = Path(__file__).resolve().parents[3] / "docs" / "spec" / "realm.md"
 KEYS = derive_keys(bytes(range(32)))

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from dep2p import Identity
 from dep2p.errors import ErrorCode, ProtocolError
 from dep2p.gossipsub.params import GossipParams
+from dep2p.node.pubsub.wire_formats import OversizedRpcs, PublicPubSub, PublicWire
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.wire.frame import (
     OVERSIZED,
@@ -17,7 +18,6 @@ from dep2p.protocols.wire.frame import (
     encode_header,
     oversized_parts,
 )
-from dep2p.pubsub.wire_formats import OversizedRpcs, PublicPubSub, PublicWire
 
 CAP = 6_000
 STARTS = {1: 0, 2: 17, 3: 5_000}

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dep2p import QueueFullError, QueueOptions
-from dep2p.api.queues.staged_rows import StagedRows, StageTarget
+from dep2p.calls.queues.staged_rows import StagedRows, StageTarget
 from tests.history.capture.test_clients import two_clients
 from tests.queues.nodes import exported, queue_sides
 

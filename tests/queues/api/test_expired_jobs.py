@@ -7,8 +7,8 @@ import trio
 
 from dep2p.client.queues import push_consumer as client_consumer
 from dep2p.errors import StoreUnknownError
-from dep2p.queues.api import push_consumer as node_consumer
-from dep2p.queues.remote.consumer import RemoteConsumer
+from dep2p.node.queues.public import push_consumer as node_consumer
+from dep2p.node.queues.remote.consumer import RemoteConsumer
 from dep2p.testing import MemoryRealm
 from tests.queues.api.test_prefetch import remote_queue
 

@@ -7,9 +7,9 @@ import pytest
 import trio
 import trio.testing
 
+from dep2p.node.queues.public.push_consumer import PushedMessage
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.queues.api.push_consumer import PushedMessage
-from dep2p.queues.api.queues import Queues
 from tests.queues.nodes import queue_sides
 
 Clock = trio.testing.MockClock

@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from dep2p import create_outbox_async, publish_in, publish_in_async
-from dep2p.api.sql.relay_database import OutboxDatabase
 from dep2p.base.files.formats import LaterReleaseError
+from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.protocols.queues.attributes import decode_attributes
 from tests.services import servers
 

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from dep2p.api.sql.app_outbox import create_outbox, publish_in
-from dep2p.api.sql.relay_database import OutboxDatabase
-from dep2p.queues.access import Access, Rights
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.ownership import StoreOwnership
-from dep2p.queues.service.realm_queues import LocalQueues
+from dep2p.calls.app_outbox.app_outbox import create_outbox, publish_in
+from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.node.queues.access import Access, Rights
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.ownership import StoreOwnership
+from dep2p.node.queues.service.realm_queues import LocalQueues
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.nodes import exported
 from tests.services import servers
@@ -31,11 +31,11 @@ ROUNDS = int(os.environ.get("DEP2P_TEST_CRASH_ROUNDS", "4"))
 _APP = """
 import random, sqlite3, sys
 import trio
-from dep2p.queues.access import Access, Rights
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.api.sql.app_outbox import publish_in
-from dep2p.queues.broker.ownership import StoreOwnership
-from dep2p.queues.service.realm_queues import LocalQueues
+from dep2p.node.queues.access import Access, Rights
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.calls.app_outbox.app_outbox import publish_in
+from dep2p.node.queues.broker.ownership import StoreOwnership
+from dep2p.node.queues.service.realm_queues import LocalQueues
 from dep2p.storage.sqlite.store import SqliteStore
 from pathlib import Path
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import trio
 
-from dep2p.api.sql.app_outbox import create_outbox, publish_in
+from dep2p.calls.app_outbox.app_outbox import create_outbox, publish_in
 from dep2p.errors import Dep2pError, QueueIsDistributedError, StreamClosedError
+from dep2p.node.queues.public.outbox import OutboxRelay
+from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.service.realm_queues import RemoteQueues
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.wire.frames import WireMessage
-from dep2p.queues.api.outbox import OutboxRelay
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.service.realm_queues import RemoteQueues
 from tests.queues.distributed.test_distributed import cluster, key_at, make
 from tests.queues.nodes import QueueSide, exported, queue_sides
 

@@ -17,15 +17,15 @@ from dep2p.errors import (
     StoreError,
     StreamClosedError,
 )
+from dep2p.node.queues.access import Rights
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.ownership import StoreOwnership
+from dep2p.node.queues.public.producer import Producer
+from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.service.realm_queues import LocalQueues
 from dep2p.protocols.queues.clients.settings import ProducerSettings
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.queues.access import Rights
-from dep2p.queues.api.producer import Producer
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.ownership import StoreOwnership
-from dep2p.queues.service.realm_queues import LocalQueues
 from tests.messaging.nodes import REALM
 from tests.queues.nodes import exported, queue_sides
 

@@ -11,11 +11,11 @@ import trio
 import trio.testing
 
 from dep2p.errors import QueueConsumerClosedError, QueueNotFoundError, RejectMessage, RetryMessage
+from dep2p.node.queues.public.push_consumer import PushedMessage
+from dep2p.node.queues.public.queues import QueueHandle, Queues
 from dep2p.protocols.queues.admin import OptionValue
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.queues.api.push_consumer import PushedMessage
-from dep2p.queues.api.queues import QueueHandle, Queues
 from tests.queues.nodes import QueueSide, queue_sides
 
 Clock = trio.testing.MockClock

@@ -19,13 +19,13 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
+from dep2p.node.queues.broker import receive as queue_simple
+from dep2p.node.queues.broker.receive import parse_handle
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import operation_of
 from dep2p.protocols.queues.consumer import HeldRun
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.admin import parse_request
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker import receive as queue_simple
-from dep2p.queues.broker.receive import parse_handle
 from tests.queues.nodes import QueueSide, queue_sides, running_engine
 
 Clock = trio.testing.MockClock

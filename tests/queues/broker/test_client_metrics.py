@@ -6,10 +6,10 @@ import trio.lowlevel
 import trio.testing
 
 from dep2p.errors import Dep2pError, RejectMessage
-from dep2p.queues.api.push_consumer import PushedMessage
-from dep2p.queues.client_metrics import Durations, FlowCounts, Handovers
-from dep2p.queues.distributed.consumer import DistributedConsumer
-from dep2p.queues.ordered_consumer import ExclusiveConsumer
+from dep2p.node.queues.client_metrics import Durations, FlowCounts, Handovers
+from dep2p.node.queues.distributed.consumer import DistributedConsumer
+from dep2p.node.queues.ordered_consumer import ExclusiveConsumer
+from dep2p.node.queues.public.push_consumer import PushedMessage
 from tests.queues.broker.test_exclusive import until
 from tests.queues.distributed.test_distributed import cluster, key_at, make
 from tests.queues.nodes import queue_sides

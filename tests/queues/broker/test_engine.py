@@ -9,15 +9,15 @@ import trio.testing
 
 from dep2p.base.seams import time
 from dep2p.errors import NotInFlightError, QueueFullError, StoreError, StoreFullError, StoreLockedError
+from dep2p.node.queues.access import Access, Rights
+from dep2p.node.queues.broker.engine import EngineBounds, QueueEngine
+from dep2p.node.queues.broker.local_consumer import LocalConsumer
+from dep2p.node.queues.settings import QueueSettings
+from dep2p.node.queues.types import MessageDelivery, SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.access import Access, Rights
-from dep2p.queues.broker.engine import EngineBounds, QueueEngine
-from dep2p.queues.broker.local_consumer import LocalConsumer
-from dep2p.queues.settings import QueueSettings
-from dep2p.queues.types import MessageDelivery, SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.nodes import running_engine

@@ -17,6 +17,10 @@ from dep2p.errors import (
     QueueExistsError,
     StreamClosedError,
 )
+from dep2p.node.queues.consumer import Messages, QueueMessage
+from dep2p.node.queues.ordered_consumer import ExclusiveConsumer
+from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.admin import OptionValue
 from dep2p.protocols.queues.attributes import Attributes, encode_attributes
 from dep2p.protocols.queues.names import parse_message_id
@@ -25,10 +29,6 @@ from dep2p.protocols.queues.wire.admin import parse_request
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, Settled, WireMessage
 from dep2p.protocols.wire.cbor import encode_canonical
 from dep2p.protocols.wire.frame import encode_frame
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.consumer import Messages, QueueMessage
-from dep2p.queues.ordered_consumer import ExclusiveConsumer
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.nodes import QueueSide, queue_sides, running_engine
 
@@ -451,7 +451,7 @@ async def test_results_with_an_old_epoch_are_refused_over_the_wire(autojump_cloc
 
 
 def test_the_public_exception_of_a_lost_lock() -> None:
-    from dep2p.queues.wire_errors import code_of, error_of
+    from dep2p.node.queues.wire_errors import code_of, error_of
 
     assert code_of(LockLostError("x")) == 15
     assert isinstance(error_of(15, "x"), LockLostError)

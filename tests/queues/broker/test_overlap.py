@@ -7,10 +7,10 @@ import pytest
 import trio
 import trio.testing
 
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.nodes import running_engine
 

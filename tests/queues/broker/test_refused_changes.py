@@ -8,10 +8,10 @@ import trio
 import trio.testing
 
 from dep2p.errors import StoreError, StoreFullError, StoreUnknownError
+from dep2p.node.queues.access import Access, Rights
+from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.access import Access, Rights
-from dep2p.queues.broker.engine import QueueEngine
 from tests.queues.broker.test_engine import PersistentMemoryStore, messages
 from tests.queues.nodes import queue_sides, running_engine
 

@@ -10,10 +10,10 @@ import trio
 from dep2p.daemon.backup.parts import unpacked_files
 from dep2p.daemon.backup.restoring import put_in_place
 from dep2p.errors import StoreError
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.fresh_numbers import FreshNumbers, fresh_numbers
 from dep2p.protocols.queues.names import message_id, parse_message_id
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.sqlite.backup import restore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.queues.broker.test_engine import PersistentMemoryStore, messages

@@ -9,13 +9,13 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from dep2p.errors import Dep2pError, MessageTooLargeError, QueueFullError, StoreError, StoreFullError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.waiting_publishes import WaitingPublishes
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.records import StoreBatch
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.waiting_publishes import WaitingPublishes
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from tests.protocols.queues.world import World, seqs
 from tests.queues.nodes import running_engine

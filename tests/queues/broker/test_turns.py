@@ -10,11 +10,11 @@ import trio
 import trio.testing
 
 from dep2p.errors import StoreError, StoreFullError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.consumer import ChannelConsumer, ConsumerWindow
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, StoreBatch
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.protocols.queues.world import Taker, World

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dep2p.errors import QueueFullError
-from dep2p.queues.broker.waiting_publishes import _PASSED_MAX, WaitingPublish, WaitingPublishes
+from dep2p.node.queues.broker.waiting_publishes import _PASSED_MAX, WaitingPublish, WaitingPublishes
 from tests.effort import examples
 from tests.seeding import seed_of
 

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p import RejectMessage
+from dep2p.node.queues.distributed.shard_client import ShardClient
+from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import DeleteChannel, DeleteDeadLetters, DeleteQueue, EmptyQueue
-from dep2p.queues.distributed.shard_client import ShardClient
-from dep2p.queues.types import UNREACHABLE_ERRORS
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards
 
 DELETIONS = {

@@ -17,14 +17,14 @@ from dep2p.errors import (
     QueueNotFoundError,
     QueuePartlyPublishedError,
 )
+from dep2p.node.queues.consumer import Consumer
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import QueueInfo, operation_of
 from dep2p.protocols.queues.attributes import Attributes, encode_attributes
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.wire.admin import parse_request
 from dep2p.protocols.queues.wire.frames import WireMessage
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.consumer import Consumer
 from tests.messaging.nodes import REALM
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards
 from tests.queues.nodes import queue_sides

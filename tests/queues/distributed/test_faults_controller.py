@@ -15,9 +15,9 @@ from dep2p.errors import (
     QueueExistsError,
     QueueNotFoundError,
 )
+from dep2p.node.queues.access import Access
 from dep2p.protocols.queues.admin import operation_of
 from dep2p.protocols.queues.wire.admin import parse_request
-from dep2p.queues.access import Access
 from tests.messaging.nodes import REALM
 from tests.queues.broker.test_exclusive import put, until
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards

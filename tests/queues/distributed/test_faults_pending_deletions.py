@@ -8,8 +8,8 @@ import trio
 import trio.testing
 
 from dep2p.errors import Dep2pError, PeerNotFoundError, QueueAccessError
+from dep2p.node.queues.access import Access
 from dep2p.protocols.queues.admin import QueueAccess, operation_of
-from dep2p.queues.access import Access
 from tests.messaging.nodes import REALM
 from tests.queues.broker.test_exclusive import put, until
 from tests.queues.distributed.test_distributed import Cluster, cluster, make, shards

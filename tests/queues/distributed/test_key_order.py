@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import QueueFullError
-from dep2p.queues.distributed.key_order import OrderedPublish
+from dep2p.node.queues.distributed.key_order import OrderedPublish
 from tests.queues.distributed.test_distributed import make
 from tests.queues.nodes import queue_sides
 

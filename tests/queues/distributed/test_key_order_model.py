@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dep2p.queues.distributed.key_order import OrderedPublish
+from dep2p.node.queues.distributed.key_order import OrderedPublish
 from tests.effort import examples
 from tests.seeding import seed_of
 

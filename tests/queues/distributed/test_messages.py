@@ -8,10 +8,10 @@ import trio
 import trio.testing
 
 from dep2p.errors import Dep2pError, ProtocolError, QueueAccessError, QueueMessageNotFoundError
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import BrowsedMessage, DeadLetterInfo, ExportPage
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.wire.admin import parse_request
-from dep2p.queues.api.queues import Queues
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards
 from tests.queues.nodes import exported, queue_sides
 
@@ -53,7 +53,7 @@ async def test_messages_of_all_partitions_are_told_with_their_node(
 async def test_an_export_of_many_pages_has_each_message_once(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dep2p.queues.api.queues.EXPORT_ITEMS", 3)
+    monkeypatch.setattr("dep2p.node.queues.public.queues.EXPORT_ITEMS", 3)
     async with queue_sides(3) as [controller, one, user]:
         await make(controller.queues, [controller, one], 3)
         ids = await fill(user.at(controller), 31)

@@ -5,8 +5,8 @@ import trio
 
 from dep2p import ChannelLimits
 from dep2p.errors import Dep2pError, QueueExistsError, QueueNotFoundError
-from dep2p.queues.distributed.repair import CHECK_S
-from dep2p.queues.types import SubscribeOptions
+from dep2p.node.queues.distributed.repair import CHECK_S
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
 from tests.queues.broker.test_exclusive import Seen, consume_all, put
 from tests.queues.distributed.test_distributed import LEASE_S, cluster, key_at, make, shards

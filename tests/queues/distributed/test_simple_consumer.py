@@ -15,11 +15,11 @@ from dep2p.errors import (
     QueueExistsError,
     QueueFullError,
 )
+from dep2p.node.queues.broker import receive as queue_simple
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import Done, QueueRoute, ReceivedMessage
 from dep2p.protocols.queues.names import logical_partition, message_id, parse_message_id
 from dep2p.protocols.queues.wire.admin import parse_request
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker import receive as queue_simple
 from tests.messaging.nodes import REALM
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards
 from tests.queues.nodes import QueueSide, queue_sides

@@ -8,10 +8,10 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import NotOwnerError, StoreError
+from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.ownership import LeasedStoreOwnership
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.records import StoreBatch
-from dep2p.queues.broker.engine import QueueEngine
-from dep2p.queues.broker.ownership import LeasedStoreOwnership
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.shared_store import OwnedStore, StoreOwner, held_until_s
 from dep2p.testing.memory import MemoryNetwork

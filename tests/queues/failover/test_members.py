@@ -14,8 +14,8 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
+from dep2p.node.queues.public.push_consumer import PushedMessage
 from dep2p.protocols.queues.records import StoreBatch
-from dep2p.queues.api.push_consumer import PushedMessage
 from tests.queues.failover.nodes import LEASE_S, SetSide, set_of_nodes
 
 Clock = trio.testing.MockClock

@@ -15,10 +15,10 @@ from dep2p.errors import (
     QueueConsumerClosedError,
     StreamClosedError,
 )
+from dep2p.node.queues.following.consumer import FollowingConsumer, open_following
+from dep2p.node.queues.following.locator import RETRY_S
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.capture.meeting import ChannelQuery
-from dep2p.queues.following.consumer import FollowingConsumer, open_following
-from dep2p.queues.following.locator import RETRY_S
-from dep2p.queues.types import SubscribeOptions
 
 QUERY = ChannelQuery("events", "billing", is_named=True)
 LOST = StreamClosedError("the link has ended")

@@ -8,9 +8,9 @@ from trio.testing import MockClock
 
 from dep2p import ChannelLimits, QueueLimits
 from dep2p.errors import ChannelNotFoundError, QueueAccessError, QueueFullError, QueueMessageNotFoundError
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.flow.meter import ChannelMeter, percentile_s
 from dep2p.protocols.queues.wire.frames import WireMessage
-from dep2p.queues.api.queues import Queues
 from tests.messaging.nodes import REALM
 from tests.queues.distributed.test_distributed import cluster, make, shards
 from tests.queues.nodes import queue_sides

@@ -10,9 +10,9 @@ from trio.testing import MockClock
 
 from dep2p import Timing
 from dep2p.errors import QueueAccessError, QueueFullError, QueueMessageNotFoundError, StoreError
+from dep2p.node.queues.broker.operations.timetable import Timetable
+from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.records import StoreBatch
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.broker.operations.timetable import Timetable
 from tests.queues.conftest import MachineClock
 from tests.queues.distributed.test_distributed import cluster, make
 from tests.queues.nodes import exported, queue_sides

@@ -20,9 +20,9 @@ from dep2p.errors import (
     RequestTimeoutError,
     StreamClosedError,
 )
+from dep2p.node.queues.remote import abandoned_receives as queue_receiving
+from dep2p.node.queues.remote.abandoned_receives import Receivings
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, EndReceive, R, ReceivedMessages, ReceiveMessages
-from dep2p.queues.remote import abandoned_receives as queue_receiving
-from dep2p.queues.remote.abandoned_receives import Receivings
 
 Clock = trio.testing.MockClock
 REQUEST = ReceiveMessages(queue="q", channel="c", attempt_id="a", count=1, invisible_s=60.0)

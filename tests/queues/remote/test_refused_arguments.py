@@ -2,8 +2,8 @@
 
 import pytest
 
-from dep2p.api.control.errors import error_from_problem
 from dep2p.cli.framework.errors import describe
+from dep2p.control.errors import error_from_problem
 from dep2p.daemon.problems import problem_of
 from dep2p.errors import ProtocolError
 from dep2p.errors.codes import ERRORS

@@ -3,10 +3,10 @@
 import pytest
 
 from dep2p.base.text.member_names import is_member_name, member_name_from
+from dep2p.calls.credentials import Realm
 from dep2p.errors import GovernanceError
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
-from dep2p.realm.credentials import Realm
 from tests.realm.ledger.test_governance import ADMIN, AUTHORITY, governed_realm, invite, meshed, refused
 from tests.realm.realm_nodes import realm_nodes, until
 

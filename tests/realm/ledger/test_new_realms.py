@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from dep2p import Identity, Node, Realm
+from dep2p.calls.credentials import awaiting_founder, founded_by, stored_realm
 from dep2p.errors import GovernanceError, RealmFileError
 from dep2p.protocols.rights.roles import Role
-from dep2p.realm.credentials import awaiting_founder, founded_by, stored_realm
 from dep2p.testing import MemoryHost, MemoryNetwork
 from tests.realm.ledger.test_governance import invite, meshed, refused
 from tests.realm.realm_nodes import realm_nodes

@@ -16,7 +16,7 @@ from dep2p.errors import (
     StreamClosedError,
 )
 from dep2p.identity import Identity
-from dep2p.messaging.service import Notification, Request
+from dep2p.node.messaging.service import Notification, Request
 from dep2p.testing.memory import MemoryNetwork
 from tests.messaging.nodes import quietly, settled, sides
 

@@ -8,7 +8,7 @@ import trio
 
 from dep2p.base.limits import Limits
 from dep2p.errors import ProtocolNotSupportedError, StreamClosedError
-from dep2p.realm.links.opening import open_member_stream
+from dep2p.node.realm.links.opening import open_member_stream
 from dep2p.types import PeerId
 
 

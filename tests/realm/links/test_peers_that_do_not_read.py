@@ -9,7 +9,7 @@ import trio.testing
 from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, ErrorCode, StreamClosedError
 from dep2p.host.interface import ByteStream
-from dep2p.messaging.service import MessageStream
+from dep2p.node.messaging.service import MessageStream
 from dep2p.protocols.wire.frame import HEADERS, Frame, FrameDecoder, FrameType, encode_error, encode_frame
 from dep2p.protocols.wire.headers import encode_headers
 from tests.messaging.nodes import quietly, settled, sides

@@ -6,7 +6,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from dep2p.base.limits import Limits
-from dep2p.realm.links.writer import LinkOutput
+from dep2p.node.realm.links.writer import LinkOutput
 
 FRAME = bytes(100)
 

@@ -17,7 +17,7 @@ from dep2p.config.loader import load_config
 from dep2p.daemon.api.context import Control, open_control
 from dep2p.daemon.nsq.server import NsqServer
 from dep2p.daemon.vitals import serve_seen, serve_vitals
-from dep2p.messaging.service import Messaging
+from dep2p.node.messaging.service import Messaging
 from dep2p.protocols.rights.right_set import RightKind, RightSet
 from dep2p.testing import MemoryNetwork, open_nodes
 

@@ -6,14 +6,14 @@ from typing import Final
 
 import trio
 
-from dep2p.api.control.monitor import MonitorQuery
+from dep2p.calls.credentials import Realm
 from dep2p.config.loader import Config, NodeConfig
+from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.monitor.service import NodeMonitor
 from dep2p.daemon.realm_files import RealmFiles
 from dep2p.identity import Identity
 from dep2p.node.node import Node
-from dep2p.realm.credentials import Realm
 from dep2p.testing.virtual_time import on_machine
 from tests.simulation.hosts import MachineHost, OfficeNetwork
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from dep2p.node.realm.ledger.governance import Governance
 from dep2p.protocols.realm.ledger.signer import LedgerSigner
-from dep2p.realm.ledger.governance import Governance
 from tests.simulation.calendar.__main__ import main
 from tests.simulation.calendar.model import RealmModel
 from tests.simulation.calendar.plan import DAY_S, FOUNDER, YEARS_S, Calendar, Episode, Step, plan

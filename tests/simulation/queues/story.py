@@ -36,7 +36,7 @@ def simulate_queue(plan, echo=None):
         Plan(seed=plan.seed, machines=MACHINES + plan.has_standby, latency_s=0.002, old_machines=plan.old_machines)
     )
     with contextlib.ExitStack() as patches:
-        patches.enter_context(patch("dep2p.api.queues.relay.BaseOutboxRelay._call", _without_thread))
+        patches.enter_context(patch("dep2p.calls.queues.relay.BaseOutboxRelay._call", _without_thread))
         if "priorities" in plan.extras:
             patches.enter_context(patch("dep2p.protocols.queues.channel._WINDOW_ITEMS", 2))
             patches.enter_context(patch("dep2p.protocols.queues.priorities.BLOCK_ITEMS", 8))

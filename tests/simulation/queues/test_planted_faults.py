@@ -77,14 +77,14 @@ PLANTED = {
     ),
     "stall": (f"{CORE}.window", 1, "slots=4"),
     "unnamed": (f"{CHANNEL}._make_ready", nothing, "extras=filter"),
-    "false_alarm": ("queues.broker.stall_watch.signs_of", always_a_sign, ""),
-    "held_publisher": ("queues.broker.connection._RETRY_AFTER_MS", 200_000, "items_max=8"),
+    "false_alarm": ("node.queues.broker.stall_watch.signs_of", always_a_sign, ""),
+    "held_publisher": ("node.queues.broker.connection._RETRY_AFTER_MS", 200_000, "items_max=8"),
     "cancelled": ("protocols.queues.clients.push_consumer.RENEW_SHARE", 10.0, "timeout_s=60 slots=4"),
     "miscounted": (f"{CORE}.arrived", with_attempts(2), ""),
     "early_retry": (f"{CORE}._retry_at", lambda core, real, entry, _at: real(core, entry, 0.0), "kind=fifo"),
     "passed_over": ("protocols.queues.priorities.PriorityIndex.add", nothing, "extras=priorities items_max=1000"),
     "cut_short": ("protocols.queues.consumer.ChannelConsumer.touch", with_first_limit, "extras=long"),
-    "not_called_off": ("queues.broker.operations.deferred._may_be_held", nothing, "extras=cancellations"),
+    "not_called_off": ("node.queues.broker.operations.deferred._may_be_held", nothing, "extras=cancellations"),
 }
 
 

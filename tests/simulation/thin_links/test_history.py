@@ -8,7 +8,7 @@ import trio
 from dep2p import Identity
 from dep2p.cli.commands.queue.history import history_lines, history_of
 from dep2p.client import MonitorQuery
-from dep2p.history.capture.service import Captures
+from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.capture.wire import ReadLog
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.simulation.previous_release import PREVIOUS_RELEASE, imported_release
@@ -45,8 +45,8 @@ async def publish(client, numbers, size_bytes=0, wait_for=1):
 @pytest.fixture
 def short_long_jobs(monkeypatch):
     """Let a hundred messages count as a long backlog, and make pages of 25."""
-    monkeypatch.setattr("dep2p.history.capture.repairing.repair.LONG_JOB_ITEMS", 100)
-    monkeypatch.setattr("dep2p.history.capture.recording.history._PAGE_ITEMS", 25)
+    monkeypatch.setattr("dep2p.node.history.capture.repairing.repair.LONG_JOB_ITEMS", 100)
+    monkeypatch.setattr("dep2p.node.history.capture.recording.history._PAGE_ITEMS", 25)
 
 
 class HangingCopies:

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dep2p import RequestTimeoutError
-from dep2p.queues.broker.connection import ServedQueueLink
-from dep2p.queues.service.realm_queues import RealmQueues
+from dep2p.node.queues.broker.connection import ServedQueueLink
+from dep2p.node.queues.service.realm_queues import RealmQueues
 from tests.simulation.thin_links.team import in_team, number_of, photo, within
 
 

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from dep2p.errors import StoreError
+from dep2p.node.queues.broker.backup import write_backup
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
-from dep2p.queues.broker.backup import write_backup
 from dep2p.storage.sqlite import integrity
 from dep2p.storage.sqlite.backup import check_backup, restore
 from dep2p.storage.sqlite.store import SqliteStore

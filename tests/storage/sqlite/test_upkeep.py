@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from dep2p.errors import StoreError
+from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
-from dep2p.queues.broker.engine import QueueEngine
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.sqlite import store as sqlite
 from dep2p.storage.sqlite.store import SqliteStore

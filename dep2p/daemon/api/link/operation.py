@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from dep2p.api.control.link import Op
+from dep2p.control.link import Op
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.route_rights import AnyName, NameRule
 from dep2p.daemon.api.routing import ApiRoute, Attempt, CallJoining, Shortcut, WithShortcut

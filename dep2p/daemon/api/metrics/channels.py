@@ -6,9 +6,9 @@ from typing import Final
 from prometheus_client.core import Metric
 
 from dep2p.daemon.api.metrics.catalog import counter, gauge, histogram
+from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.flow.meter import BOUNDS_US, STEPS
-from dep2p.queues.broker.engine import QueueEngine
 
 _CHANNELS_MAX: Final = 500
 """Channels with metrics of their own: each has some 30 series, and a scrape runs on the event loop."""

@@ -9,7 +9,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 import dep2p
-from dep2p.api.control.monitor import HealthRow
+from dep2p.control.monitor import HealthRow
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.hub_health import relay_use, served_certificates
 from dep2p.daemon.api.metrics.catalog import counter, gauge

@@ -6,7 +6,7 @@ from typing import Final
 
 from prometheus_client.core import Metric
 
-from dep2p.api.control.monitor import Attention, HealthRow
+from dep2p.control.monitor import Attention, HealthRow
 from dep2p.daemon.api.metrics.catalog import gauge
 
 _SEVERITIES: Final = {"warn": "warning", "fail": "critical"}

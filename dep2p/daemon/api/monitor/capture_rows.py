@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from dep2p.api.control.monitor import CaptureRow, NamedReaderRow
+from dep2p.control.monitor import CaptureRow, NamedReaderRow
 from dep2p.daemon.api.context import Control
 
 if TYPE_CHECKING:

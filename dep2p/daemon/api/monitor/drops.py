@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from dep2p.api.control.monitor import Attention
+from dep2p.control.monitor import Attention
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.monitor.drop_counters import SHOWN, ShownCounters, shown_as
 from dep2p.daemon.recent_counts import WINDOW_MINUTES, CountKey, Rise

@@ -10,17 +10,17 @@ from typing import Final
 import trio
 
 import dep2p
-from dep2p.api.control.monitor import Attention
-from dep2p.api.control.replies import OutboxMessage
 from dep2p.base.seams import time
+from dep2p.control.monitor import Attention
+from dep2p.control.replies import OutboxMessage
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.monitor.service import NodeMonitor
 from dep2p.daemon.api.whole_outbox import oldest_of_bridges
-from dep2p.delivery.types import OutboxItem
-from dep2p.node.joined_realm import Joined
+from dep2p.node.delivery.types import OutboxItem
+from dep2p.node.realm.membership import Membership
+from dep2p.node.wiring.joined_realm import Joined
 from dep2p.protocols.realm.announcements import HEALTH_KIND
 from dep2p.protocols.realm.health_report import FindingCode, HealthReport, encode_report
-from dep2p.realm.membership import Membership
 from dep2p.types import RealmId
 
 _logger = logging.getLogger("dep2p.daemon.monitor")

@@ -1,6 +1,6 @@
 """What this node may do in a realm, so that a page offers nothing else."""
 
-from dep2p.api.control.replies import RealmSummary
+from dep2p.control.replies import RealmSummary
 from dep2p.node.node import Node
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.rights.roles import Role

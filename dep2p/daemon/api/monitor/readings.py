@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import astuple
 
-from dep2p.api.control.monitor import AnyRow, MonitorColumn, MonitorQuery
 from dep2p.config.values import nearest
+from dep2p.control.monitor import AnyRow, MonitorColumn, MonitorQuery
 
 _SPAN_MIN_S: Final = 0.9
 """A rate over a shorter time would jump with each batch."""

@@ -3,7 +3,7 @@
 import shlex
 from typing import NamedTuple
 
-from dep2p.api.control.monitor import Attention
+from dep2p.control.monitor import Attention
 from dep2p.protocols.capture.condition import DeniedCapture
 from dep2p.types import PeerId
 

@@ -5,8 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dep2p.api.control.monitor import Attention, MemberRow
 from dep2p.base.text.quantities import byte_count
+from dep2p.control.monitor import Attention, MemberRow
 from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.protocols.fairness.ledger import MemberUsage
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dep2p.pubsub.unconfirmed import HandlerWait
+from dep2p.node.pubsub.unconfirmed import HandlerWait
 
 _STUCK_MIN_S: Final = 60.0
 _STUCK_FACTOR: Final = 10

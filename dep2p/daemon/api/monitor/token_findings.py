@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from dep2p.api.control.monitor import Attention
-from dep2p.api.control.rights import TokenSummary
+from dep2p.control.monitor import Attention
+from dep2p.control.rights import TokenSummary
 
 _NAMED_MAX: Final = 5
 

@@ -3,13 +3,13 @@
 import trio
 from msgspec import UNSET
 
-from dep2p.api.control.encoding import encode_headers, encode_line
-from dep2p.api.control.gathers import GatherAnswerLine, GatherAskedLine, GatherResultLine
+from dep2p.control.encoding import encode_headers, encode_line
+from dep2p.control.gathers import GatherAnswerLine, GatherAskedLine, GatherResultLine
 from dep2p.daemon.api.resources.subscriptions import LineQueue, SubscriptionRegistry, cancel_on_disconnect
 from dep2p.daemon.asgi import Receive, Scope, Send
 from dep2p.daemon.problems import problem_response
+from dep2p.node.pubsub.gathers import Gathering, TopicGathers
 from dep2p.protocols.messaging.answers import GatherOptions, TopicAnswer
-from dep2p.pubsub.gathers import Gathering, TopicGathers
 
 
 class GatherLines:

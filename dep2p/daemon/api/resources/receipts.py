@@ -3,10 +3,10 @@
 from collections import OrderedDict
 from typing import Final
 
-from dep2p.api.control.replies import DeliveryReceipt
 from dep2p.base.limits import Limits
-from dep2p.delivery.receipts import Receipt
+from dep2p.control.replies import DeliveryReceipt
 from dep2p.errors import DeliveryUnknownError
+from dep2p.node.delivery.receipts import Receipt
 
 _ENDED_MAX: Final = 65_536
 _WAITING_MIN: Final = 16_384

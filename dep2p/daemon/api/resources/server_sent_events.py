@@ -5,8 +5,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dep2p.api.control.encoding import LineFormat, encode_line, fields_of
-from dep2p.api.control.replies import ResumeLine, TopicLine
+from dep2p.control.encoding import LineFormat, encode_line, fields_of
+from dep2p.control.replies import ResumeLine, TopicLine
 
 
 def event(line: Struct | dict[str, object], *, kind: str = "", event_id: str = "") -> bytes:

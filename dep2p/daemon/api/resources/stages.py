@@ -15,16 +15,16 @@ from weakref import WeakValueDictionary
 import trio
 from trio.from_thread import run as on_loop
 
-from dep2p.api.control.queues import CommitStage, StageRows
-from dep2p.api.queues.staged_rows import StagedRows, StageTarget
 from dep2p.base.files.presence import exists
 from dep2p.base.seams import threads, time
+from dep2p.calls.queues.staged_rows import StagedRows, StageTarget
+from dep2p.control.queues import CommitStage, StageRows
 from dep2p.daemon.problems import Problem
 from dep2p.errors import Dep2pError, ProtocolError, StoreError, StoreFullError
+from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.service.realm_queues import RealmQueues
 from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.wire.frames import WireMessage
-from dep2p.queues.api.queues import Queues
-from dep2p.queues.service.realm_queues import RealmQueues
 
 _ABANDONED_S: Final = 86_400.0
 _STALLED_S: Final = 300.0

@@ -5,9 +5,9 @@ from collections.abc import Callable
 
 import trio
 
-from dep2p.api.control.encoding import NDJSON, LineFormat
-from dep2p.api.control.replies import WithdrawnLine
 from dep2p.base.callbacks import ignore
+from dep2p.control.encoding import NDJSON, LineFormat
+from dep2p.control.replies import WithdrawnLine
 from dep2p.daemon.asgi import SEND_NOW, Message, Receive, Scope, Send
 from dep2p.daemon.bounds import ControlBounds
 from dep2p.daemon.http.connection import PIECES_WRITTEN

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 import trio
 
 from dep2p.errors import Dep2pError
+from dep2p.node.queues.consumer import Consumer
+from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.clients.read_receipts import Key, ReadReceipts
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.queues.consumer import Consumer
-from dep2p.queues.types import MessageDelivery
 
 
 class WatchedConsumer:

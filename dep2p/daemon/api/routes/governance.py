@@ -2,7 +2,8 @@
 
 from collections.abc import Awaitable, Callable
 
-from dep2p.api.control.governance import (
+from dep2p.calls.credentials import Realm
+from dep2p.control.governance import (
     AdmitMember,
     CreateInvite,
     LedgerReport,
@@ -13,8 +14,8 @@ from dep2p.api.control.governance import (
     RotateRealm,
     TermsCall,
 )
-from dep2p.api.control.replies import InviteReply
-from dep2p.api.control.reply import Reply
+from dep2p.control.replies import InviteReply
+from dep2p.control.reply import Reply
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call
 from dep2p.daemon.api.route_rights import OBSERVE, Rule, owner_only
@@ -24,11 +25,10 @@ from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.identity import Identity
+from dep2p.node.realm.ledger.governance import Governance
 from dep2p.protocols.realm.ledger.terms import INVITE_LIFE_S, InviteTerms, MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
-from dep2p.realm.credentials import Realm
-from dep2p.realm.ledger.governance import Governance
 
 
 async def ledger(control: Control, request: HttpRequest) -> Reply:

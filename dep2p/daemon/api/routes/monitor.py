@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dep2p.api.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
-from dep2p.api.control.monitor import LiveTopics, MonitorQuery, MonitorView, TableName, TopicSample
-from dep2p.api.control.spread import MessageSpread
 from dep2p.base.encoding.structs import FieldError, convert_fields
+from dep2p.control.dashboard import DashboardClosed, DashboardLink, OpenDashboard
+from dep2p.control.monitor import LiveTopics, MonitorQuery, MonitorView, TableName, TopicSample
+from dep2p.control.spread import MessageSpread
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import field_problem, query_fields, read_call
 from dep2p.daemon.api.route_rights import owner_only
@@ -20,11 +20,11 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import AccessDeniedError
-from dep2p.node.queue_store import load_queue_modules
+from dep2p.node.wiring.queue_store import load_queue_modules
 from dep2p.protocols.rights.right_set import RightKind
 
 if TYPE_CHECKING:
-    from dep2p.api.control.monitor import MonitorQuery
+    from dep2p.control.monitor import MonitorQuery
     from dep2p.daemon.api.monitor.service import NodeMonitor
 
 
@@ -42,7 +42,7 @@ async def _monitor(control: Control) -> "NodeMonitor":
 
 
 def _query(request: HttpRequest) -> "MonitorQuery":
-    from dep2p.api.control.monitor import ROWS_MAX, MonitorQuery
+    from dep2p.control.monitor import ROWS_MAX, MonitorQuery
 
     query = query_fields(request)
     fields = query.given("table", "realm", "subject", "filter", "sort")

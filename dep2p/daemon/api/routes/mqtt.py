@@ -1,6 +1,6 @@
 """The clients of the MQTT listener."""
 
-from dep2p.api.control.mqtt import EndMqttSession, MqttClientList, MqttSessionEnded
+from dep2p.control.mqtt import EndMqttSession, MqttClientList, MqttSessionEnded
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, wrong_field
 from dep2p.daemon.api.route_rights import OBSERVE, owner_only

@@ -1,8 +1,7 @@
 """The check of the network."""
 
-from dep2p.api.control.calls import CheckNetwork
-from dep2p.api.control.defaults import NETCHECK_TIMEOUT_S
-from dep2p.api.control.network import NetworkReport
+from dep2p.control.calls import CheckNetwork
+from dep2p.control.defaults import NETCHECK_TIMEOUT_S
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, within
 from dep2p.daemon.api.route_rights import owner_only
@@ -10,6 +9,7 @@ from dep2p.daemon.api.route_types import takes
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response
+from dep2p.protocols.netcheck.report import NetworkReport
 
 _STEP_MAX_S = 60.0
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from dep2p.api.control.calls import ConnectPeer, PingPeer
-from dep2p.api.control.replies import ConnectedPeer, LimitedPeer, PeerDisconnection, PeerList, PingTimes
+from dep2p.control.calls import ConnectPeer, PingPeer
+from dep2p.control.replies import ConnectedPeer, LimitedPeer, PeerDisconnection, PeerList, PingTimes
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import read_call, within, wrong_field
 from dep2p.daemon.api.route_rights import OBSERVE, owner_only
@@ -13,7 +13,7 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.errors import RequestTimeoutError, StreamClosedError
 from dep2p.host.interface import Connection
-from dep2p.node.summaries import circuit_summary
+from dep2p.node.wiring.summaries import circuit_summary
 from dep2p.types import PeerId
 
 

@@ -5,8 +5,10 @@ import os
 from typing import Final
 
 import dep2p
-from dep2p.api.control.calls import EmptyCall
-from dep2p.api.control.replies import (
+from dep2p.base.concurrency.imports import import_in_thread
+from dep2p.config.values import nearest
+from dep2p.control.calls import EmptyCall
+from dep2p.control.replies import (
     Configuration,
     ConfigurationPaths,
     ConnectionCounts,
@@ -21,8 +23,6 @@ from dep2p.api.control.replies import (
     StoreOwnershipSummary,
     parse_reply,
 )
-from dep2p.base.concurrency.imports import import_in_thread
-from dep2p.config.values import nearest
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call
 from dep2p.daemon.api.monitor.store_faults import store_faults
@@ -34,7 +34,7 @@ from dep2p.daemon.api.routes.peers import limited_peers
 from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse
 from dep2p.daemon.problems import json_response
-from dep2p.node.queue_store import load_queue_modules
+from dep2p.node.wiring.queue_store import load_queue_modules
 from dep2p.protocols.rights.right_set import RightKind
 
 _QUOTAS_SHOWN: Final = 16

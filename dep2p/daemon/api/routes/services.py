@@ -2,10 +2,11 @@
 
 import msgspec
 
-from dep2p.api.control.calls import RequestAny
-from dep2p.api.control.encoding import fields_of
-from dep2p.api.control.link import RequestAnyOp
-from dep2p.api.control.replies import (
+from dep2p.base.seams import time
+from dep2p.control.calls import RequestAny
+from dep2p.control.encoding import fields_of
+from dep2p.control.link import RequestAnyOp
+from dep2p.control.replies import (
     RequestReply,
     ServiceAnswer,
     ServiceAnswers,
@@ -13,7 +14,6 @@ from dep2p.api.control.replies import (
     ServiceList,
     ServiceSummary,
 )
-from dep2p.base.seams import time
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import (
     checked_name,
@@ -31,7 +31,7 @@ from dep2p.daemon.api.routing import ApiRoute, path_text
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import json_response, problem_of
 from dep2p.errors import Dep2pError
-from dep2p.messaging.member_services import ServiceMember, ServiceMemberInfo
+from dep2p.node.messaging.member_services import ServiceMember, ServiceMemberInfo
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.services.options import AnyOptions
 from dep2p.types import PeerId

@@ -3,8 +3,8 @@
 import os
 from typing import BinaryIO, Final
 
-from dep2p.api.control.losses import DataLosses
 from dep2p.base.seams import threads
+from dep2p.control.losses import DataLosses
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.route_rights import owner_only
 from dep2p.daemon.api.route_types import RouteTypes, returns

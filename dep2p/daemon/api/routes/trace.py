@@ -5,10 +5,10 @@ from pathlib import Path
 
 import msgspec
 
-from dep2p.api.control.calls import EmptyCall, StartTrace
-from dep2p.api.control.encoding import fields_of
-from dep2p.api.control.replies import TraceSettingsSummary, TraceState, parse_reply
-from dep2p.api.control.traces import MemberTraces, ReadMemberTrace, StartMemberTraces, StopMemberTraces, TracePeers
+from dep2p.control.calls import EmptyCall, StartTrace
+from dep2p.control.encoding import fields_of
+from dep2p.control.replies import TraceSettingsSummary, TraceState, parse_reply
+from dep2p.control.traces import MemberTraces, ReadMemberTrace, StartMemberTraces, StopMemberTraces, TracePeers
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_call
 from dep2p.daemon.api.route_rights import OBSERVE, may_trace, owner_only
@@ -17,9 +17,9 @@ from dep2p.daemon.api.routing import ApiRoute
 from dep2p.daemon.asgi import ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.trace_settings import trace_settings
-from dep2p.node.tracer import TraceStatus
+from dep2p.node.tracing.settings import TraceSettings
+from dep2p.node.wiring.tracer import TraceStatus
 from dep2p.protocols.traces.collection import RemoteTraceSettings, TraceAsk, TraceChunk
-from dep2p.tracing.settings import TraceSettings
 from dep2p.types import PeerId
 
 _STOPPED_BY_CALL = "stopped by the control API"

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from dep2p.node.realm.ledger.report import ledger_problems
 from dep2p.protocols.realm.ledger.changes import IS_MERGE, LISTS_REPLACED, allows_more
 from dep2p.protocols.realm.ledger.entries import MemberGrant
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import Role
-from dep2p.realm.ledger.report import ledger_problems
 from tests.protocols.realm.ledger.world import AUTHORITY, World, identity, peer
 
 READER, RENAME = MemberTerms(role=Role.READER), MemberTerms(name="kiosk")

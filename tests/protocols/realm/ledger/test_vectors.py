@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
+from dep2p.calls.credentials import Realm
 from dep2p.identity import Identity
 from dep2p.protocols.realm.ledger import entries, messages
 from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate, MemberGrant, sign_entry
@@ -12,7 +13,6 @@ from dep2p.protocols.realm.ledger.signer import InviteTicket
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import AUDIENCES, Role
-from dep2p.realm.credentials import Realm
 from dep2p.types import RealmId
 
 SPEC = Path(__file__).resolve().parents[4] / "docs/spec/realm.md"

@@ -2,8 +2,8 @@
 
 from contextlib import suppress
 
-from dep2p.api.control.queues import OutboxQueueMessage
-from dep2p.api.control.replies import DeliveryReceipt
+from dep2p.control.queues import OutboxQueueMessage
+from dep2p.control.replies import DeliveryReceipt
 from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields, read_json

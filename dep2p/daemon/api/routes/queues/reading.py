@@ -5,7 +5,7 @@ from dep2p.daemon.api.fields import Fields, query_fields, read_json
 from dep2p.daemon.api.queue_choice import chosen_queues
 from dep2p.daemon.asgi import HttpRequest
 from dep2p.daemon.problems import Problem
-from dep2p.queues.api.queues import Queues
+from dep2p.node.queues.public.queues import Queues
 
 
 async def broker_and_body(control: Control, request: HttpRequest) -> tuple[Queues, Fields]:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dep2p.api.control.link import Op, QueuePublishOp
+from dep2p.control.link import Op, QueuePublishOp
 from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.fields import query_fields

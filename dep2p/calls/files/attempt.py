@@ -1,0 +1,253 @@
+"""One attempt to send a file, over one stream."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, Protocol
+
+import anyio
+from anyio.to_thread import run_sync
+
+from dep2p.base.concurrency.exception_groups import first_error
+from dep2p.base.seams import time
+from dep2p.calls.files.partial_file import SourceFile
+from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
+from dep2p.calls.files.turns import FileLine
+from dep2p.control.replies import StreamFlow
+from dep2p.errors import Dep2pError, FileTransferError, ProtocolError, RequestTimeoutError, StreamClosedError
+from dep2p.protocols.messaging.file_transfer import FileOfferAnswer, FileReady, FileSender, FileVerdict
+
+_IN_FLIGHT_BYTES: Final = 2_097_152
+"""The most bytes that the daemon and the transport hold when the last one was given to them."""
+_FLIGHT_BYTES_PER_S_MIN: Final = 4_096
+"""The slowest rate at which those bytes arrive."""
+_LOOK_S: Final = 1.0
+_RECOVERY_S: Final = 15.0
+"""Added to the timeout of a stall, which it at most doubles. After an outage TCP can stay silent for as long again,
+unless the node's pings have ended the connection by then."""
+_PATH_LOOK_S: Final = 3.0
+_MOVE_S: Final = 10.0
+"""A transfer that has less time left stays on its relay."""
+
+_logger = logging.getLogger("dep2p.messaging")
+
+
+class MaybeStoredError(Exception):
+    """An earlier attempt has sent END, and the receiver has no unfinished part: the file may have arrived."""
+
+
+class WireWatcher(Protocol):
+    """Follows a transfer on the network. ``progress`` runs ahead of that by what the daemon holds, a few megabytes."""
+
+    def began(self, done_bytes: int) -> None:
+        """The receiver has accepted a stream, and has the file up to here."""
+        ...
+
+    def moved(self, done_bytes: int | None) -> None:
+        """The node has sent the file up to here. Called each second, with None if the daemon does not tell."""
+        ...
+
+    def interrupted(self) -> None:
+        """The transfer has lost its stream, and tries to get another."""
+        ...
+
+
+class TransferCourse:
+    """What one transfer remembers from stream to stream. The program sees them as one."""
+
+    def __init__(self, line: FileLine, progress: OnProgress | None, watcher: WireWatcher | None = None) -> None:
+        self.line = line
+        self.watcher = watcher
+        self._progress = progress
+        self._resumed_at_bytes = 0
+        self.started_s: float = time.monotonic()
+        self.shown: FileTransfer | None = None
+        """The furthest report; None until the receiver has accepted the file."""
+        self.advances: int = 0
+        """Rises when the transfer gets further than it has ever been, here or on the receiver's disk."""
+        self.accepted_at_s: float | None = None
+        """When the receiver last accepted the file."""
+        self.may_be_stored: bool = False
+        """Whether the receiver may have stored the file, so that sending it anew could deliver it twice."""
+
+    def begin(self, begun: FileTransfer) -> None:
+        """Note that the receiver has accepted the file on a new stream."""
+        self.accepted_at_s, self.line.is_under_way = anyio.current_time(), True
+        if begun.started_at_bytes > self._resumed_at_bytes:
+            self._resumed_at_bytes = begun.started_at_bytes
+            self.advances += 1
+        self.report(begun)
+
+    def report(self, now: FileTransfer) -> None:
+        """Pass on the progress that the program has not seen. A new stream repeats what was in flight on the last."""
+        if self.shown is None or now.done_bytes > self.shown.done_bytes:
+            self.shown = replace(self.shown or now, done_bytes=now.done_bytes)
+            self.advances += 1
+            self.line.note_progress()
+            if self._progress is not None:
+                self._progress(self.shown)
+
+
+class SendAttempt:
+    """The sender's side of one stream. ``announce_move`` tells the receiver, on a new stream, that this one will end,
+    and returns whether it has."""
+
+    def __init__(
+        self,
+        stream: TransferStream,
+        source: SourceFile,
+        core: FileSender,
+        course: TransferCourse,
+        timeout_s: float,
+        announce_move: Callable[[], Awaitable[bool]],
+    ) -> None:
+        self._stream = stream
+        self._source = source
+        self._core = core
+        self._course = course
+        self._timeout_s = timeout_s
+        self._announce_move = announce_move
+        self._hash_s = core.offer.size / HASH_BYTES_PER_S_MIN
+        self._is_handed_over = False
+        self._ready = anyio.Event()
+
+    async def run(self) -> FileTransfer | FileVerdict:
+        """Run the whole exchange. Raises RequestTimeoutError, StreamClosedError, FileTransferError, ProtocolError and
+        MaybeStoredError."""
+        stream, offer, course = self._stream, self._core.offer, self._course
+        await stream.send(self._core.first_item())
+        answer = await self._answer()
+        if isinstance(answer, FileVerdict):
+            return answer
+        start = await self._seek_start(answer)
+        await stream.send(self._core.start_item(start))
+        begun = FileTransfer(self._source.path, stream.peer, offer.size, start, start)
+        course.begin(begun)
+        verdict = await self._send_data(begun, may_move=answer.knows_id)
+        if not verdict.ok:
+            return verdict
+        with anyio.move_on_after(END_S), suppress(Dep2pError):
+            async for _ in stream:
+                pass  # the receiver's end, so that leaving the block is no abort
+        digest = self._source.digest()
+        if verdict.sha256 != digest:
+            raise FileTransferError(
+                f"{offer.name}: the receiver confirmed a checksum that differs from the one sent", "checksum"
+            )
+        seconds = time.monotonic() - course.started_s
+        return replace(course.shown or begun, done_bytes=offer.size, seconds=seconds, sha256=digest.hex())
+
+    async def _answer(self) -> FileOfferAnswer | FileVerdict:
+        with anyio.move_on_after(self._timeout_s + self._hash_s):
+            async for item in self._stream:
+                event = self._core.on_item(item)
+                assert not isinstance(event, FileReady)  # the core accepts it only after the data
+                return event
+            raise StreamClosedError("the receiver closed the stream before it answered")
+        raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
+
+    async def _seek_start(self, answer: FileOfferAnswer) -> int:
+        """Return the offset from which to send, and leave the source there."""
+        mine = await run_sync(self._source.seek_hashed, answer.offset)
+        start = answer.offset if mine == answer.sha256 else 0
+        is_continued = start > 0 if self._source.size else answer.is_resumed
+        if self._course.may_be_stored and not is_continued:
+            raise MaybeStoredError
+        if start < self._source.size:
+            self._course.may_be_stored = False
+        if start != answer.offset:
+            await run_sync(self._source.seek_hashed, 0)
+        return start
+
+    async def _send_data(self, begun: FileTransfer, *, may_move: bool) -> FileVerdict:
+        """Send the data and then END, while listening for a refusal; return the verdict."""
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._send_all, begun)
+                tasks.start_soon(self._watch_progress)
+                if self._course.watcher is not None:
+                    tasks.start_soon(self._watch_wire, begun, self._course.watcher)
+                if may_move:
+                    tasks.start_soon(self._watch_path, begun)
+                verdict = await self._verdict()
+                tasks.cancel_scope.cancel()
+                return verdict
+        except ExceptionGroup as group:
+            raise first_error(group) from None
+        raise AssertionError("only the verdict cancels the tasks")
+
+    async def _send_all(self, begun: FileTransfer) -> None:
+        stream = self._stream
+        left: int = begun.size_bytes - begun.done_bytes
+        while left:
+            batch: list[bytes] = await run_sync(self._source.read_batch, left)
+            for data in batch:
+                await stream.send(self._core.data_item(data))
+            left -= sum(map(len, batch))
+            self._course.report(replace(begun, done_bytes=begun.size_bytes - left))
+        awaits_ready = self._core.awaits_ready
+        await run_sync(self._source.check_unchanged)
+        self._is_handed_over = True
+        with anyio.move_on_after(self._timeout_s + self._hash_s + _IN_FLIGHT_BYTES / _FLIGHT_BYTES_PER_S_MIN):
+            if awaits_ready:
+                await self._ready.wait()
+            self._course.may_be_stored = True
+            await stream.send(self._core.end_item(self._source.digest()))
+            await stream.send_eof()
+            await anyio.sleep_forever()
+        raise RequestTimeoutError("the receiver did not confirm")
+
+    async def _verdict(self) -> FileVerdict:
+        async for item in self._stream:
+            event = self._core.on_item(item)
+            if isinstance(event, FileVerdict):
+                return event
+            if not isinstance(event, FileReady):
+                raise ProtocolError("file transfer: unexpected second answer")
+            self._ready.set()
+        raise StreamClosedError("the receiver closed the stream")
+
+    async def _watch_progress(self) -> None:
+        """Tell the files that wait when this one moves. Raise RequestTimeoutError when it does not."""
+        limit_s = self._timeout_s + min(self._timeout_s, _RECOVERY_S)
+        sent_bytes, progress, moved_at_s = self._stream.sent_bytes, 0, anyio.current_time()
+        while True:
+            await anyio.sleep(min(_LOOK_S, self._timeout_s / 2))
+            has_moved = self._stream.sent_bytes != sent_bytes
+            sent_bytes = self._stream.sent_bytes
+            # A daemon takes data in large pieces, and holds the last of them, so on a slow link it knows better.
+            if not has_moved and (flow := await self._flow()) is not None:
+                has_moved, progress = flow.progress != progress, flow.progress
+            if has_moved:
+                moved_at_s = anyio.current_time()
+                self._course.line.note_progress()
+            elif anyio.current_time() - moved_at_s >= limit_s and not self._is_handed_over:
+                raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
+
+    async def _watch_wire(self, begun: FileTransfer, watcher: WireWatcher) -> None:
+        watcher.began(begun.done_bytes)
+        while True:
+            await anyio.sleep(_LOOK_S)
+            flow = await self._flow()
+            sent_bytes = None if flow is None else flow.sent_bytes
+            watcher.moved(None if sent_bytes is None else min(begun.size_bytes, begun.done_bytes + sent_bytes))
+
+    async def _watch_path(self, begun: FileTransfer) -> None:
+        """End the attempt when a direct path has come, if the next attempt gains more than its hashing costs."""
+        while True:
+            before_bytes = self._stream.sent_bytes
+            await anyio.sleep(_PATH_LOOK_S)
+            done_bytes = begun.done_bytes + self._stream.sent_bytes
+            bytes_per_s = max(1, self._stream.sent_bytes - before_bytes) / _PATH_LOOK_S
+            if (begun.size_bytes - done_bytes) / bytes_per_s < _MOVE_S + done_bytes / HASH_BYTES_PER_S_MIN:
+                continue
+            flow = await self._flow()
+            if flow is not None and flow.has_better_path and await self._announce_move():
+                raise StreamClosedError("the transfer left the relay, and could not continue on the direct path")
+
+    async def _flow(self) -> StreamFlow | None:
+        # If the stream has ended, its reader learns why.
+        with anyio.move_on_after(END_S), suppress(Dep2pError):
+            return await self._stream.flow()
+        return None

@@ -1,0 +1,220 @@
+"""Sends one file: from where an earlier attempt stopped, across interruptions, and verified at the end."""
+
+import math
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import anyio
+from anyio.to_thread import run_sync
+
+from dep2p.base.seams import entropy
+from dep2p.calls.files.attempt import MaybeStoredError, SendAttempt, TransferCourse, WireWatcher
+from dep2p.calls.files.partial_file import SourceFile
+from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
+from dep2p.calls.files.turns import FileLine
+from dep2p.control.defaults import SEND_TIMEOUT_S
+from dep2p.control.errors import DaemonUnreachableError
+from dep2p.errors import (
+    Dep2pError,
+    FileTransferError,
+    HandlerError,
+    NoHandlerError,
+    NotMemberError,
+    OverloadedError,
+    PeerNotFoundError,
+    ProtocolNotSupportedError,
+    RateLimitedError,
+    RequestTimeoutError,
+    StreamClosedError,
+)
+from dep2p.errors.outside_text import printable
+from dep2p.protocols.messaging.file_names import check_file_name
+from dep2p.protocols.messaging.file_transfer import (
+    TRANSFER_ID_BYTES,
+    FileOffer,
+    FileSender,
+    FileVerdict,
+    FileVerdictCode,
+    move_item,
+)
+from dep2p.protocols.timing.backoff import Backoff
+from dep2p.types import PeerId
+
+OpenStream = Callable[[PeerId | None, float | None], AbstractAsyncContextManager[TransferStream]]
+"""Opens a stream to the receiver. It is given the member that an earlier stream has reached, so that a name is resolved
+only once, and the idle timeout, or None for the node's own."""
+
+_RETRY_S_MAX: Final = 60.0
+"""The longest that an interrupted transfer retries without progress, however large its timeout is."""
+_RETRY_BACKOFF: Final = Backoff(first_s=0.5, max_s=3.0)
+_LAST_OPEN_S: Final = 5.0
+"""How long the last retry may take to reach the receiver."""
+_QUICK_HASH_S: Final = 5.0
+_PASSING: Final = (
+    NoHandlerError,
+    NotMemberError,
+    OverloadedError,
+    PeerNotFoundError,
+    ProtocolNotSupportedError,
+    RateLimitedError,
+    RequestTimeoutError,
+    StreamClosedError,
+)
+"""How opening a stream fails during an outage, and while the receiver's node or program stops or starts."""
+_REMOVED: Final = "was removed from the realm"
+"""Only these words tell a removal, which is final, from a node that has started and not yet joined the realm."""
+
+
+def check_source(path: Path) -> None:
+    """Raise what `send_over` would raise for the file itself, so that the call does not wait for its turn first."""
+    SourceFile(path).close()
+    try:
+        check_file_name(path.name)
+    except ValueError as error:
+        raise ValueError(f"cannot send {path.name!r}: {error}; rename or copy the file first") from None
+
+
+async def send_over(
+    open_stream: OpenStream,
+    path: Path,
+    timeout_s: float,
+    progress: OnProgress | None,
+    line: FileLine,
+    watcher: WireWatcher | None = None,
+) -> FileTransfer:
+    """See `Client.send_file`."""
+    with closing(SourceFile(path)) as source:
+        outcome = await _Sending(open_stream, source, timeout_s, TransferCourse(line, progress, watcher)).run()
+    if isinstance(outcome, FileVerdict):
+        cause = printable(outcome.text) or outcome.code.value
+        raise FileTransferError(f"the receiver did not accept {path.name}: {cause}", outcome.code.value)
+    return outcome
+
+
+class _Sending:
+    """One transfer, over as many streams as it takes."""
+
+    def __init__(self, open_stream: OpenStream, source: SourceFile, timeout_s: float, course: TransferCourse) -> None:
+        self._open_stream = open_stream
+        self._source = source
+        self._timeout_s = timeout_s
+        self._course = course
+        self._id = entropy.token_bytes(TRANSFER_ID_BYTES)
+        self._offer = FileOffer(source.path.name, source.size, source.mtime_ns, transfer_id=self._id)
+        self._peer: PeerId | None = None
+        self._is_opening = False
+        """Whether the latest attempt has got no stream."""
+
+    async def run(self) -> FileTransfer | FileVerdict:
+        """Return the result, or the receiver's refusal."""
+        outcome = await self._offer_file()
+        if isinstance(outcome, FileVerdict) and outcome.code is FileVerdictCode.EXISTS:
+            # It may be this same file, from a transfer whose end we did not see: send the digest and ask again.
+            self._offer = replace(self._offer, sha256=await run_sync(self._source.seek_hashed, self._source.size))
+            self._course.may_be_stored = False  # the verdict says that this transfer has stored nothing
+            outcome = await self._offer_file()
+        return outcome
+
+    async def _offer_file(self) -> FileTransfer | FileVerdict:
+        line = self._course.line
+        try:
+            return await self._attempt(math.inf)
+        except Dep2pError as error:
+            # A receiver that is absent from the start, or has stopped receiving, is reported at once.
+            is_wanted = self._course.shown is not None or line.is_under_way
+            if not is_wanted or isinstance(error, NoHandlerError) or not self._may_pass(error):
+                raise
+            interruption = error
+        outcome = await self._retry()
+        if outcome is None:
+            line.is_under_way = False
+            raise interruption
+        return outcome
+
+    async def _retry(self) -> FileTransfer | FileVerdict | None:
+        """Attempt again until the transfer has an outcome. Return None to give up."""
+        course, window_s = self._course, min(self._timeout_s, _RETRY_S_MAX)
+        failures, deadline_s = 0, anyio.current_time() + window_s
+        is_last = False
+        while not is_last:
+            failures += 1
+            if course.watcher is not None:
+                course.watcher.interrupted()
+            left_s = max(0.0, deadline_s - anyio.current_time())
+            pause_s = _RETRY_BACKOFF.jittered(failures, entropy.rng())
+            # The last attempt begins when the window is over. An earlier one that ends after that proves nothing,
+            # since a dial that began during an outage can hang beyond the outage's end.
+            is_last = left_s <= pause_s
+            await anyio.sleep(min(left_s, pause_s))
+            await run_sync(self._source.check_unchanged)
+            advances, course.accepted_at_s = course.advances, None
+            try:
+                outcome = await self._attempt(deadline_s + min(window_s, _LAST_OPEN_S) if is_last else deadline_s)
+            except (MaybeStoredError, DaemonUnreachableError):  # a call does not outlive its own daemon
+                return None
+            except Dep2pError as error:
+                if not self._may_pass(error):
+                    raise
+                if course.advances != advances:
+                    failures, deadline_s, is_last = 0, anyio.current_time() + window_s, False
+                elif course.accepted_at_s is not None:  # it was busy sending again what the last stream had lost
+                    deadline_s += anyio.current_time() - course.accepted_at_s
+                continue
+            if isinstance(outcome, FileVerdict):
+                if outcome.code is FileVerdictCode.BUSY:  # an older receiver has not yet noticed the interruption
+                    continue
+                if course.may_be_stored and course.accepted_at_s is None:  # it may be refusing its own copy
+                    return None
+            return outcome
+        return None
+
+    def _may_pass(self, error: Dep2pError) -> bool:
+        """Whether the error of the latest attempt can be that of an outage or a restart."""
+        if isinstance(error, HandlerError):  # it is a StreamClosedError too
+            return False
+        if isinstance(error, NotMemberError) and _REMOVED in str(error):
+            return False
+        if self._is_opening:
+            return isinstance(error, _PASSING)
+        return isinstance(error, StreamClosedError | NotMemberError)
+
+    async def _attempt(self, open_by_s: float) -> FileTransfer | FileVerdict:
+        core, outcome = FileSender(self._offer), None
+        self._is_opening = True
+        try:
+            with anyio.CancelScope(deadline=open_by_s) as opening:
+                async with self._open_stream(self._peer, self._idle_timeout_s()) as stream:
+                    opening.deadline, self._is_opening, self._peer = math.inf, False, stream.peer
+                    self._course.line.note_receiver(stream.peer)
+                    attempt = SendAttempt(
+                        stream, self._source, core, self._course, self._timeout_s, self._announce_move
+                    )
+                    outcome = await attempt.run()
+        except (StreamClosedError, NotMemberError):
+            if outcome is None:  # otherwise the verdict has come, and only the stream's end was lost
+                raise
+        if outcome is None:
+            self._is_opening = True
+            raise RequestTimeoutError("the receiver was not reached in time")
+        return outcome
+
+    def _idle_timeout_s(self) -> float | None:
+        """The nodes' own default would cut short a longer timeout, or the time in which both sides hash their part."""
+        hash_s = self._source.size / HASH_BYTES_PER_S_MIN
+        if self._timeout_s <= SEND_TIMEOUT_S and hash_s <= _QUICK_HASH_S:
+            return None
+        return max(self._timeout_s, SEND_TIMEOUT_S) + hash_s
+
+    async def _announce_move(self) -> bool:
+        # Not on the stream that will end: there the news would wait behind all data that the relay has yet to carry.
+        with anyio.move_on_after(END_S), suppress(Dep2pError):
+            async with self._open_stream(self._peer, None) as stream:
+                await stream.send(move_item(self._id))
+                await stream.send_eof()
+                async for _ in stream:
+                    pass
+            return True
+        return False

@@ -1,0 +1,76 @@
+"""What the two sides of a file transfer share."""
+
+import inspect
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from os.path import expanduser
+from pathlib import Path
+from typing import Final, Protocol
+
+from dep2p.base.arguments import WrongTypeError
+from dep2p.control.replies import StreamFlow
+from dep2p.types import PeerId
+
+TRANSFERS_PER_PEER_MAX: Final = 4
+"""The files of one member that a receiver takes at a time."""
+END_S: Final = 5.0
+"""How long each side waits for the other's end of the stream after the verdict."""
+HASH_BYTES_PER_S_MIN: Final = 20_000_000
+"""A slow disk's rate: it bounds how long the other side reads back its earlier bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileTransfer:
+    """The progress or the result of the transfer of one file."""
+
+    path: Path
+    """The file on this machine. At the receiver it appears only when the transfer is complete."""
+    peer: PeerId
+    """The other member."""
+    size_bytes: int
+    """The size of the whole file."""
+    done_bytes: int
+    """The bytes sent or received so far, including those of earlier attempts."""
+    started_at_bytes: int
+    """The offset at which this call, or the receiver's last stream, began.
+    It equals ``size_bytes`` if the receiver already had the file."""
+    seconds: float = 0.0
+    """In a result: how long this call, or the receiver's last stream, took."""
+    sha256: str = ""
+    """In a result: the verified checksum, in hex."""
+
+
+OnProgress = Callable[[FileTransfer], object]
+
+
+def local_path(path: Path | str) -> Path:
+    """Expand a leading ``~`` as a shell does. Unlike `Path.expanduser`, this accepts a name such as ``~draft.txt``."""
+    return Path(expanduser(path))
+
+
+def check_progress(progress: object) -> None:
+    """Refuse a progress callback that would fail, or would never run, in the middle of a transfer."""
+    if progress is not None and (not callable(progress) or inspect.iscoroutinefunction(progress)):
+        raise WrongTypeError("progress must be a plain def that takes a FileTransfer")
+
+
+class TransferStream(Protocol):
+    """What a transfer needs of the stream of a node or a client."""
+
+    @property
+    def peer(self) -> PeerId: ...
+
+    @property
+    def sent_bytes(self) -> int:
+        """A count that rises while sent data flows."""
+        ...
+
+    async def flow(self) -> StreamFlow: ...
+
+    def __aiter__(self) -> AsyncIterator[bytes]: ...
+
+    async def send(self, item: bytes) -> None: ...
+
+    async def send_eof(self) -> None: ...
+
+    async def aclose(self) -> None: ...

@@ -1,0 +1,62 @@
+"""Acknowledges the stored messages that a script has left unhandled, shortly before they would expire.
+
+They wait at their sender for the script's next run, which may be a cron job's. But the script may also have been one
+look at the topic, and must then not fail the receipts of messages that a capture or an MQTT session here has stored.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from dep2p.node.delivery.arrival import Arrival
+from dep2p.node.delivery.context import DeliveryContext
+from dep2p.node.delivery.types import TTL_MAX_S
+from dep2p.protocols.delivery.states import PATIENCE_S
+
+_MARGIN_S: Final = 10.0
+"""The time for an acknowledgement's commit and its way to the sender. A short-lived message gets half its time."""
+_ROUNDING_S: Final = 1.0
+"""A sender rounds the time to live up to whole seconds."""
+
+
+class StoredLeftovers:
+    """The timer for those messages."""
+
+    def __init__(
+        self,
+        context: DeliveryContext,
+        is_left: Callable[[Arrival], bool],
+        acknowledge: Callable[[Sequence[bytes]], None],
+    ) -> None:
+        """``is_left`` tells whether an arrival is still unacknowledged, and no program has got it again."""
+        self.armed_at: float = math.inf
+        self._context = context
+        self._is_left = is_left
+        self._acknowledge = acknowledge
+        self._arrivals: list[Arrival] = []
+        """The one that is due first is the last."""
+
+    def add(self, arrivals: Iterable[Arrival]) -> None:
+        """Take the arrivals that a script has left unhandled. Those that nothing here has stored go on waiting."""
+        if stored := [each for each in arrivals if each.is_kept]:
+            left = filter(self._is_left, dict.fromkeys([*self._arrivals, *stored]))
+            self._arrivals = sorted(left, key=_due_s, reverse=True)
+            self._context.due.schedule(self)
+
+    def next_deadline(self) -> float | None:
+        """Return when the next one is due. None at shutdown, since the script may have ended with the node."""
+        return _due_s(self._arrivals[-1]) if self._arrivals and not self._context.is_draining else None
+
+    def on_deadline(self, now: float) -> None:
+        """Acknowledge those that are due."""
+        due: list[Arrival] = []
+        while self._arrivals and _due_s(self._arrivals[-1]) <= now:
+            due.append(self._arrivals.pop())
+        self._acknowledge([each.message.id for each in due if self._is_left(each)])
+
+
+def _due_s(arrival: Arrival) -> float:
+    left_s = arrival.left_s - _ROUNDING_S
+    if left_s > TTL_MAX_S - PATIENCE_S:  # it has the default time to live, so its publisher waits only that long
+        left_s -= TTL_MAX_S - PATIENCE_S
+    return arrival.came_s + left_s - min(_MARGIN_S, left_s / 2)

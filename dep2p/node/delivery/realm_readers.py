@@ -1,0 +1,236 @@
+"""Wires up the components that track a realm's readers, and that redirect pending messages when readers change."""
+
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dep2p.host.interface import Host
+from dep2p.node.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.log.record_entry import sent_to_marks
+from dep2p.node.delivery.migrations.inferred_readers import InferredReaders
+from dep2p.node.delivery.migrations.misplaced import move_misplaced
+from dep2p.node.delivery.readers.absent import AbsentReaders
+from dep2p.node.delivery.readers.audience import ReaderLanes
+from dep2p.node.delivery.readers.backfill import Backfill
+from dep2p.node.delivery.readers.capture_replacement import CaptureReplacement
+from dep2p.node.delivery.readers.discovery import ReaderDiscovery
+from dep2p.node.delivery.readers.ended_members import forget_ended_members
+from dep2p.node.delivery.readers.eviction import evict_when_short
+from dep2p.node.delivery.readers.known import KnownReaders
+from dep2p.node.delivery.readers.links import ReaderLinks
+from dep2p.node.delivery.readers.member_replacement import MemberReplacement
+from dep2p.node.delivery.readers.offline_publishes import OfflinePublishes
+from dep2p.node.delivery.readers.own_table import OwnTable
+from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
+from dep2p.node.delivery.readers.table_flushes import TableFlushes
+from dep2p.node.delivery.readers.unclaimed_copies import release_unclaimed
+from dep2p.node.delivery.readers.unread_topics import UnreadTopics
+from dep2p.node.delivery.readers.vanished import VanishedReaders
+from dep2p.node.history.capture.service import Captures
+from dep2p.node.pubsub.service import PubSub
+from dep2p.node.pubsub.topic_readers import TopicReaders
+from dep2p.node.realm.interface import MemberEvent
+from dep2p.node.realm.membership import Membership
+from dep2p.protocols.delivery.lanes import CLIENT_LANES
+from dep2p.protocols.delivery.readers.directory import MemberReaders
+from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
+from dep2p.protocols.delivery.records import GapSubject
+from dep2p.protocols.realm.statement import TopicGroup
+from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.node.delivery.jobs.held_jobs import HeldJobs
+
+_FIRST_CONTACT_S: Final = 4.0
+_POLL_S: Final = 0.05
+
+
+class RealmReaders:
+    """Owns the components that track a realm's readers. Call `restore` after `MessageLog.restore`, and then `run`."""
+
+    def __init__(
+        self,
+        log: MessageLog,
+        host: Host,
+        pubsub: PubSub,
+        membership: Membership,
+        subscribers: TopicReaders,
+        captures: Captures,
+    ) -> None:
+        context = log.context
+        self._log = log
+        self._host = host
+        self._pubsub = pubsub
+        self._membership = membership
+        self._subscribers = subscribers
+        self._captures = captures
+        membership.on_loaded = self._on_loaded
+        self._first_turn = trio.StrictFIFOLock()
+        known = KnownReaders(context, membership, pubsub.hubs)
+        self.known: KnownReaders = known
+        captures.directory = known.directory
+        self._own_table: OwnTable | None = None
+        self._links = ReaderLinks(context, host, known, pubsub.hubs)
+        self.seen: SeenSubscribers = SeenSubscribers(context, pubsub, membership, known, self._links)
+        self._inferred = InferredReaders(known, self._links, self.seen, captures, pubsub.hubs)
+        self.discovery: ReaderDiscovery = ReaderDiscovery(host, membership, pubsub.hubs, self._links)
+        pubsub.flushes.tables = TableFlushes(self._links, self.discovery, pubsub, membership.topology)
+        self._membership.admission.on_first_link = self._expect_admission
+        pubsub.hold_queued_by(UnreadTopics(known, self._links, self.discovery, pubsub))
+        known.subscribers.append(lambda _member, _old, _new: pubsub.release_queued())
+        self.lanes: ReaderLanes = ReaderLanes(log, known, self.seen, membership)
+        self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
+        self.vanished: VanishedReaders = VanishedReaders(log, known, self.lanes, self._backfill)
+        self.absent: AbsentReaders = AbsentReaders(log, known, self.lanes, self._backfill)
+        absences = self.vanished.absences
+        self._unaddressed = OfflinePublishes(log, known, self.discovery, self.lanes, self._backfill, absences)
+        member_replacement = MemberReplacement(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
+        self._capture_replacement = CaptureReplacement(
+            log, known, self.lanes, self._backfill, member_replacement, lambda: self._unaddressed.whole_since_s
+        )
+        # In the order of their messages: what waits for another capture is older.
+        known.subscribers.append(self.absent.on_listing)
+        known.subscribers += self._capture_replacement.on_listing, self._unaddressed.on_listing
+        known.subscribers.append(self.vanished.on_listing)  # it ends an absence that the one before must still see
+        context.gaps.readers_of = lambda peer, key: known.directory.get(peer).programs_of(GapSubject.parse(key))
+        context.gaps.is_up = known.is_up
+        known.subscribers += self._tell_groups, self._tell_gaps, partial(release_unclaimed, log, known)
+        self.finder: AudienceFinder = AudienceFinder(
+            known,
+            self.discovery,
+            self._capture_replacement,
+            pubsub,
+            subscribers,
+            captures,
+            absences,
+        )
+        log.on_jobs_confirmed = lambda lane, jobs: self.held_jobs.keep_confirmed(lane, jobs)
+
+    @cached_property
+    def held_jobs(self) -> "HeldJobs":
+        """Keeps spare copies of the jobs that MQTT sites have stored. It is created on first use."""
+        from dep2p.node.delivery.jobs.held_jobs import HeldJobs
+
+        return HeldJobs(self._log, self.known, self.lanes)
+
+    def restore(self) -> None:
+        """Load the stored readers of all members, and resume the backfills that a restart has interrupted."""
+        self.known.restore()
+        self._links.restore()
+        self.lanes.restore()
+        self.lanes.clients.restore()
+        self._capture_replacement.restore()
+        self._unaddressed.restore()
+        self.vanished.restore()
+        self.absent.restore()
+        self._backfill.resume()
+        move_misplaced(self._log, self._backfill)
+        self.seen.restore()
+        self._inferred.restore()
+
+    async def run(
+        self, undeclared: list[ReaderRow], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Run the tasks that track readers, until cancelled.
+
+        ``undeclared`` lists this node's readers before the restart. It is used only if no table of them is stored, as
+        after an upgrade from release 0.5.0.
+        """
+        end = self._membership.subscribe(self._on_member)
+        try:
+            async with trio.open_nursery() as nursery:
+                self._own_table = OwnTable(self.known, self._pubsub.joined, self._captures, undeclared)
+                self._links.declare_own = self._own_table.declare_now
+                nursery.start_soon(self._own_table.run)
+                await nursery.start(self.known.run)
+                await nursery.start(self._links.run)
+                await nursery.start(self.seen.run, self._inferred.review)
+                if not self._pubsub.hubs.is_leaf:
+                    self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
+                nursery.start_soon(self._unaddressed.run)
+                nursery.start_soon(self.vanished.run)
+                nursery.start_soon(self.absent.run)
+                nursery.start_soon(forget_ended_members, self._log, self.known, self.vanished)
+                if self._membership.has_transient_identity:
+                    from dep2p.node.delivery.readers.reconnection_warning import ReconnectionWarning
+
+                    nursery.start_soon(ReconnectionWarning(self._host, self._membership, self.known).run)
+                nursery.start_soon(self._capture_replacement.run)
+                nursery.start_soon(self._move_jobs)
+                nursery.start_soon(evict_when_short, self._log, self.known)
+                task_status.started()
+        finally:
+            end()
+
+    async def _move_jobs(self) -> None:
+        await self.lanes.busy_job_lanes()
+        from dep2p.node.delivery.jobs.moves import JobMoves
+
+        await JobMoves(self._log, self.known, self.lanes).run()
+
+    def _on_loaded(self) -> None:
+        self.seen.note_change()
+        self._inferred.on_loaded()
+        self.known.discount_downtime()
+        self.known.review_all()
+        self.discovery.start()
+
+    def freeze(self) -> None:
+        """Keep this node's readers declared while it shuts down, so that authors go on keeping messages for them."""
+        self.seen.save()
+        if self._own_table is None:
+            return
+        if self._log.context.journal.is_durable:
+            self._own_table.freeze()
+            self._pubsub.interest.keep_own()
+        else:
+            self._own_table.retire_workers()
+
+    def _tell_groups(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
+        """Pass on a member's joins and leaves. The tables that a node fetches at its start are no news."""
+        is_news = self._links.is_complete and new.table.signature and new.table.stamp != old.table.stamp
+        if is_news and member != self.known.own and (groups := self._pubsub.groups) is not None:
+            for row in old.running_workers ^ new.running_workers:
+                groups.note_worker(member, TopicGroup(row.filter, row.group), is_reading=row in new.running_workers)
+
+    def _tell_gaps(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
+        """Report its losses to a member that is back. A leaf without its record gets no event for that."""
+        if old.away_since_s is not None and new.away_since_s is None:
+            self._log.context.gaps.on_untold(member)
+
+    def _on_member(self, event: MemberEvent) -> None:
+        if event.kind != "changed" and not self._links.is_complete:
+            self.discovery.changed()
+        is_gone = event.kind in ("left", "expired") and not self._membership.topology.is_leaf
+        if is_gone and not self._membership.topology.is_expected_back(event.peer):
+            self._fail_readings(event.peer)
+
+    def _fail_readings(self, member: PeerId) -> None:
+        """Fail the MQTT clients' messages for a member that has left, which would otherwise wait for 30 days."""
+        for lane in self._log.lanes_of(member):
+            if lane.lane in CLIENT_LANES:
+                self._log.fail_all(lane, "the receiver has left the realm")
+
+    def _expect_admission(self) -> None:
+        """Let the next publishes wait for a member that has connected to this lone node, and is not admitted yet."""
+        if self.discovery.expect_admission() and not self._pubsub.hubs.is_leaf:
+            self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
+
+    async def _meet_subscribers(self, topic: str) -> None:
+        """Delay the first best-effort publishes after a start or a meeting, until gossip can reach the readers."""
+        async with self._first_turn:  # concurrent publishes keep their order
+            if self.discovery.is_starting:
+                await self.discovery.learn(topic, _FIRST_CONTACT_S)
+            if await self.discovery.wait_for_admission():
+                await self.discovery.learn(topic, _FIRST_CONTACT_S, waits_again=True)
+            while self.discovery.is_starting and self._lacks_way(topic):  # noqa: ASYNC110  (once in a life)
+                await trio.sleep(_POLL_S)
+            if not self._first_turn.statistics().tasks_waiting:
+                self._subscribers.first_contact = None
+
+    def _lacks_way(self, topic: str) -> bool:
+        members = self.known.members_of(topic)
+        reading = {each.peer for each in members if each.is_up and any(row.state is RowState.OPEN for row in each.rows)}
+        return not reading.issubset(self._subscribers.present(topic))

@@ -1,0 +1,498 @@
+"""Reliable publishes, of programs and of MQTT clients: finds their readers, and appends them to the log."""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cached_property, partial
+from itertools import groupby
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec import structs
+
+from dep2p.base.arguments import as_bytes
+from dep2p.base.concurrency.wait_queue import Sleeper
+from dep2p.base.topic_patterns import has_wildcard, matches
+from dep2p.calls.receipts import needed_of
+from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, NotCapturedError
+from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
+from dep2p.gossipsub.topic_names import check_topic_length
+from dep2p.host.interface import ByteStream
+from dep2p.node.delivery.accepting.audience_cache import AudienceCache
+from dep2p.node.delivery.accepting.audience_finder import BrokerShares, ClientPublish, ProgramPublish
+from dep2p.node.delivery.accepting.topic_entry import PublisherParts, TopicEntry
+from dep2p.node.delivery.jobs.feed import JobFeed
+from dep2p.node.delivery.log.entry import AppendedPublishes
+from dep2p.node.delivery.programs.feed import ProgramFeed
+from dep2p.node.delivery.programs.filters import ProgramFilters
+from dep2p.node.delivery.readers.audience import Audience
+from dep2p.node.delivery.readers.discovery import ReaderDiscovery
+from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
+from dep2p.node.delivery.realm_readers import RealmReaders
+from dep2p.node.delivery.receipts import Receipt, TopicPublish
+from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.node.delivery.route_choice import MemberRoutes
+from dep2p.node.delivery.sending.sender import PeerSender
+from dep2p.node.delivery.service import ReliableDelivery, checked_ttl_s
+from dep2p.node.delivery.types import TopicDraft
+from dep2p.node.history.capture.service import Captures
+from dep2p.node.pubsub.service import PubSub
+from dep2p.node.pubsub.topic_readers import TopicReaders
+from dep2p.node.pubsub.validation import IN_VALIDATOR
+from dep2p.node.pubsub.viewers import VIEWER_NAME
+from dep2p.node.realm.membership import Membership
+from dep2p.node.tracing.event_log import PROGRAM
+from dep2p.protocols.delivery.lanes import HELD_JOB_LANES, UNASKED_LANE
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow
+from dep2p.protocols.rights.right_set import RightKind, denial_text
+from dep2p.storage.delivery_store import OVERHEAD_BYTES
+from dep2p.topic_types import Acknowledgement, WaitFor
+from dep2p.types import PeerId
+
+if TYPE_CHECKING:
+    from dep2p.node.delivery.forwarding.holder import ParcelKeeper
+    from dep2p.node.delivery.mesh.author import MeshAuthor
+    from dep2p.node.delivery.mesh.relay import MeshRelay
+    from dep2p.node.delivery.readers.absent_captures import SpareCopies
+
+_OWN_HEADERS_BYTES: Final = 32
+"""The bytes reserved for dep2p's own headers on a publish that is sent singly, not counting the topic's name."""
+_POLL_S: Final = 0.05
+_ASK_S: Final = 4.0
+_CLIENT_ASK_S: Final = 1.0
+"""How long a publish waits for a running lookup of its readers."""
+
+
+def _checked_options(by: Acknowledgement) -> float:
+    """Validate a publish's options, and return its time to live, or 0 for the default. Raises ``ValueError``."""
+    wait_for = by.wait_for
+    if wait_for not in ("all", "any") and (type(wait_for) is not int or wait_for < 1):
+        raise ValueError(f'wait_for is {wait_for!r}: it must be "all" or "any", or a number of copies from 1 on')
+    return 0.0 if by.ttl_s is None else checked_ttl_s(by.ttl_s)
+
+
+class DeliveryTopics:
+    """Reliable publishes in one realm. Sets itself as `PubSub.reliable`, and as the topics of ``delivery``."""
+
+    def __init__(
+        self,
+        delivery: ReliableDelivery,
+        pubsub: PubSub,
+        membership: Membership,
+        subscribers: TopicReaders,
+        captures: Captures,
+        find_peer: Callable[[str], Awaitable[PeerId]],
+    ) -> None:
+        log = self._log = delivery.log
+        self._find_peer = find_peer
+        self._pubsub = pubsub
+        self._membership = membership
+        self._subscribers = subscribers
+        self._captures = captures
+        self._rights = membership.rights
+        context = log.context
+
+        def resend(name: str) -> None:
+            delivery.inbound.app_came(("topic", name))
+
+        self._programs = ProgramFeed(log, pubsub, resend)
+        self.program_filters: ProgramFilters = self._programs.filters
+        jobs = JobFeed(context, pubsub, resend)
+        self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
+        self.readers: RealmReaders = RealmReaders(log, delivery.host, pubsub, membership, subscribers, captures)
+        self.seen: SeenSubscribers = self.readers.seen
+        self.discovery: ReaderDiscovery = self.readers.discovery
+        self._known = self.readers.known
+        self._lanes = self.readers.lanes
+        self._finder = self.readers.finder
+        self.parts: PublisherParts = PublisherParts(
+            self._rights.own,
+            log,
+            pubsub,
+            captures,
+            self._lanes,
+            self._programs,
+            self._finder,
+            self.readers.vanished,
+            self.readers.absent,
+        )
+        self._calls: deque[Sleeper] = deque()
+        """The publishes that are looking for their readers. They append in the order of their starts."""
+        self._audiences = AudienceCache(self._finder, self._state_of_readers)
+        pubsub.reliable = delivery.topics = self
+        delivery.inbound.topics = self.receiver
+        self._host = delivery.host
+        self._tasks: list[Callable[[], Awaitable[None]]] = []
+        log.parcels = lambda: self._parcels
+        log.on_failure = lambda message: self._spare.note_failure(message)
+        captures.bringing_s = lambda peer, pattern: self._spare.bringing_s(peer, pattern)
+        if pubsub.hubs.is_leaf and log.context.journal.is_durable:
+            from dep2p.node.delivery.forwarding.leaf import LeafUploads
+
+            log.uploads = uploads = LeafUploads(log, self.seen, membership)
+            self._tasks.append(uploads.parcels.run)
+        elif not pubsub.hubs.is_leaf:
+            log.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, self._make_mesh_author)
+
+    @cached_property
+    def _mesh(self) -> "MeshRelay":
+        from dep2p.node.delivery.mesh.relay import MeshRelay
+
+        return MeshRelay(self._log.context, self._pubsub, self._membership, self.receiver.forwarded)
+
+    def _make_mesh_author(self) -> "MeshAuthor":
+        from dep2p.node.delivery.mesh.author import MeshAuthor
+
+        return MeshAuthor(self._log, self._mesh)
+
+    async def _accept_mesh(self, stream: ByteStream) -> None:
+        if not self._log.context.start(partial(self._mesh.links.serve, stream)):
+            stream.reset()
+
+    @cached_property
+    def _parcels(self) -> "ParcelKeeper":
+        from dep2p.node.delivery.forwarding.holder import ParcelKeeper
+
+        return ParcelKeeper(self._log, self._membership)
+
+    @cached_property
+    def _spare(self) -> "SpareCopies":
+        from dep2p.node.delivery.readers.absent_captures import SpareCopies
+
+        return SpareCopies(self._log, self._captures.can_fetch, self._known)
+
+    async def _accept_uploads(self, stream: ByteStream) -> None:
+        if not self._log.context.start(partial(self._parcels.serve, stream)):
+            stream.reset()
+
+    # Life
+
+    def restore(self) -> None:
+        """See `DeliveryOfTopics`."""
+        self._programs.restore()
+        self.readers.restore()
+        if self._log.uploads is not None:
+            for lane in filter(self._log.recalls.is_due, list(self._log.lanes.values())):
+                self._log.uploads.recall(lane)
+
+    def _undeclared_rows(self) -> list[ReaderRow]:
+        programs = [ReaderRow(name) for name in self._programs.filters.names()]
+        return programs + [ReaderRow(name, ReaderKind.SESSIONS) for name in self.receiver.broker_names()]
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve until cancelled. The log and the captures must be running."""
+        self._pubsub.interest.expect_own(self._is_expected)
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self.readers.run, self._undeclared_rows())
+                self.receiver.started.set()
+                if not self._pubsub.hubs.is_leaf:
+                    self._host.set_stream_handler(self._log.context.upload_protocol, self._accept_uploads)
+                    self._host.set_stream_handler(self._log.context.mesh_protocol, self._accept_mesh)
+                for task in self._tasks:
+                    nursery.start_soon(task)
+                task_status.started()
+        finally:
+            self._host.remove_stream_handler(self._log.context.upload_protocol)
+            self._host.remove_stream_handler(self._log.context.mesh_protocol)
+
+    async def drain(self) -> None:
+        """Prepare for shutdown: store the known subscribers and the seats, and finish the uploads to holders.
+
+        A leaf also waits for direct deliveries to its readers, because it may only ever run briefly.
+        """
+        self.readers.freeze()
+        hubs, log = self._pubsub.hubs, self._log
+        is_hub_of_leaves = self._membership.topology.is_leaf and not hubs.is_leaf
+        waiting = [each for each in log.listed_lanes() if each.backlog and each.peer != self._rights.own]
+        lanes = [] if is_hub_of_leaves else waiting
+        with trio.move_on_after(log.context.limits.drain_timeout_s):
+            if lanes:
+                await hubs.wait_while_starting()
+            while sum(map(self._is_sending, lanes)) or self._is_recalling():  # noqa: ASYNC110  (once in a life)
+                await trio.sleep(_POLL_S)
+            if any(each.backlog for each in log.lanes.values() if each.lane in HELD_JOB_LANES):
+                await self.readers.held_jobs.hand_over()
+        self._programs.store_seats()
+        await trio.lowlevel.checkpoint()
+
+    def _is_recalling(self) -> bool:
+        return any(map(self._log.recalls.expects_answer, self._log.lanes.values()))
+
+    def _is_sending(self, lane: PeerSender) -> bool:
+        if self._log.uploads is not None and (is_sending := self._log.uploads.is_sending(lane)) is not None:
+            return is_sending
+        has_work = lane.backlog > lane.receiver.waiting_for_programs and not lane.receiver.is_unreachable
+        return has_work and self._membership.topology.may_answer(lane.peer)
+
+    def counters(self) -> dict[str, int]:
+        """Return no counters, because `ReliableDelivery` reports those of topics too."""
+        return {}
+
+    def stats(self) -> dict[str, int]:
+        """Return how many messages wait until this node has learnt their readers."""
+        return {"unasked": self._log.lane(self._rights.own, UNASKED_LANE).backlog}
+
+    # Programs
+
+    async def publish(
+        self,
+        topic: str,
+        body: bytes,
+        by: Acknowledgement,
+        wait: bool,
+        *,
+        origin: object | None = None,
+        headers: Mapping[str, object] | None = None,
+    ) -> TopicPublish:
+        """See :meth:`dep2p.node.pubsub.topic.Topic.publish`."""
+        ttl_s = _checked_options(by)
+        body = as_bytes(body, "the message")
+        check_topic_length(topic, self._pubsub.params.topic_bytes_max)
+        self._calls.append(turn := Sleeper())
+        try:
+            publish, audience = await self._prepare(topic, by, ttl_s, origin)
+            self._check(audience, publish)
+            entry = await self._entry(audience, topic, body, self._checked_headers(topic, headers), ttl_s, wait)
+            while self._calls[0] is not turn and not IN_VALIDATOR.get():
+                await turn.wait()
+        finally:
+            self._calls.remove(turn)
+            if self._calls:
+                self._calls[0].wake()
+        entry.origin, entry.readdress = origin, partial(self._readdressed, publish, audience)
+        entry.sequence = PROGRAM.get(), topic
+        self._make_room(audience, entry.size_bytes)
+        await self._log.append(entry, wait=wait, is_call=True)
+        (published,) = entry.published(self._awaited)
+        if not entry.rows:
+            await trio.lowlevel.checkpoint()
+        await entry.stored()
+        return published
+
+    def append_ready(
+        self, drafts: Sequence[TopicDraft], by: Acknowledgement, origin: object | None
+    ) -> list[AppendedPublishes]:
+        """See `DeliveryOfTopics`."""
+        from dep2p.node.delivery.accepting.topic_batches import append_batch
+
+        ttl_s, appended = _checked_options(by), list[AppendedPublishes]()
+        if self._calls or by.critical_peers is not None or self._would_wait(by.wait_for):
+            return appended
+        self._audiences.review()
+        admission = self._log.context.admission
+        admission.admit()
+
+        def audience_of(draft: TopicDraft) -> Audience | None:
+            if admission.lines and admission.lane_ahead((PROGRAM.get(), draft.topic)) is not None:
+                return None
+            publish = ProgramPublish(draft.topic, ttl_s, by.wait_for, self._is_read_here(draft.topic, origin))
+            return self._ready_audience(publish, draft.headers)
+
+        for audience, alike in groupby(drafts, audience_of):
+            if audience is None:
+                break
+            self._make_room(audience, 0)
+            entries = append_batch(self.parts, audience, run := list(alike), ttl_s, origin)
+            appended += [AppendedPublishes(each, each.published(self._awaited)) for each in entries]
+            if sum(each.items for each in entries) < len(run):
+                break
+        return appended
+
+    def _would_wait(self, wait_for: WaitFor) -> bool:
+        return self.discovery.would_wait(waits_again=isinstance(wait_for, int))
+
+    def _ready_audience(self, publish: ProgramPublish, headers: MessageHeaders) -> Audience | None:
+        """Return the audience of a message, or None if `publish` would have to wait or would raise an error."""
+        topic = publish.topic
+        try:
+            if (audience := self._audiences.get(publish)) is None:
+                self._pubsub.logged.check(topic, 0)
+                check_topic_length(topic, self._pubsub.params.topic_bytes_max)
+                may_have_viewers = self._finder.viewing(topic) or self._membership.announced(VIEWER_NAME)
+                if may_have_viewers or self._must_look_up_captures(publish):
+                    return None
+                if not self.discovery.knows(topic) and self._would_wait(publish.wait_for):
+                    return None
+                audience = self._audience(publish)
+            self._check(audience, publish)
+            if headers is not NO_HEADERS:
+                self._checked_headers(topic, headers)
+        except (Dep2pError, ValueError):
+            return None
+        return audience
+
+    def _make_room(self, audience: Audience, size_bytes: int) -> None:
+        for peer in audience.capturing if len(audience.capturing) > 1 else ():
+            self._spare.make_room(peer, size_bytes)
+
+    def _checked_headers(self, topic: str, headers: Mapping[str, object] | None) -> MessageHeaders:
+        checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
+        most = self._log.context.limits.headers_bytes_max
+        if checked is not NO_HEADERS and checked.size_bytes + len(topic.encode()) + _OWN_HEADERS_BYTES > most:
+            raise ValueError(f"the headers have {checked.size_bytes} bytes: with the topic's name, the limit is {most}")
+        return checked
+
+    async def _prepare(
+        self, topic: str, by: Acknowledgement, ttl_s: float, origin: object | None
+    ) -> tuple[ProgramPublish, Audience]:
+        """Resolve a publish's options, and find its audience. After a start, or for a new topic, wait briefly to learn
+        the readers."""
+        named, hubs = None, self._pubsub.hubs
+        if has_wildcard(topic):
+            self._pubsub.logged.check(topic, 0)  # it raises, before the name can enter this leaf's scope
+        if by.critical_peers is not None:
+            named = tuple(dict.fromkeys([await self._find_peer(each) for each in by.critical_peers]))
+            if self._subscribers.must_connect:  # for the subscribers that only gossip reaches
+                await self._subscribers.connect(topic)
+        if not self.discovery.knows(topic):
+            if hubs.is_starting:
+                await hubs.wait_while_starting()
+            wants_copies = isinstance(by.wait_for, int)
+            timeout_s = self._membership.topology.timeout_s(_ASK_S * (5 if wants_copies else 1), 6)
+            await self.discovery.learn(topic, timeout_s, waits_again=wants_copies)
+        publish = ProgramPublish(topic, ttl_s, by.wait_for, self._is_read_here(topic, origin), named)
+        self._audiences.review()
+        if (audience := self._audiences.get(publish)) is not None:
+            return publish, audience
+        if self._must_look_up_captures(publish):
+            with trio.move_on_after(_CLIENT_ASK_S):  # their records say which of them repair each other
+                await self._captures.look_up()
+        publish = structs.replace(publish, viewers=await self._subscribers.viewers(topic, self._finder.viewing(topic)))
+        return publish, self._audience(publish)
+
+    def _must_look_up_captures(self, publish: ProgramPublish) -> bool:
+        return self._pubsub.hubs.is_leaf and publish.wait_for != "all" and len(self._known.directory.capturing) > 1
+
+    def _is_read_here(self, topic: str, origin: object | None) -> bool:
+        """Whether this node has a subscription to the topic outside any group, or expects one back after a restart."""
+        readers, for_shares = self._pubsub.joined.local_readers(topic, origin), self._known.own_shares.subscriptions
+        is_expected = self._is_program_returning(topic) or self.receiver.is_broker_expected(topic)
+        return is_expected or any(each.group is None and each not in for_shares for each in readers)
+
+    def _is_program_returning(self, topic: str) -> bool:
+        if not (self._programs.filters.is_returning(topic) or self._programs.is_awaited(topic)):
+            return False
+        rows = self._known.directory.get(self._known.own).rows
+        return any(each.kind is ReaderKind.PROGRAM and matches(each.filter, topic) for each in rows)
+
+    def _state_of_readers(self) -> object:
+        """Return a value that changes with each event that may change an audience."""
+        pubsub, discovery = self._pubsub, self.discovery
+        of_realm = self._finder.version, self.seen.version, self._rights.version, self._membership.offers.version
+        of_own = pubsub.joined.readers_version, self._known.own_shares, self._captures.own_captures()
+        contact = None if discovery.is_complete else discovery.is_answer_expected()
+        return of_realm, of_own, contact, pubsub.hubs.version, pubsub.hubs.is_leaf
+
+    def _audience(self, publish: ProgramPublish) -> Audience:
+        """Return the cached audience of a publish, or find it again if the cache is stale."""
+        self._audiences.review()
+        return self._audiences.get(publish) or self._audiences.put(publish, self._finder.of_program(publish))
+
+    def _readdressed(self, publish: ProgramPublish, checked: Audience) -> Audience:
+        """Find the audience again for a message that has waited for room.
+
+        If too few readers remain, keep ``checked``: the message then fails for those that left, instead of succeeding
+        without a reader.
+        """
+        audience = self._audience(publish)
+        try:
+            self._check(audience, publish)
+        except Dep2pError:
+            return checked
+        return audience
+
+    def _check(self, audience: Audience, publish: ProgramPublish) -> None:
+        topic, wait_for, counted = publish.topic, publish.wait_for, audience.counted
+        if not self._log.context.journal.may_accept:
+            raise self._log.context.journal.lack_of_disk()
+        if isinstance(wait_for, int) and wait_for > len(counted):
+            raise NotCapturedError(
+                f"{wait_for} copies of {topic!r} are wanted, but only {len(counted)} members capture it or are named: "
+                "run `dep2p queue create --capture` on more members, or ask for fewer"
+            )
+        may_find_readers = audience.is_provisional and self._pubsub.hubs.is_leaf and self._log.unaddressed.is_awaited
+        if not (counted or len(audience.groups) > len(audience.resting) or may_find_readers):
+            raise NoPeersSubscribedError(
+                f"no peer to acknowledge {topic!r}: none is subscribed now. Wait for one, name critical_peers, "
+                "or capture the topic with `dep2p queue create --capture`"
+            )
+        for peer in audience.named:
+            if self._rights.lacks(peer, RightKind.SUBSCRIBE, topic):
+                raise AccessDeniedError(denial_text(f"the critical peer {peer}", RightKind.SUBSCRIBE, topic))
+
+    def _is_expected(self, topic: str) -> bool:
+        return self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
+
+    async def _entry(
+        self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float, wait: bool
+    ) -> TopicEntry:
+        """Validate, seal and rate-limit a message like a plain publish, and return its log entry."""
+        pubsub = self._pubsub
+        if topic in pubsub.validators.by_topic:
+            await pubsub.validators.judge_own(topic, body, self._rights.own, headers)
+        data = pubsub.outgoing(topic, body)
+        pubsub.logged.check(topic, len(data) + headers.size_bytes)
+        entry = TopicEntry(self.parts, audience, [TopicDraft(topic, body, headers, data)], ttl_s)
+        # A leaf that names its readers has not asked about the others.
+        has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
+        entry.is_gossiped = has_unknown or self._lanes.needs_gossip(audience)
+        # Only subscribers that the publisher has left out depend on gossip alone.
+        if (needs_room := entry.is_gossiped and bool(audience.named)) or not pubsub.logged.try_pace():
+            await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)
+        return entry
+
+    def _awaited(self, audience: Audience, of_lanes: Sequence[Receipt]) -> list[Receipt]:
+        """Return the receipts that the publisher of a message gets."""
+        by_peer = dict(zip(audience.readers, of_lanes, strict=False))
+        if len(audience.capturing) > 1 and (audience.wait_for != "all" or audience.named):
+            copies = [by_peer[peer] for peer in audience.capturing]
+            for each in copies:
+                each.watch(partial(self._spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
+        receipts = [by_peer[peer] for peer in audience.counted]
+        # A receipt that counts copies, or is for a named member, must not stand for a capture that has its own.
+        has_equals = len(audience.capturing) > 1 and not audience.named and not isinstance(audience.wait_for, int)
+        if has_equals or audience.is_provisional:
+            equals = [by_peer[peer] for peer in audience.capturing] if has_equals else []
+            self._log.moving_receipts.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
+        if audience.groups and not isinstance(audience.wait_for, int):
+            jobs = of_lanes[len(audience.readers) :][: len(audience.groups) - len(audience.resting)]
+            receipts += map(self._log.moving_receipts.make, jobs)
+        if audience.is_provisional and (audience.wait_for == "all" or not receipts):
+            unaddressed, needs_all = of_lanes[-1], audience.wait_for == "all"
+            if unaddressed.lane == UNASKED_LANE:
+                receipts.append(
+                    self._log.moving_receipts.make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
+                )
+        return receipts
+
+    # MQTT clients
+
+    async def prepare_for_client(self, topic: str) -> None:
+        """On a leaf, wait a moment for the readers of a new topic, so that no later message overtakes its first."""
+        if self._pubsub.hubs.is_leaf:
+            await self.discovery.learn(topic, _CLIENT_ASK_S)
+
+    def audience_of_client(
+        self,
+        topic: str,
+        ttl_s: float,
+        sites: Sequence[PeerId],
+        declining: Sequence[PeerId],
+        shares: BrokerShares | None = None,
+    ) -> Audience:
+        """Return the readers of a client's message. `ClientPublish` describes the arguments."""
+        is_read_here = bool(self._pubsub.logged.programs(topic, with_groups=False)) or self._is_program_returning(topic)
+        is_read_here |= self._programs.may_be_restarting(topic)  # the message has reached the node of its seat
+        served = None if shares is None else shares.served
+        publish = ClientPublish(topic, ttl_s, is_read_here, tuple(sites), tuple(declining), served)
+        self._audiences.review()
+        if (audience := self._audiences.get(publish)) is not None:
+            return audience
+        found = self._finder.of_client(publish, shares)
+        return found.audience if found.standings is None else self._audiences.put(publish, found)
+
+    async def entry_of_client(
+        self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float
+    ) -> TopicEntry:
+        """Return a client's message, ready for `MessageLog.append`. Raises as a publish does."""
+        return await self._entry(audience, topic, body, headers, ttl_s, True)

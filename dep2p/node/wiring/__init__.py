@@ -1,0 +1,1 @@
+"""Builds the parts of a node, and connects them."""
