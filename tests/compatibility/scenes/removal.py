@@ -84,7 +84,7 @@ def check_realm(scene):
     assert block.items() >= scene.expected["blocked"].items()
     assert history(office) == [*ORDERS, BEFORE, AFTER]
     until(lambda: history(desk), "the desk finds the capture")
-    assert history(desk) == [*ORDERS, BEFORE]
+    assert (found := history(desk)) == [*ORDERS, BEFORE], found
     assert stored(desk, "settings.vat", "retained=1") == [b"19"]
 
 
