@@ -1,4 +1,4 @@
-"""The statements of docs/reference/mqtt-conformance.md that no other file checks, and that page itself."""
+"""The statements of docs/spec/mqtt-conformance.md that no other file checks, and that page itself."""
 
 import re
 from pathlib import Path
@@ -12,7 +12,7 @@ from wsproto.events import BytesMessage, Request, TextMessage
 from tests.daemon.mqtt.world import PERSISTENT, RawClient, connect_packet, open_sites, packet, string
 
 both_versions = pytest.mark.parametrize("version", [4, 5])
-_PAGE = Path(__file__).parents[3] / "docs/reference/mqtt-conformance.md"
+_PAGE = Path(__file__).parents[3] / "docs/spec/mqtt-conformance.md"
 _BAD_STRINGS = [string(each) for each in (b"\xff", b"\xed\xa0\x80", b"\xc0\xaf", b"a\0")]
 _A = string("a")
 _PING, _PONG = packet(0xC0), (0xD0, b"")
