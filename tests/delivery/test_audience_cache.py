@@ -2,10 +2,12 @@
 
 from unittest.mock import Mock, patch
 
+import pytest
 import trio
 
 from dep2p.gossipsub.headers import NO_HEADERS
-from dep2p.node.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.node.delivery.accepting.audience_cache import AudienceCache
+from dep2p.node.delivery.accepting.audience_finder import AudienceFinder, FoundAudience
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.types import TopicDraft
 from dep2p.topic_types import Acknowledgement
@@ -129,3 +131,42 @@ async def test_the_simulation_notices_a_stale_audience(fleet):
             async with reader.subscribe("a.3"):
                 await gateway.publish_reliably("a.3", b"")
         assert "a stale audience of a.3: {'readers'" in history.note.call_args.kwargs["detail"]
+
+
+def found_for(*readers):
+    return FoundAudience(Mock(readers=readers), 0, dict.fromkeys(readers))
+
+
+async def test_topics_with_one_audience_share_a_check_that_is_not_repeated_at_once(autojump_clock):
+    cache, found = AudienceCache(finder := Mock(), int), found_for("ann")
+    cache.review()
+    assert all(cache.put(topic, found) is found.audience for topic in TOPICS)
+    await trio.sleep(1)
+    cache.review()
+    assert all(cache.get(topic) is found.audience for topic in TOPICS)
+    assert finder.still_holds.call_count == 1
+
+
+@pytest.mark.parametrize(("topics", "readers"), [(100, 1), (1, 100)])
+async def test_many_topics_or_readers_empty_the_cache(autojump_clock, monkeypatch, topics, readers):
+    monkeypatch.setattr("dep2p.node.delivery.accepting.audience_cache._SIZE_MAX", 100)
+    cache, found = AudienceCache(Mock(), int), found_for(*range(readers))
+    cache.review()
+    for topic in range(topics):
+        cache.put(topic, found)
+    assert cache.get(0) is found.audience
+    cache.review()
+    assert cache.get(0) is None
+
+
+@in_a_fleet
+async def test_an_audience_in_transition_is_soon_found_again(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway") as gateway:
+        await gateway.publish_reliably("a.0", b"")
+        await trio.sleep(5)
+        with patch.object(AudienceFinder, "_is_steady", return_value=False), counted("of_program") as of_program:
+            for _ in range(3):
+                await gateway.publish_reliably("a.1", b"")
+                await trio.sleep(1)
+        assert of_program.call_count == 3

@@ -3,20 +3,29 @@
 import random
 from collections import deque
 from hashlib import sha512
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dep2p.errors import ProtocolError
 from dep2p.protocols.delivery.addressing import TopicMember, address
 from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders, ReaderDirectory
 from dep2p.protocols.delivery.readers.exchange import EqualExchange, HubExchange, LeafExchange
 from dep2p.protocols.delivery.readers.own_rows import OwnRows
 from dep2p.protocols.delivery.readers.rows import NO_LINEAGE, ReaderKind, ReaderRow, ReaderTable, RowState
 from dep2p.protocols.delivery.readers.scope import SCOPE_MAX, is_in_scope, widened
-from dep2p.protocols.delivery.readers.wire import decode_readers_frame, encode_readers_frame
+from dep2p.protocols.delivery.readers.wire import (
+    HeldStamps,
+    TableNews,
+    TablesGreeting,
+    decode_absences,
+    decode_readers_frame,
+    encode_readers_frame,
+)
 from dep2p.protocols.wire.frame import Frame, FrameType
-from dep2p.types import peer_id_from_bytes
+from dep2p.types import peer_id_bytes, peer_id_from_bytes
 
 TOPICS = ["a", "a.b", "a.c", "b.b", "c"]
 FILTERS = [*TOPICS, "a.>", "*.b", ">"]
@@ -193,3 +202,40 @@ def test_a_leaf_learns_of_a_return_that_its_hub_has_heard_of_late(is_connected):
         wire = Wire(leaf, hub)
     settle([wire])
     assert (leaf.away_s(recent), leaf.away_s(old)) == (3_600, 86_400)
+
+
+def test_a_leaf_that_reconnects_is_not_sent_the_tables_that_it_holds():
+    hub, leaf, rows = Holder(0, False), Holder(1, True), (ReaderRow("a"),)
+    leaf.scope = ("a",)
+    hub.directory.set(Holder(2, True).own, MemberReaders(ReaderTable(1, rows), rows))
+    settle([wire := Wire(leaf, hub)])
+    wire.cut()
+    leaf.take_excerpt = Mock()
+    settle([Wire(leaf, hub)])
+    leaf.take_excerpt.assert_not_called()
+
+
+def test_a_neighbour_that_sends_an_outdated_table_of_a_gone_member_gets_the_last_one():
+    node, neighbour, gone, rows = Holder(0, False), Holder(1, False), Holder(2, True).own, (ReaderRow("a"),)
+    last, outdated = ReaderTable(2, (), bytes(64)), ReaderTable(1, rows, bytes(64))
+    node.directory.set(gone, MemberReaders(last, is_gone=True))
+    node.offered = list
+    settle([wire := Wire(node, neighbour)])
+    neighbour.directory.set(gone, MemberReaders(outdated, rows))
+    settle([wire])
+    assert neighbour.directory.get(gone).table == last
+
+
+def test_the_stamps_alone_bring_a_gone_members_last_table():
+    node, gone = Holder(0, False), Holder(2, True).own
+    node.directory.set(gone, MemberReaders(last := ReaderTable(2, (), bytes(64)), is_gone=True))
+    node.offered = list
+    end = EqualExchange(node, Holder(1, False).own)
+    end.handle(TablesGreeting(bytes(16), False))
+    end.handle(HeldStamps({peer_id_bytes(gone): ReaderTable(1, (), bytes(64)).stamp}))
+    assert [each.table for each in end.take(10_000) if isinstance(each, TableNews)] == [last]
+
+
+def test_truncated_absences_are_refused():
+    with pytest.raises(ProtocolError, match="truncated"):
+        decode_absences(b"\0")

@@ -127,3 +127,10 @@ async def test_a_publish_does_not_wait_for_an_admission_that_takes_the_full_time
                 with trio.fail_after(4):
                     await bob.publish("readings", b"21.5")
                 await trio.sleep(1)
+
+
+async def test_a_realm_with_a_ledger_has_no_invite_without_limits(autojump_clock):
+    host = MemoryNetwork().host()
+    async with Node.open(founded_by(Realm.generate("team"), host.identity), host=host, identity=host.identity) as node:
+        with pytest.raises(GovernanceError, match="no longer admits"):
+            node.invite(shared_secret=True)

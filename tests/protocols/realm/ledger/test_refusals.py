@@ -238,3 +238,21 @@ def test_an_invite_admits_nobody_whom_no_epoch_could_renew(monkeypatch, host):
         isolate(world, ADMIN)
     assert world.is_admitted(knock(world, ANOTHER, host, ticket))
     check_refusal(world, knock(world, NEWCOMER, host, ticket), "the realm has 3 members, the most possible")
+
+
+@pytest.mark.parametrize("way", ["admit", "redeem"])
+def test_an_admin_certifies_nobody_past_the_limit_of_members(monkeypatch, way):
+    world = admin_and_member()
+    ticket_of(world, uses=5)
+    monkeypatch.setattr("dep2p.protocols.realm.ledger.signer.LISTED_MAX", 2)
+    core = world.nodes[ADMIN]
+    (key,) = core.ledger.invitations
+    with pytest.raises(GovernanceError, match="the most possible"):
+        getattr(core.signer(world.time(ADMIN)), way)(peer(NEWCOMER), key if way == "redeem" else MemberTerms())
+
+
+def test_a_newcomer_is_told_that_the_ledger_is_full(monkeypatch):
+    world = admin_and_member()
+    ticket = ticket_of(world, uses=5)
+    monkeypatch.setattr(type(world.nodes[ADMIN].ledger), "fill", 1.0)
+    check_refusal(world, knock(world, NEWCOMER, ADMIN, ticket), "the ledger is full")
