@@ -275,7 +275,11 @@ def _parse(
                 is_schedule = fields.get("state") == _SCHEDULE
                 yield parse_reply(ScheduleInfo, fields) if is_schedule else parse_reply(MessageInfo, fields), fields
         except (ValueError, RecursionError) as error:
-            raise CliError(f"line {number} of {file} is not an exported message: {error}", "D1001") from None
+            raise CliError(
+                f"line {number} of {file} is not an exported message ({error}). Nothing was imported",
+                "D1001",
+                tries=("export the queue again",),
+            ) from None
 
 
 def register_exports(queue: typer.Typer) -> None:
