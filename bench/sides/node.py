@@ -117,7 +117,7 @@ class NodeSide:
 
 async def dial(node: Node, address: str) -> PeerId:
     """Connect and prove membership."""
-    peer = address.rpartition("/p2p/")[2]
+    peer = PeerId(address.rpartition("/p2p/")[2])
     await node.membership().connect(peer, [address])
     return peer
 

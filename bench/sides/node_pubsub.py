@@ -10,6 +10,7 @@ import trio
 from bench.sides.pubsub import Received
 from dep2p import Lagged, Node, Realm, Topic, TraceSettings
 from dep2p.base.limits import Limits
+from dep2p.types import PeerId
 
 _TOPIC = "bench"
 _LISTEN = "/ip4/127.0.0.1/tcp/0"
@@ -30,7 +31,7 @@ class NodeSubscriber:
 
     async def connect(self, address: str) -> None:
         """To a verified member, or to any peer."""
-        peer = address.rpartition("/p2p/")[2]
+        peer = PeerId(address.rpartition("/p2p/")[2])
         if self._topic.realm_id is None:
             await self._node.host.dial(peer, [address])
             return
