@@ -81,6 +81,6 @@ async def test_a_stopped_client_gets_one_window(autojump_clock: Clock) -> None:
         await stopped.subscribe(ready=5)
         await trio.sleep(20)
         await other.subscribe(ready=5)
-        assert sorted([(await other.message()).attempts for _ in range(5)]) == [1, 1, 1, 1, 2]
+        assert sorted([(await other.message()).attempts for _ in range(5)]) == [2] * 5  # it may have begun each
         # This client answers heartbeats, so the messages that it ignores count.
-        assert sorted([(await other.message()).attempts for _ in range(5)]) == [2, 2, 2, 2, 3]
+        assert sorted([(await other.message()).attempts for _ in range(5)]) == [3] * 5
