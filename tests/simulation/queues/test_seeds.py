@@ -33,6 +33,13 @@ def test_a_further_seed_keeps_the_rules(number):
     check(FIRST_OF_MANY + number)
 
 
+@pytest.mark.long
+@pytest.mark.xfail(raises=AssertionError, reason="not fixed: both follow two failovers within 90 s")
+@pytest.mark.parametrize("seed", [179_095, 179_098], ids=["a FIFO job waits two minutes", "a result is refused"])
+def test_a_seed_with_two_failovers_in_a_row_keeps_the_rules(seed):
+    check(seed)
+
+
 def test_a_seed_takes_the_same_course_each_time():
     first, second = [], []
     for events in (first, second):
