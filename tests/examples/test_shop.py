@@ -28,6 +28,6 @@ async def test_every_order_is_billed_after_ten_minutes_without_the_database(auto
             await trio.sleep(600)
             assert not db.execute("select id from bills").fetchall()
             db.execute("pragma query_only = off")
-            await trio.sleep(40)
+            await trio.sleep(420)  # the fifth attempt comes 17 minutes after the first
             assert len(db.execute("select id from bills").fetchall()) == 3
             nursery.cancel_scope.cancel()

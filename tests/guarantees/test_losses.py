@@ -129,10 +129,11 @@ async def test_a_message_waits_for_an_absent_capture_for_its_time_to_live(firm, 
     ("span_s", "options", "first"),
     [
         *((each, {}, b"old") for each in SPANS.values()),
-        (8 * DAY_S, {}, GAP),
+        (31 * DAY_S, {}, GAP),
+        (8 * DAY_S, {}, b"old"),
         (8 * DAY_S, {"retention_s": 9 * DAY_S}, b"old"),
     ],
-    ids=[*SPANS, "too long", "longer retention"],
+    ids=[*SPANS, "too long", "over a week", "longer retention"],
 )
 @in_a_firm
 async def test_a_durable_name_gets_all_that_the_capture_still_keeps(firm, span_s, options, first):
