@@ -19,6 +19,22 @@ from tests.sync.test_real_processes import run, start
 
 pytestmark = pytest.mark.real
 needs_fork = pytest.mark.skipif(sys.platform != "linux", reason="it calls the C library's fork")
+FORK_IN_C = """
+import ctypes
+
+def fork_in_c():
+    # Python makes the GIL anew only after its own fork. A child of C's fork can hang on the GIL if a thread of the
+    # parent was waiting for it, so the client's thread is parked first, and nothing interrupts it on its way there.
+    parked, gate, interval_s = threading.Lock(), threading.Lock(), sys.getswitchinterval()
+    parked.acquire(), gate.acquire()
+    sys.setswitchinterval(1000)
+    client._thread.soon(lambda: (parked.release(), gate.acquire()))
+    parked.acquire()
+    child = ctypes.PyDLL(None).fork()
+    sys.setswitchinterval(interval_s)
+    gate.release()
+    return child
+"""
 
 
 @pytest.fixture(scope="module")
@@ -112,14 +128,13 @@ os._exit(0)
 
 @needs_fork
 def test_a_client_that_was_used_before_a_fork_in_c_works_in_the_child_and_spares_its_files(member, tmp_path):
-    program = f"""
-import ctypes
+    program = f"""{FORK_IN_C}
 jobs = client.queues.create("forked")
 client.on_request("pid")(lambda request: b"")
 client.handlers_ready()
 client.request(client.peer_id(), "pid", b"")  # opens the direct link
 for closes_all in (False, True):
-    if not (child := ctypes.PyDLL(None).fork()):
+    if not (child := fork_in_c()):
         signal.alarm(60)
         if closes_all:
             os.closerange(3, 100)
@@ -138,12 +153,11 @@ print(len(client.queues.peek("forked", count=9)))
 
 @needs_fork
 def test_a_buffered_publish_may_be_the_first_call_after_a_fork_in_c(member):
-    program = """
-import ctypes
+    program = f"""{FORK_IN_C}
 with client.subscribe("buffered") as messages:
     client.publish_buffered("buffered", b"parent")
     client.flush()
-    if not (child := ctypes.PyDLL(None).fork()):
+    if not (child := fork_in_c()):
         signal.alarm(60)
         client.publish_buffered("buffered", b"child")
         client.flush()
@@ -159,11 +173,11 @@ with client.subscribe("buffered") as messages:
 
 
 @needs_fork
-@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
+@pytest.mark.parametrize("fork", ["os.fork", "fork_in_c"])
 def test_a_signal_handler_may_call_the_client_while_a_child_forgets_its_parent(member, fork):
     """A finalizer can run at the same places. Each child gets its signal at another call of that code."""
-    program = f"""
-import ctypes, itertools
+    program = f"""{FORK_IN_C}
+import itertools
 from dep2p.sync import forks
 client.queues.create(name := "{fork[:2]}")
 client.publish("forks", b"", on_no_peers="ok")  # opens the direct link
