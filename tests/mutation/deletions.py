@@ -9,11 +9,10 @@ _JUMPS = ast.Return | ast.Raise | ast.Break | ast.Continue
 
 
 class Deletion(NamedTuple):
-    """A file in which `pass` takes the place of the statement from ``line`` to ``last_line``."""
+    """A file in which the statement that begins at ``line`` never runs."""
 
     path: str
     line: int
-    last_line: int
     indent: int
 
     @property
@@ -22,8 +21,8 @@ class Deletion(NamedTuple):
 
     def source(self):
         lines = Path(self.path).read_text().splitlines(keepends=True)
-        blanks = ["\n"] * (self.last_line - self.line)  # the following lines must keep their numbers
-        lines[self.line - 1 : self.last_line] = [" " * self.indent + "pass\n", *blanks]
+        # Its text stays, since a loaded function takes only code that uses the same variables of its closure.
+        lines[self.line - 1] = " " * self.indent + "if False: " + lines[self.line - 1][self.indent :]
         return "".join(lines)
 
 
@@ -32,7 +31,7 @@ def deletions_of(path):
     nodes = ast.walk(ast.parse(Path(path).read_text()))
     functions = (each for each in nodes if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef))
     statements = {node for function in functions for node in ast.walk(function) if _has_effect(node)}
-    return sorted(Deletion(path, each.lineno, each.end_lineno, each.col_offset) for each in statements)
+    return sorted(Deletion(path, each.lineno, each.col_offset) for each in statements)
 
 
 def _has_effect(node):
