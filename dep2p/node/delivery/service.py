@@ -31,7 +31,7 @@ from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import JOB_LANES, LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
-from dep2p.protocols.delivery.states import MAY_ARRIVE, DeliveryState
+from dep2p.protocols.delivery.states import MAY_ARRIVE, PATIENCE_S, DeliveryState
 from dep2p.protocols.rights.seal_mark import MARK, MARK_BYTES
 from dep2p.protocols.wire.frame import HEADERS
 from dep2p.protocols.wire.payload import HeaderEncoder, check_body, check_name
@@ -454,7 +454,8 @@ class ReliableDelivery:
         """
         if self._log.append_direct(entry):
             return None
-        if (full := self._log.attempt(general := _DirectEntry(self._log, entry.receipt), first_of)) is None:
+        general = _DirectEntry(self._log, entry.receipt)
+        if (full := self._log.attempt_until(entry.receipt.created_s + PATIENCE_S, general, first_of)) is None:
             entry.general = general
             entry.caller.wake()
         return full
