@@ -92,3 +92,21 @@ async def test_a_copy_of_its_own_does_not_overtake_the_spare_copies(tmp_path, au
         await publisher.publish_reliably("orders", b"awaited", ttl_s=3_600)
         async with reading(crowd, publisher, got):
             assert got == [b"spare", b"awaited"]
+
+
+async def test_a_burst_pushes_out_the_oldest_copies_and_not_its_own_last_ones(tmp_path, autojump_clock):
+    crowd = Crowd(tmp_path, pubsub_absent_subscriber_s=60, delivery_disk_bytes_max=4_000_000)
+    bodies, got = [os.urandom(100_000) for _ in range(20)], []
+    async with after_an_absence(crowd, bodies) as publisher, reading(crowd, publisher, got):
+        await trio.sleep(60)
+    arrived = [bodies.index(each) for each in got if isinstance(each, bytes)]
+    missed = sum(each for each in got if isinstance(each, int))
+    assert 0 < missed < len(bodies) and arrived == list(range(missed, len(bodies)))
+
+
+async def test_what_was_counted_for_a_member_that_is_back_already_becomes_its_gap(tmp_path, autojump_clock):
+    crowd, got = Crowd(tmp_path, pubsub_absent_subscriber_s=60), []
+    async with crowd.open("publisher") as publisher, reading(crowd, publisher, got):
+        absent_of(publisher).count([crowd.peer("away")], ["orders"])
+        await trio.sleep(10)
+        assert got == [1]

@@ -99,6 +99,8 @@ class AbsentReaders:
             self._context.note(_NOTE + member, msgpack.encode(number))
             self._has_work.set()
         self._context.gaps.add_absent(members, topics)
+        if self._is_too_large(lane):  # by the next review, a burst could fill the room and lose its newest messages
+            self._has_work.set()
 
     def on_listing(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         """End an absence when its member is back, was seen by another, reads something else, or is gone for good."""
