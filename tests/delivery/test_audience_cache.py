@@ -8,6 +8,7 @@ import trio
 from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.node.delivery.accepting.audience_cache import AudienceCache
 from dep2p.node.delivery.accepting.audience_finder import AudienceFinder, FoundAudience
+from dep2p.node.delivery.readers.audience import Audience
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.types import TopicDraft
 from dep2p.topic_types import Acknowledgement
@@ -170,3 +171,58 @@ async def test_an_audience_in_transition_is_soon_found_again(fleet):
                 await gateway.publish_reliably("a.1", b"")
                 await trio.sleep(1)
         assert of_program.call_count == 3
+
+
+def append_batch(node, *bodies):
+    drafts = [TopicDraft("a.0", each, NO_HEADERS) for each in bodies]
+    return node.delivery().topics.append_ready(drafts, Acknowledgement(None, "all", None), None)
+
+
+@in_a_fleet
+async def test_a_batch_reaches_a_reader_that_has_joined_since_the_last_one(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway") as gateway, fleet.running("reader") as reader:
+        await gateway.publish_reliably("a.0", b"before")
+        await trio.sleep(5)
+        async with reader.subscribe("a.0") as messages:
+            await trio.sleep(2)
+            assert append_batch(gateway, *numbers(2))
+            assert await read(messages, 5) == numbers(2)
+
+
+@in_a_fleet
+async def test_a_publish_that_waits_for_room_reaches_a_reader_that_joins_meanwhile(fleet):
+    async with fleet.running("gateway", delivery_queue_items_max=1) as gateway, fleet.running("reader") as reader:
+        async with fleet.hub.subscribe("a.0") as slow, trio.open_nursery() as nursery:
+            await gateway.publish_reliably("a.0", b"first")
+            nursery.start_soon(gateway.publish_reliably, "a.0", b"waiting")
+            await trio.sleep(2)
+            async with reader.subscribe("a.0") as messages:
+                await trio.sleep(2)
+                assert await read(slow, 5) == [b"first", b"waiting"]
+                assert await read(messages, 5) == [b"waiting"]
+
+
+@in_a_fleet
+async def test_a_batch_is_left_to_single_publishes_while_a_hub_is_asked_for_its_readers(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway", is_leaf=True) as gateway:
+        assert not append_batch(gateway, b"")
+        await trio.sleep(1)
+        assert append_batch(gateway, b"")
+
+
+@in_a_fleet
+async def test_no_receipt_waits_for_a_viewer(fleet):
+    await capture(fleet.hub)
+    async with fleet.running("gateway") as gateway, fleet.running("screen") as screen:
+        async with screen.pubsub().readers.viewing("a.>"):
+            await trio.sleep(5)
+            assert not append_batch(gateway, b"")
+            published = await gateway.publish_reliably("a.0", b"")
+            assert [each.peer for each in published.receipts] == [fleet.hub.peer_id]
+
+
+@pytest.mark.parametrize("needs", [{}, {"readers": ["ann"]}, {"groups": {b"crew": ["bob"]}}, {"is_provisional": True}])
+def test_an_audience_is_empty_only_if_nobody_may_need_the_message(needs):
+    assert Audience(**{"readers": [], "capturing": [], "patterns": [], "present": []} | needs).is_empty == (not needs)

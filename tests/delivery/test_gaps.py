@@ -9,6 +9,7 @@ import trio
 from dep2p import Lagged
 from dep2p.errors import StoreError
 from dep2p.node.delivery.losses.gaps import GapReports
+from dep2p.node.delivery.receipts import Receipt
 from tests.daemon.mqtt.world import Site
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
@@ -130,3 +131,35 @@ async def test_a_reading_between_the_exit_of_a_program_and_that_of_its_node_arri
         await client.publish("a", b"kept", qos=1)
         async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
             assert await read(messages) == [b"missed"] * 3 + [b"kept"]
+
+
+def test_a_report_moves_on_from_a_message_whose_reader_is_stuck():
+    notes, untold = {}, []
+    gaps = GapReports(notes, notes.__setitem__, Random(1))
+    gaps.add("ann", "a", 3)
+    gaps.on_untold = untold.append
+    stuck, second, third = (Receipt(b"", 0, b"%d" % each, 0.0, peer="ann", name="a", tries=1) for each in range(3))
+    counts, report_id = gaps.to_send_with([stuck])
+    assert counts == {"a": 3} and gaps.to_send_with([second]) == ({}, 0)
+    stuck.tries += 1
+    assert gaps.to_send_with([stuck]) == ({}, 0) and untold == ["ann"]
+    assert gaps.to_send_with([third]) == (counts, report_id)
+
+
+def test_a_member_counts_as_absent_before_its_first_missed_message_is_committed():
+    notes = {}
+    gaps = GapReports(notes, notes.__setitem__, Random(1))
+    gaps.before_commit = lambda _prepare: None
+    gaps.add_absent(["ann"], ["a"])
+    assert gaps.absent_peers() == ["ann"]
+
+
+@in_a_fleet
+async def test_a_leaf_reports_a_gap_to_a_reader_that_returns_to_its_hub(fleet):
+    await fleet.hub.queues.of("fleet").create("history", {"capture": "a"})
+    await fleet.leave_subscribed("display", "a", is_leaf=True)
+    async with fleet.running("sensor", is_leaf=True, pubsub_absent_subscriber_s=10) as sensor:
+        await sensor.publish_reliably("a", b"", ttl_s=5)
+        await trio.sleep(60)
+        async with fleet.running("display") as display, display.subscribe("a") as messages:
+            assert await read(messages) == [Lagged(1)]

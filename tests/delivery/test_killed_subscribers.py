@@ -124,3 +124,17 @@ async def test_the_messages_of_its_next_process_are_not_stored_for_it(site):
         with patch.object(SeatStore, "_row", autospec=True, side_effect=SeatStore._row) as stored:
             await send(new, *[b"x"] * 20)
     assert not stored.called
+
+
+@at_a_site
+async def test_the_messages_for_a_running_subscriber_are_not_held_to_bursts_on_a_long_link(site):
+    home, peer = await site.pair()
+    async with peer.client() as author, home.client() as service, Readers() as readers:
+        got = await readers.start(service.subscribe("news"))
+        await send(author, b"first")
+        site.network.latency_s = 1.5
+        for _ in range(20):
+            await author.publish_reliably("news", os.urandom(20_000))
+            await trio.sleep(0.25)
+        await trio.sleep(3)
+        assert len(got) == 21

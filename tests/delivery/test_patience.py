@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dep2p import Node, Realm, StoreError
+from dep2p import Node, Realm, StoreError, StreamClosedError
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork, open_nodes
 
@@ -158,3 +158,52 @@ async def test_a_pool_over_listen_confirms_nothing_for_a_worker_that_raises(auto
                     pool.start_soon(work, orders)
         await trio.sleep(5)
         assert not receipt.has_ended and shop.outbox.drop() == 1
+
+
+@pytest.mark.parametrize("outbox", ["memory", "disk"])
+@pytest.mark.parametrize("name", ["orders", "odrers"])
+async def test_a_mistyped_name_gives_way_only_to_other_programs(autojump_clock, tmp_path, monkeypatch, outbox, name):
+    monkeypatch.setattr("dep2p.node.delivery.sending.pager.REACH", 10)
+    monkeypatch.setattr("dep2p.protocols.delivery.sender.WINDOW_MAX", 10 if outbox == "memory" else 1_000)
+    got = []
+    async with pair(data_dir=tmp_path, outbox=outbox) as (shop, warehouse, _):
+
+        @warehouse.on_notify("orders")
+        async def keep(order):
+            got.append(int(order.body))
+
+        mistyped = await shop.send(warehouse.peer_id, "odrers", b"0", reliable=True)
+        await trio.sleep(301)
+        with trio.move_on_after(10):
+            for number in range(20):
+                await shop.send(warehouse.peer_id, name, b"%d" % number, reliable=True)
+        await trio.sleep(10)
+        assert (mistyped.has_ended, got) == ((True, list(range(20))) if name == "orders" else (False, []))
+        shop.outbox.drop()
+
+
+async def test_a_draining_node_takes_no_new_message_while_its_handlers_finish_and_then_sends_none(autojump_clock):
+    got = []
+    async with open_nodes(2) as (shop, converter):
+
+        @converter.on_message("orders")
+        async def convert(_message):
+            await trio.sleep(2)
+
+        @converter.on_notify("commands")
+        async def obey(command):
+            got.append(command.body)
+
+        await trio.sleep(2)
+        await (await shop.send(converter.peer_id, "commands", b"early", reliable=True)).wait()
+        await shop.publish_reliably("orders", b"")
+        async with trio.open_nursery() as nursery:
+            await trio.sleep(0.5)
+            nursery.start_soon(converter.drain)
+            await trio.sleep(0.5)
+            late = await shop.send(converter.peer_id, "commands", b"late", reliable=True)
+        with pytest.raises(StreamClosedError):
+            await converter.delivery().send(shop.peer_id, "results", b"")
+        await trio.sleep(1)
+        assert got == [b"early"] and not late.has_ended
+        assert shop.outbox.drop() == 1

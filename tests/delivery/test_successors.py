@@ -8,6 +8,7 @@ import trio
 from dep2p import InviteTerms, MemberTerms, Realm
 from dep2p.errors import NoPeersSubscribedError
 from dep2p.node.delivery.types import AWAITS_SUCCESSOR
+from tests.delivery.test_client_lanes import publish as publish_for_client
 from tests.delivery.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
@@ -125,3 +126,18 @@ async def test_a_batch_for_a_member_without_programs_does_not_overtake_the_backf
             await trio.sleep(60)
         async with new.queues.of().export("next") as stored:
             assert [each.body async for each in stored] == [b"earlier", *numbers(6)]
+
+
+@in_a_fleet
+async def test_a_clients_message_waits_for_the_successor_of_a_capture(fleet):
+    await invite(fleet, "old", member=MemberTerms(name="archive"))
+    async with fleet.running("old") as old:
+        await old.queues.of().create("history", {"capture": "a"})
+        await trio.sleep(5)
+    await invite(fleet, "new", replaces="archive")
+    await trio.sleep(5)
+    await publish_for_client(fleet.hub, "sensor", "a", b"0")
+    async with fleet.running("new") as new:
+        await new.queues.of().create("history", {"capture": "a"})
+        async with new.subscribe("a", since_s=WEEK_S) as history:
+            assert await read(history, 30) == [b"0"]

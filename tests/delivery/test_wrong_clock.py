@@ -5,6 +5,7 @@ import trio
 
 from bench.harness.virtual_time import run_in_folder
 from dep2p import Realm
+from dep2p.node.delivery.base.ages import MessageAges
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks
 from tests.delivery.test_log import WEEK_S, Fleet, numbers
@@ -102,3 +103,12 @@ def test_all_that_one_boot_in_the_future_expires_can_be_replayed_in_order():
             pass
 
     assert handled_after(story) == ["1200 lost", *numbers(1_200)]
+
+
+async def test_the_start_after_a_kill_does_not_take_the_run_for_downtime(autojump_clock):
+    notes = {}
+    ages = MessageAges(notes, notes.__setitem__, lambda _off_s: None)
+    await trio.sleep(300)
+    ages.note_running()
+    await trio.sleep(2)
+    assert MessageAges(notes, notes.__setitem__, lambda _off_s: None).downtime_s == pytest.approx(2, abs=0.1)

@@ -100,3 +100,16 @@ async def test_a_leaf_that_reads_more_histories_than_it_has_queries_follows_them
         await trio.sleep(10)
         assert runs == each_once(20)
         assert far == {b"21.5": 1, b"22": 1}
+
+
+async def test_a_leaf_learns_of_a_later_capture_whose_pattern_includes_the_topic_that_it_reads(autojump_clock):
+    async with open_star() as star:
+        sites = await add_sites(star)
+        leaf = await star.add(leaf=True)
+        await trio.sleep(3)
+        await star.read(leaf, "site0.temp", since_s=3_600)
+        await trio.sleep(3)
+        assert leaf.membership().member(sites[-1].peer_id) is None
+        await sites[-1].queues.of("farm").create("spare", {"capture": "site0.>"})
+        await trio.sleep(3)
+        assert leaf.membership().member(sites[-1].peer_id) is not None

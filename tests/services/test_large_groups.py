@@ -9,6 +9,7 @@ import trio
 from dep2p import Node
 from dep2p.client import Client
 from dep2p.host.interface import PeerConnected
+from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.lookups import ANSWER_MAX, GROUP_LEAVES_MAX
 from tests.pubsub.star import each_once, open_star
 
@@ -122,3 +123,13 @@ async def test_a_leaf_joins_a_group_soon_although_its_hub_is_silent(autojump_clo
         with trio.fail_after(3):
             async with leaf.subscribe("jobs", group="workers"):
                 pass
+
+
+async def test_the_answer_about_a_group_has_a_limit_of_its_own(autojump_clock, monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.realm.lookups.ANSWER_MAX", 2)
+    monkeypatch.setattr("dep2p.protocols.realm.lookups.GROUP_ANSWER_MAX", 3)
+    async with open_star() as star:
+        for _ in range(4):
+            await star.read(leaf := await star.add(leaf=True), "jobs", group="workers")
+        await trio.sleep(10)
+        assert await leaf.membership().look_up(MemberQuery("group", "jobs", "workers")) == 3

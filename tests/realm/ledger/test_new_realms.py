@@ -117,6 +117,27 @@ async def test_a_publish_on_either_side_waits_for_the_admission(autojump_clock, 
                     assert (await anext(aiter(messages))).body == b"hello"
 
 
+async def test_a_lone_nodes_publish_waits_for_a_member_that_is_still_on_hold(autojump_clock, tmp_path):
+    laptops, got = Laptops(tmp_path, is_governed=False), []
+
+    async def keep(message):
+        got.append(message.body)
+
+    await laptops.meet_and_part()
+    async with laptops.open(1) as bob:
+        await bob.publish("earlier", b"alone", on_no_peers="ok")
+        await trio.sleep(100)
+        async with laptops.open(2) as carol:
+            carol.on_message("chat")(keep)
+            await trio.sleep(1)
+            assert all(each.state != "up" for each in carol.members())
+            laptops.latency_s = 0.2  # the readers are then learnt well after the admission
+            await bob.publish("chat", b"hello")
+            assert bob.delivery().topics.discovery.is_starting  # more members may follow the first
+            await trio.sleep(2)
+    assert got == [b"hello"]
+
+
 async def test_a_publish_does_not_wait_for_an_admission_that_takes_the_full_time(autojump_clock, tmp_path):
     laptops = Laptops(tmp_path, is_governed=True)
     await laptops.meet_and_part()
