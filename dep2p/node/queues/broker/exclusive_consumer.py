@@ -95,6 +95,8 @@ class BrokerGroupMember(LocalConsumer):
 
     async def aclose(self) -> None:
         if self.error is None:
+            if self.is_leaving:
+                self._release_unreceived()
             self.stop_because("it was closed")
             self._engine.detach(self._channel, self)
         await trio.lowlevel.checkpoint()

@@ -196,12 +196,15 @@ class LocalConsumer(Consumer):
             self._channel.release(self.core, key, has_run=True)
         self._channel.detach(self.core, now)
 
+    def _release_unreceived(self) -> None:
+        """Give back the unreceived messages without an attempt. The last one goes first, to keep their order."""
+        for key in reversed(self._inbox.clear()):
+            with contextlib.suppress(NotInFlightError):
+                self._channel.release(self.core, key)
+
     async def aclose(self) -> None:
         if self.error is None:
-            # Unreceived messages are not charged an attempt. Release the last one first, to keep their order.
-            for key in reversed(self._inbox.clear()):
-                with contextlib.suppress(NotInFlightError):
-                    self._channel.release(self.core, key)
+            self._release_unreceived()
             self.stop_because("it was closed")
             self._engine.detach(self._channel, self)
         if self._channel.consumers.get(self.core.id) is not self.core:
