@@ -132,6 +132,17 @@ async def test_a_clean_stop_leaves_whole_positions_for_the_previous_release(auto
         assert await read(app, "shop.>") == []
 
 
+async def test_a_deleted_capture_leaves_no_position_in_the_store(autojump_clock, asked):
+    async with fleet(1) as (hub,):
+        async with hub.subscribe("sensors.>", durable="database") as messages:
+            await read_slowly(hub, messages, numbered(0, 3))
+        queue, engine = queue_of(hub), hub.queue_store.engine
+        assert any(name.startswith("changed-") for name in queue.notes)
+        await hub.queues.of().delete(queue.name)
+        await trio.sleep(5)
+        assert not [key for key in await engine.call(engine.store.load) if key.startswith(queue.note_key(""))]
+
+
 def notes_in(notes):
     def set_note(name, raw):
         notes.pop(name) if raw is None else notes.update({name: raw})
