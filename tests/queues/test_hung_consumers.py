@@ -1,15 +1,19 @@
 """Consumers that hang or leave: messages that reached no handler cost no attempt, and a hung one gets no more."""
 
+from collections import Counter
+
 import pytest
 import trio
 import trio.testing
 
+from dep2p.control.queues import SettleMessages
+from dep2p.daemon.api.resources.queue_consumers import ConsumerTable
 from dep2p.daemon.api.resources.watched_consumer import WatchedConsumer
 from dep2p.node.queues.consumer import QueueMessage
 from dep2p.node.queues.public.queues import Queues
 from dep2p.node.queues.remote.link import QueueLink
 from dep2p.node.queues.types import SubscribeOptions
-from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
+from dep2p.protocols.queues.wire.frames import DeliveryResult, QueueCode, Settle, Settled
 from dep2p.protocols.wire.frame import Frame
 from tests.queues.nodes import queue_sides
 
@@ -147,6 +151,30 @@ async def test_the_daemon_releases_what_its_client_has_not_read(
                 watched.heard(0, [])
             assert await watched.until_stalled() == 11 - first_attempt
         assert await attempts_of_the_rest(broker.queues, exclusive=exclusive) == [first_attempt] + [1] * 9
+
+
+@both_places
+@pytest.mark.parametrize("comes_again", [False, True])
+async def test_a_refused_touch_ends_its_own_delivery_and_no_later_one(
+    autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch, is_remote: bool, comes_again: bool
+) -> None:
+    async with queue_sides() as [broker, member]:
+        await (await broker.queues.create("jobs", {"msg_timeout_s": 10.0})).publish(b"job", key="a")
+        queues = member.at(broker) if is_remote else broker.queues
+        async with await queues.open_consumer("jobs", "c", SubscribeOptions(exclusive=True)) as consumer:
+            (first,) = await consumer.receive()
+            key = first.partition, first.seq
+
+            async def refuse(_results: object) -> Settled:
+                if comes_again:  # as after a failover, whose broker answers in the commit of its first deliveries
+                    await consumer.receive()
+                return Settled(0, [(*key, int(QueueCode.LOCK_LOST))], [])
+
+            monkeypatch.setattr(consumer, "confirm", refuse)
+            table = ConsumerTable(None, Counter())
+            name = table.add(WatchedConsumer(consumer, asks_first=True))
+            assert (await table.settle(name, [DeliveryResult(Settle.TOUCH, *key)], SettleMessages())).refused
+            assert consumer.holds(*key) is comes_again
 
 
 async def test_a_slow_client_keeps_the_message_that_it_works_on(autojump_clock: Clock) -> None:

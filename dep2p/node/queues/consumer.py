@@ -9,6 +9,7 @@ from typing import Any, Final, Generic, Self, cast, overload
 import trio
 
 from dep2p.base.arguments import WrongTypeError, check_number, checks_arguments, unchecked
+from dep2p.base.callbacks import ignore
 from dep2p.base.encoding.bodies import BodyT, T, decoder_of
 from dep2p.base.encoding.typed_handlers import DecodedQueueMessages
 from dep2p.calls.queues.unsettled import UnsettledWatch, log_stale_result
@@ -132,9 +133,10 @@ class Consumer(ABC):
         """Stop counting a delivery that has no result: it timed out, or was lost."""
         return
 
-    def give_up(self, partition: int, seq: int) -> None:
-        """Wait for no result of a message: its program was told that it is lost, and sends none."""
-        return
+    def prepare_give_up(self, partition: int, seq: int) -> Callable[[], None]:
+        """Return a function that ends the wait for a result of the message's present delivery, for when its program is
+        told that it is lost. A later delivery is not affected: the broker waits for its result."""
+        return ignore
 
     @abstractmethod
     def set_ready(self, max_in_flight: int) -> None:

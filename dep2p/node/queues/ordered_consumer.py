@@ -6,10 +6,12 @@
 import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import trio
 
+from dep2p.base.callbacks import ignore
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
@@ -254,9 +256,9 @@ class ExclusiveConsumer(Consumer):
             self.core.closed(delivery.partition, delivery.epoch)
             self._step()
 
-    def give_up(self, partition: int, seq: int) -> None:
-        if (open_ := self._open.get((partition, seq))) is not None:
-            self._lose(open_)
+    def prepare_give_up(self, partition: int, seq: int) -> Callable[[], None]:
+        open_ = self._open.get((partition, seq))
+        return ignore if open_ is None else partial(self._lose, open_)
 
     def partitions(self) -> dict[int, PartitionHold]:
         """Return the partitions that it holds now."""

@@ -6,6 +6,7 @@ so it must not cost an attempt. docs/design/queues.md has the reasons for these 
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final, NamedTuple
 
 _GRACE_MAX_S: Final = 1.0
@@ -56,6 +57,13 @@ class ReadReceipts:
             self._read += 1
         for key in settled:
             in_hand.pop(key, None)
+
+    def taken_late(self, read: int | None, now: float) -> list[Key]:
+        """List the deliveries that a new receipt covers, and whose time has run while they waited for the client."""
+        if read is None or not self._asks_first:
+            return []
+        taken = islice(self._unread, max(0, read - self._read))
+        return [each.key for each in taken if now > each.at + each.grace_s]
 
     def touched(self, key: Key, deadline: float) -> None:
         """Note the new deadline of a message."""

@@ -7,8 +7,9 @@ import pytest
 import trio
 
 from dep2p import RetryMessage
-from dep2p.errors import NotMemberError, QueueExistsError
+from dep2p.errors import NotInFlightError, NotMemberError, QueueExistsError
 from dep2p.protocols.queues.hosts import chosen_host
+from dep2p.protocols.queues.names import parse_message_id
 from tests.simulation.groups import GroupFleet
 from tests.simulation.history import History
 from tests.simulation.plan import Plan
@@ -132,6 +133,27 @@ def test_a_loop_does_not_get_a_job_again_that_it_has_finished_after_its_brokers_
                 await message.finish()
                 await queues.publish("jobs", b"second")
         assert got == [b"first", b"second"]
+
+    play(story)
+
+
+@pytest.mark.parametrize("result", ["finish", "requeue"])
+def test_a_job_that_waits_for_a_loop_whose_job_was_lost_gets_its_whole_time(result):
+    async def story(team):
+        await team.create(0, 1, partitions=2, msg_timeout_s=60.0)
+        async with team.queues() as queues, queues.consume("jobs", "c") as messages:
+            await queues.publish_many("jobs", [b"job"] * 2)
+            await queues.publish_many("jobs", [b"job"] * 2)
+            lost = await anext(messages)
+            nodes = {each.partition: each.node for each in (await queues.route("jobs")).partitions}
+            await team.world.stop_node(team.peers.machine_of[nodes[parse_message_id(lost.id)[0]]], kill=True)
+            await trio.sleep(40)
+            with pytest.raises(NotInFlightError):
+                await getattr(lost, result)()
+            waited = await anext(messages)
+            await trio.sleep_until(waited.deadline_s - 1)
+            await waited.finish(durable=True)
+        assert waited.attempts == 1
 
     play(story)
 

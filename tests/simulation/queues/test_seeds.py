@@ -22,7 +22,7 @@ def check(seed):
     assert any(run.is_done for job in history.jobs.values() for run in job.runs)
 
 
-@pytest.mark.parametrize("seed", [*range(24), 71_200_039, 71_200_086, 174_096, 174_098])
+@pytest.mark.parametrize("seed", [*range(24), 71_200_039, 71_200_086, 174_096, 174_098, 179_095, 179_098])
 def test_a_seed_keeps_the_rules(seed):
     check(seed)
 
@@ -31,13 +31,6 @@ def test_a_seed_keeps_the_rules(seed):
 @pytest.mark.parametrize("number", range(500))
 def test_a_further_seed_keeps_the_rules(number):
     check(FIRST_OF_MANY + number)
-
-
-@pytest.mark.long
-@pytest.mark.xfail(raises=AssertionError, reason="not fixed: both follow two failovers within 90 s")
-@pytest.mark.parametrize("seed", [179_095, 179_098], ids=["a FIFO job waits two minutes", "a result is refused"])
-def test_a_seed_with_two_failovers_in_a_row_keeps_the_rules(seed):
-    check(seed)
 
 
 def test_a_seed_takes_the_same_course_each_time():

@@ -9,7 +9,7 @@ from dep2p.errors import Dep2pError
 from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.clients.read_receipts import Key, ReadReceipts
-from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
+from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, Settled
 
 
 class WatchedConsumer:
@@ -21,6 +21,8 @@ class WatchedConsumer:
         self.is_stopped: bool = False
         """Whether the client gets nothing more, and its unread messages went to other consumers."""
         self._is_winding_down = False
+        self._taken_late: list[Key] = []
+        self._has_taken_late = trio.Event()
         self._sent = trio.Event()
         self._heard = trio.Event()
         self._wound_down = trio.Event()
@@ -43,6 +45,29 @@ class WatchedConsumer:
         """Note a call of the client; see `ReadReceipts.heard`."""
         settled = [(each.partition, each.seq) for each in results if each.kind != Settle.TOUCH]
         self.receipts.heard(read, settled, trio.current_time())
+
+    def taking(self, read: int | None) -> None:
+        """Note a receipt that comes without results, before `heard`: the client begins its message now."""
+        if late := self.receipts.taken_late(read, trio.current_time()):
+            self._taken_late += late
+            self._has_taken_late.set()
+
+    async def renew_taken(self) -> None:
+        """Restart the timeout of each message that has waited for a busy client, which counts it from its read.
+
+        Even a window of one has such messages: the next one is sent as soon as a running job is lost with its broker.
+        """
+        while True:
+            await self._has_taken_late.wait()
+            keys, self._taken_late, self._has_taken_late = self._taken_late, [], trio.Event()
+            if touches := [DeliveryResult(Settle.TOUCH, *key) for key in keys if self.consumer.holds(*key)]:
+                with contextlib.suppress(Dep2pError):  # the broker is lost, and the messages with it
+                    self.touched(await self.consumer.confirm_in_time(touches))
+
+    def touched(self, settled: Settled) -> None:
+        """Note the new deadlines in a broker's answer."""
+        for partition, seq, left_ms in settled.touched:
+            self.receipts.touched((partition, seq), trio.current_time() + left_ms / 1000)
 
     def answered(self) -> None:
         """Note that the results of a call are applied: the consumer may end behind them."""

@@ -15,6 +15,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dep2p.base.callbacks import ignore
 from dep2p.errors import Dep2pError, QueueConsumerClosedError, QueueNotFoundError, StreamClosedError
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
@@ -491,10 +492,11 @@ class DistributedConsumer(Consumer):
         if shard is not None and shard.consumer is not None:
             shard.consumer.drop(shard.local(delivery))
 
-    def give_up(self, partition: int, seq: int) -> None:
+    def prepare_give_up(self, partition: int, seq: int) -> Callable[[], None]:
         shard = self._of(partition)
-        if shard is not None and shard.consumer is not None:
-            shard.consumer.give_up(shard.local_partition, seq)
+        if shard is None or shard.consumer is None:
+            return ignore
+        return shard.consumer.prepare_give_up(shard.local_partition, seq)
 
     def partitions(self) -> dict[int, PartitionHold]:
         """Return the partitions that it holds now, in an exclusive channel."""

@@ -24,7 +24,7 @@ move the old consumer is closed, and refuses them.
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -269,8 +269,8 @@ class FollowingConsumer(Consumer):
     def drop(self, delivery: MessageDelivery) -> None:
         self._present.drop(delivery)
 
-    def give_up(self, partition: int, seq: int) -> None:
-        self._present.give_up(partition, seq)
+    def prepare_give_up(self, partition: int, seq: int) -> Callable[[], None]:
+        return self._present.prepare_give_up(partition, seq)
 
     def set_ready(self, max_in_flight: int) -> None:
         self.max_in_flight = max_in_flight
