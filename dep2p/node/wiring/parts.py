@@ -10,6 +10,7 @@ from dep2p.config.node_record import KEY, read_record, record_if_readable, recor
 from dep2p.errors import StoreError
 from dep2p.identity import Identity
 from dep2p.node.queues.settings import QueueSettings
+from dep2p.node.wiring.former_store import require_nothing_left
 from dep2p.node.wiring.services import NodeServices, OutboxKind
 from dep2p.storage.recorded_stores import RecordedStores, record_opened
 
@@ -35,6 +36,8 @@ class NodeParts:
             stores = RecordedStores(data_dir, (queues or QueueSettings()).store, has_outbox=outbox != "memory")
             # A program may delete a store's file to empty it. That is reported as a loss, and does not stop it.
             stores.require(unless_counted=True)
+            if (former := stores.former_file()) is not None:
+                require_nothing_left(data_dir, former)
             self._stored = data_dir, stores
             if identity is None:
                 record = read_record(data_dir)

@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -59,6 +60,17 @@ class _StoredValue(Struct, frozen=True, array_like=True):
     envelope: bytes
     data: bytes
     is_owed: bool = False
+
+
+def count_live(records: Iterable[bytes]) -> int:
+    """Count the stored records that have a value which is neither deleted nor expired."""
+    count, now_ms = 0, wall_ms()
+    for record in records:
+        with suppress(ProtocolError):  # a keeper drops a damaged one, too
+            stored = decode(record, _StoredValue)
+            message = message_of(stored.envelope, stored.data)
+            count += KeptValue.of(message, stored.envelope, stored.published_ms).ends_ms > now_ms
+    return count
 
 
 class ValueCopy:
