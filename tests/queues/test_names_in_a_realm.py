@@ -46,6 +46,24 @@ async def test_two_queues_of_one_name_are_reported_after_a_partition(autojump_cl
             await cid.queues.find("jobs")
 
 
+@pytest.mark.parametrize("is_deleted_first", [False, True])
+async def test_a_name_that_is_used_again_on_another_member_is_never_reported_as_twins(autojump_clock, is_deleted_first):
+    async with open_nodes(2, network=MemoryNetwork(latency_s=0.05)) as (ann, bob):
+        await ann.queues.of().create("jobs", nodes=["self", bob.peer_id], options={"partitions": 2})
+        await trio.sleep(30)
+        for number in range(8):  # further changes of the record now wait
+            await ann.queues.of().create(f"other-{number}")
+            await trio.sleep(0.1)
+        if is_deleted_first:
+            await ann.queues.of().delete("jobs")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(bob.queues.of().create, "jobs")
+            for _ in range(600):
+                for node in (ann, bob):
+                    assert attention_of(NodeCondition(hosted=node.queue_store.hosted())) == ()
+                await trio.sleep(0.05)
+
+
 @pytest.mark.parametrize("difference", [None, "pattern", "channel"])
 async def test_copies_that_are_created_at_once_agree_on_an_owner(autojump_clock, difference):
     async with open_nodes(3, network=MemoryNetwork(latency_s=0.1)) as nodes:

@@ -19,6 +19,7 @@ from dep2p.protocols.capture.condition import ChannelTrouble
 from dep2p.protocols.capture.wire import Capture
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.queues.hosts import ANNOUNCED_AS, FAILOVER_KIND, MORE_KIND, SECOND_KIND, HostedQueue
+from dep2p.protocols.realm.own_record import CHANGE_INTERVAL_S
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId, RealmId
 
@@ -32,6 +33,8 @@ _logger = logging.getLogger("dep2p.queues")
 
 _REVIEW_S: Final = 5.0
 """How often to check the store for queues that appear or vanish without a request: by failover, or ephemeral ones."""
+_CONTESTED_S: Final = 2 * CHANGE_INTERVAL_S
+"""Two claims of a name count as twins after this time. A record lists a deleted queue until its next change."""
 _OWNER_NOTE: Final = "name-owner"
 _ROOM_WAIT_S: Final = 600.0
 """How long a publish from an outbox waits for a full queue or a failing store. A full disk has no such limit."""
@@ -63,6 +66,8 @@ class QueueNames:
         """The queues that were checked against other members' names. None: all that the store brings with it."""
         self._locator: ChannelLocator | None = None
         self._free_since_s: dict[str, float] = {}
+        self._contested_since_s: dict[tuple[str, PeerId], float] = {}
+        """Since when each other member has claimed a name that this node claims."""
         self._changed = trio.Event()
         self._counts: Counter[str] = Counter()
         queues.on_changed = self._note_change
@@ -85,6 +90,7 @@ class QueueNames:
                 self._changed = trio.Event()
                 if self._membership.is_loaded:  # until then, every owner would seem to be gone
                     await self._review()
+                    self._note_contests()
                 self._announce()
         finally:
             del self._store.hosts[self._realm_id]
@@ -162,6 +168,13 @@ class QueueNames:
         else:
             _logger.info("%s owns the name of the queue %r: members reach the one here only with --peer", owner, name)
 
+    def _note_contests(self) -> None:
+        own = {name for name, queue in self._own_queues().items() if not _other_owner(queue)}
+        claims = self._membership.announced(ANNOUNCED_AS) if own else {}
+        before, now = self._contested_since_s, trio.current_time()
+        contests = [(name, peer) for name in own for peer in claims.get(name, ())]
+        self._contested_since_s = {each: before.get(each, now) for each in contests}
+
     async def _rival(self, name: str) -> PeerId | None:
         """Return another member that owns or contests the name of a queue here."""
         if not self._is_judged(name):
@@ -183,8 +196,12 @@ class QueueNames:
         return sorted(found, key=lambda each: (each.name, each.host))
 
     def _claimed(self) -> list[HostedQueue]:
-        """Return the queues in which `dep2p check` looks for twins. A second queue leaves no doubt about the name."""
-        return [each for each in self.hosts() if each.claim != "second"]
+        """Return the queues in which `dep2p check` looks for twins. A second queue leaves no doubt about the name, and
+        a contest that has just begun usually ends by itself."""
+        claims, now = [each for each in self.hosts() if each.claim != "second"], trio.current_time()
+        own = {each.name for each in claims if each.is_here}
+        lasting = {contest for contest, since_s in self._contested_since_s.items() if now - since_s >= _CONTESTED_S}
+        return [each for each in claims if each.is_here or each.name not in own or (each.name, each.host) in lasting]
 
     async def search(self, name: str) -> list[HostedQueue]:
         """Return the queues that a name can mean: this node's own, or else see `QueueOwners.search`."""

@@ -98,6 +98,29 @@ def test_a_queue_is_found_although_its_owner_has_died_before_it_could_announce_i
     play(story, group=(0, 1))
 
 
+def test_check_advises_no_deletion_for_a_forgotten_owner_that_never_knew_its_successor():
+    async def story(team):
+        await team.world.stop_node(0, kill=False)
+        team.fleet.forget(0)
+        await trio.sleep(30)
+        async with team.fleet.client(1) as client:
+            await client.queues.of(REALM).create("jobs")
+        await trio.sleep(30)
+        await team.fleet.kill(1)
+        await team.fleet.start(0)
+        await trio.sleep(60)
+        team.fleet.forget(1)
+        await trio.sleep(60)
+        advice = (await team.check(0))["queue_twins"]
+        assert "realm remove" in advice and "delete it" not in advice
+        await team.remove(1)
+        await trio.sleep(30)
+        assert "queue_twins" not in await team.check(0)
+        assert await team.host() == 0
+
+    play(story, group=(0, 1))
+
+
 def test_two_owners_on_copies_of_one_store_are_twins():
     async def story(team):
         await team.create()
