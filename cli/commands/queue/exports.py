@@ -11,13 +11,14 @@ from typing import IO, TYPE_CHECKING, Annotated, BinaryIO, Final, TypeAlias
 
 import typer
 
-from dep2p.base.files.bounded_files import read_lines
+from dep2p.base.files.bounded_files import NotTextError, read_lines
 from dep2p.base.files.presence import exists
-from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, message_fields, with_target
+from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, message_fields, with_target, with_target_to_use
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.payloads import PAYLOAD_BYTES_MAX
 from dep2p.cli.framework.progress import Progress
+from dep2p.cli.framework.render import text_of
 from dep2p.errors.outside_text import printable, printable_json
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ def _write(run: Invocation, sink: BinaryIO | None, fields: _Fields, *, more: boo
         sink.write(printable_json(dumps(fields, ensure_ascii=False)).encode() + b"\n")
 
 
-@with_target
+@with_target_to_use
 def import_messages(
     run: Invocation,
     queue: QueueArgument,
@@ -252,6 +253,9 @@ def _read(file: Path, *, partial: bool) -> "Iterator[tuple[MessageInfo | Schedul
                 )
             lines.seek(0)
             yield from ((item, str(fields.get("channel", ""))) for item, fields in _parse(lines, file))
+    except NotTextError as error:
+        tries = ("save it as UTF-8", "export again with --output, since a shell may change the encoding")
+        raise CliError(f"cannot read {file}: {error.strerror}. Nothing was imported", "D6006", tries=tries) from None
     except OSError as error:
         raise CliError(f"cannot read {file}: {error.strerror or error}", "D6006") from None
 
@@ -266,20 +270,29 @@ def _parse(
     from dep2p.protocols.queues.operations.schedules import ScheduleInfo
     from dep2p.protocols.queues.wire.admin import parse_reply
 
-    for number, line in enumerate(read_lines(lines, _LINE_BYTES_MAX), 1):
+    for number, line in enumerate(read_lines(lines, _LINE_BYTES_MAX, is_text=True), 1):
         if copy is not None:
             copy.write(line + b"\n")
+        if not line.strip():
+            continue
         try:
-            if line.strip():
-                fields = json.decode(line, type=_Fields)
-                is_schedule = fields.get("state") == _SCHEDULE
-                yield parse_reply(ScheduleInfo, fields) if is_schedule else parse_reply(MessageInfo, fields), fields
+            fields = json.decode(line, type=_Fields)
+            is_schedule = fields.get("state") == _SCHEDULE
+            item = parse_reply(ScheduleInfo, fields) if is_schedule else parse_reply(MessageInfo, fields)
         except (ValueError, RecursionError) as error:
             raise CliError(
                 f"line {number} of {file} is not an exported message ({error}). Nothing was imported",
                 "D1001",
                 tries=("export the queue again",),
             ) from None
+        if fields.get("text") not in (None, text_of(item.body)):
+            raise CliError(
+                f"in line {number} of {file}, `text` differs from `body`, so the file was edited or its encoding was "
+                "changed. Nothing was imported",
+                "D1001",
+                tries=("put the wanted content into `body` as base64, and delete `text`", "export again with --output"),
+            )
+        yield item, fields
 
 
 def register_exports(queue: typer.Typer) -> None:

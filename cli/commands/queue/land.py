@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from dep2p.base.loading.distributions import extra_advice
-from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, with_target
+from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, with_target, with_target_to_use
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.quantities import parse_history_seconds, time_option
@@ -29,7 +29,7 @@ _CONNECTOR_ERROR: Final = r"dep2p\.[\w.]+Error: (.*)"
 """Spark passes on the errors of its Python workers as the texts of tracebacks."""
 
 
-@with_target
+@with_target_to_use
 def land(
     run: Invocation,
     queue: QueueArgument,

@@ -12,6 +12,7 @@ from dep2p.cli.commands.queue.options import (
     QueueTarget,
     message_fields,
     with_target,
+    with_target_to_use,
 )
 from dep2p.cli.framework.command import Invocation, command
 from dep2p.cli.framework.payloads import show_payload
@@ -35,7 +36,7 @@ TimeArgument = Annotated[
 ]
 
 
-@with_target
+@with_target_to_use
 def receive(
     run: Invocation,
     queue: QueueArgument,

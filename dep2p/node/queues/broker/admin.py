@@ -343,6 +343,7 @@ class BrokerAdmin:
         """Add partitions."""
         name = request.queue
         if request.nodes:
+            self._engine.registry.find(self._namespace, name)  # a missing queue is the better reason
             raise ValueError(f"the queue {name!r} is not distributed: its new partitions must be on this node")
         added = await self._engine.expand(self._namespace, name, request.partitions)
         return expanded(name, added, await self._engine.inspector.route(self._namespace, name))
