@@ -2,6 +2,7 @@
 
 import re
 from fnmatch import fnmatchcase
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -12,7 +13,7 @@ from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.monitor import service
 from dep2p.daemon.api.monitor.drop_counters import SHOWN, shown_as
-from dep2p.daemon.api.monitor.drops import drop_findings
+from dep2p.daemon.api.monitor.drops import drop_findings, ends_soon, read_drops
 from dep2p.daemon.controlled_node import watch_drops
 from dep2p.daemon.recent_counts import WINDOW_MINUTES, CountKey, RecentCounts
 from dep2p.errors import QueueFullError
@@ -190,3 +191,19 @@ def test_a_reader_that_reads_its_history_again_is_no_finding():
     assert len(list(drop_findings(recent.rises()))) == 1
     recent.add({key: 4}, 300)
     assert not list(drop_findings(recent.rises()))
+
+
+@pytest.mark.parametrize("repair_s", [241, 275, 299])
+async def test_the_finding_of_a_failing_reader_ends_within_a_minute_of_the_repair(autojump_clock, repair_s):
+    began_s = trio.current_time()
+
+    def counters():
+        return {"captures_reads_failed": int(min(trio.current_time() - began_s, repair_s))}
+
+    node = Mock(counters=counters, queue_store=Mock(engine=None))
+    control = Mock(node=node, counts={}, nsq=None, mqtt=None, recent_drops=RecentCounts())
+    control.refused.return_value = control.log_lines_dropped.return_value = 0
+    with trio.move_on_after(repair_s + 60):
+        await watch_drops(control)
+    rises = read_drops(control, counters())
+    assert rises and not list(drop_findings(rises)) and not ends_soon(rises)

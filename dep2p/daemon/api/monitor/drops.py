@@ -1,5 +1,6 @@
 """Reads the counters of drops, delays and refusals, and turns their recent rises into findings."""
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -38,6 +39,14 @@ def read_drops(control: Control, node_counts: Mapping[str, int]) -> dict[CountKe
             add("queue_", channel.counts, queue.name)
     control.recent_drops.add(counts, trio.current_time())
     return control.recent_drops.rises()
+
+
+def ends_soon(rises: Mapping[CountKey, Rise]) -> bool:
+    """Whether a finding may be about to end. A rise has the time of its reading, so readings must then be frequent."""
+    return any(
+        (entry := shown_as(key.name)) is not None and rise.quiet_s < entry.ends_after_s < math.inf
+        for key, rise in rises.items()
+    )
 
 
 def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
