@@ -71,7 +71,7 @@ class DistributedSimpleConsumer:
         start: Start,
     ) -> None:
         self.receivings = receivings
-        self.partition_receives = PartitionReceives(receivings, start)
+        self.partition_receives: PartitionReceives = PartitionReceives(receivings, start)
         self.queue = queue
         self.changed: trio.Event = trio.Event()
         """Set when the queue's partitions have changed."""
