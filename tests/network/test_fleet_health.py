@@ -40,7 +40,7 @@ class Fleet:
     """A hub with Prometheus and the shipped rules, and a leaf behind a router for each fault."""
 
     def __init__(self, lab, root, stack):
-        self.lab, self.stack = lab, stack
+        self.lab, self.stack, self.next_send_s = lab, stack, 0.0
         internet = Internet(lab, rtt_s=0.02)
         self.sites = {"hub": internet.site("hub"), **{name: internet.site(name, "symmetric") for name in FAULTS}}
         daemons = stack.enter_context(daemons_on(root, *(each.host for each in self.sites.values())))
@@ -113,7 +113,11 @@ class Fleet:
         )
 
     def add_to_backlog(self):
-        self.daemons["barn"].run("send", self.hub.peer_id, "unread", "1", "--reliable", "--timeout", "0", "--ttl", "1h")
+        """Keep a message about to expire, since waiting alone is no fault."""
+        if time.monotonic() >= self.next_send_s:
+            self.next_send_s = time.monotonic() + 15
+            options = "--reliable", "--timeout", "0", "--ttl", "330s"
+            self.daemons["barn"].run("send", self.hub.peer_id, "unread", "1", *options)
 
     def look_in_chromium(self):
         screenshots = Path(__file__).resolve().parents[2] / "build" / "screenshots"
@@ -147,7 +151,7 @@ def test_five_faults_of_sites_show_at_the_hub_and_a_healthy_fleet_shows_none(lab
             for name in fleet.alerted() - seen:
                 print(f"{name}: an alert fires {time.monotonic() - planted_s:.0f} s after the fault", flush=True)
                 seen.add(name)
-                fleet.add_to_backlog()
+            fleet.add_to_backlog()
             time.sleep(1)
 
         texts = dict(zip(FAULTS, ("disk is full", "are delayed", "logins of MQTT", "MQTT bridge", "down"), strict=True))

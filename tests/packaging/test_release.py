@@ -93,7 +93,7 @@ def test_the_documents_are_served_with_their_index_and_load_nothing_from_outside
             for page in map(fetch, (url, f"{url}docs/tutorial/first-messages.html")):
                 assert "<pre" in page and "```" not in page
                 assert not re.findall(r'<(?:script|link|img)[^>]*(?:src|href)="(?:https?:)?//', page)
-            assert "Watch a node" in fetch(f"{url}search.json")
+            assert "Monitor nodes" in fetch(f"{url}search.json")
         finally:
             server.kill()
 
