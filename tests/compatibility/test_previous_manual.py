@@ -3,6 +3,7 @@
 That release's own tests run them, from a folder that has none of its source.
 """
 
+import re
 import shutil
 import subprocess
 import sys
@@ -49,6 +50,19 @@ BROKEN: dict[str, str] = {
     ),
 }
 """The tests whose programs need an upgrade step, each with words of that step in the changelog."""
+MOVED = {
+    "api.control": "control",
+    "api.sql": "calls.app_outbox",
+    "api": "calls",
+    "gossipsub.topic_types": "topic_types",
+    "queues.api": "node.queues.public",
+    "realm.credentials": "calls.credentials",
+    **{
+        part: f"node.{part}"
+        for part in ("delivery", "history", "messaging", "pubsub", "queues", "realm", "sessions", "tracing")
+    },
+}
+"""Where that release's internal packages are in this tree."""
 
 
 @pytest.fixture(scope="module")
@@ -64,10 +78,10 @@ def old_manual(tree_of, tmp_path_factory):
     for name in ("node_gather.py", "node_publish_reliably.py"):
         example = folder / "docs/reference/python/examples" / name
         example.write_text(example.read_text().replace("Topic.subscribe, ", "", 1))
-    # So do two helpers of its tests.
+    # Its tests read internals too. The manual and the examples keep their imports.
     shutil.copy(THIS_TREE / "tests/forks/server.py", folder / "tests/forks")
-    programs = folder / "tests/examples/programs.py"
-    programs.write_text(programs.read_text().replace("from dep2p.realm.credentials import", "from dep2p import"))
+    for file in (*folder.glob("tests/**/*.py"), *folder.glob("bench/**/*.py")):
+        file.write_text(re.sub(rf"(?<=from dep2p\.)({'|'.join(MOVED)})\b", lambda old: MOVED[old[0]], file.read_text()))
     return folder
 
 
