@@ -103,6 +103,54 @@ async def test_what_was_published_before_the_loss_of_the_link_was_noticed_crosse
     assert team.sent.total() < 1.1 * 4 * 700_000
 
 
+@pytest.mark.parametrize("after_s", [0, 2])
+@in_team
+async def test_a_burst_of_a_connected_laptop_crosses_about_once(team, after_s):
+    office, laptop = await copies(team, 2)
+    got = await reading(office)
+    team.slow_down(laptop, 400)
+    await trio.sleep(after_s)  # anywhere between two rounds of repair
+    team.sent.clear()
+    await publish(laptop, range(10), 700_000)
+    await within(400, lambda: len(got) == 10)
+    await trio.sleep(60)
+    assert team.sent.total() < 1.1 * 10 * 700_000
+
+
+@in_team
+async def test_what_was_published_just_before_the_link_returned_crosses_once(team):
+    office, laptop = await copies(team, 2)
+    got = await reading(office)
+    await team.cut_off(laptop)
+    await publish(laptop, range(4), 700_000)
+    await trio.sleep(3)
+    team.slow_down(laptop, 400)
+    team.sent.clear()
+    await team.meet(laptop, office)
+    await within(200, lambda: len(got) == 4)
+    await trio.sleep(60)
+    assert team.sent.total() < 1.1 * 4 * 700_000
+
+
+@in_team
+async def test_a_laptop_that_always_has_a_backlog_still_passes_on_the_messages_of_others(team):
+    office, laptop, bob = await copies(team, 3)
+    got = await reading(office)
+    await team.cut_off(office)
+    await publish(bob, range(3), 100_000, wait_for=2)
+    team.slow_down(laptop, 400)
+
+    async def keep_publishing():
+        for number in range(100, 200):
+            await publish(laptop, [number], 300_000)
+            await trio.sleep(5)
+
+    team.start_soon(keep_publishing)
+    await trio.sleep(10)
+    await team.meet(laptop, office, apart=[(office, bob)])
+    await within(200, lambda: {0, 1, 2} <= set(got))
+
+
 @in_team
 async def test_a_new_copy_fetches_its_history_from_one_hub(team, short_long_jobs):
     hubs = await copies(team, 2)

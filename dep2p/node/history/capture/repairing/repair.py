@@ -75,6 +75,8 @@ _CATCHING_UP_S: Final = 60.0
 """How often messages are compared with a copy that is itself still fetching a long backlog."""
 _BREAK_S: Final = 15.0
 """A longer time between two complete rounds means that the copies were apart."""
+_BACKLOG_S: Final = 2.0
+"""An outbox has a backlog for this copy if its oldest message has been on its way for longer than this."""
 _BROUGHT_S: Final = 1_200.0
 """How long repair waits for a backlog's next message. A megabyte needs ten minutes on half of 32 kbit/s."""
 _BEFORE_STORE_S: Final = 2.0
@@ -138,8 +140,8 @@ class _Other:
     expired: Floors = field(default_factory=Floors)
     wanted_since_us: int | None = None
     """Set while messages are fetched for a channel, which wants those from this Unix time on at any age."""
-    met_s: float = math.inf
-    """When the first round after a break began; infinite once the copies are aligned."""
+    differs_since_s: float = math.inf
+    """When a round first found a difference, since repair last had a turn; infinite once the copies are aligned."""
     brought: tuple[int, float] = (-1, 0.0)
     """While its outbox brings a backlog: this copy's last offset, and since when that has not changed."""
     findings: int = 0
@@ -375,7 +377,7 @@ class Repair:
         """Run one round of repair from another copy. Return False if more is left, so that the next round must follow
         at once."""
         await self._copy.update()
-        asked_us, own_end = self._context.wall_us(), self._copy.end
+        asked_s, asked_us, own_end = trio.current_time(), self._context.wall_us(), self._copy.end
         state = await self._compare(source, [], channels_turn=other.turns)
         other.turns += 1
         self._note_confirmed(state)
@@ -404,7 +406,7 @@ class Repair:
         if state.is_catching_up and trio.current_time() < (other.aligned_s or other.known_s) + _CATCHING_UP_S:
             return True
         if state.messages not in (other.taken.get(False), summary(self._copy.index.keys)):
-            if self._is_brought(other, state):
+            if self._is_brought(other, state, asked_s):
                 return True
             if await self._stand_aside(other):
                 return False
@@ -414,7 +416,7 @@ class Repair:
         await self._review_missed(source, other, state, clock)
         await self._history.merge_jobs(state.jobs)
         other.taken[False], other.aligned_s = state.messages, trio.current_time()
-        other.met_s, other.brought, self._lacks_previous = math.inf, (-1, 0.0), False
+        other.differs_since_s, other.brought, self._lacks_previous = math.inf, (-1, 0.0), False
         other.covered, other.covered_us = (state.run, state.end), asked_us
         self._note_coverage(source.peer, other, state, own_end)
         self._copy.note_aligned(
@@ -426,14 +428,16 @@ class Repair:
             await self._shadows.translate(reports, state, clock, partial(self._list_keys, source, state))
         return True
 
-    def _is_brought(self, other: _Other, state: Compared) -> bool:
-        """Whether the other member's outbox is still bringing what it published while the copies were apart.
+    def _is_brought(self, other: _Other, state: Compared, asked_s: float) -> bool:
+        """Whether the other member's outbox is still bringing the backlog that it had when the difference was found.
 
-        Repair would fetch the same messages over the same link, so it waits for as long as they keep coming.
+        Repair would fetch the same messages over the same link, so it waits for as long as they keep coming. It does
+        not wait for later ones, or a member that always has a backlog would never pass on the messages of others.
         """
         now = trio.current_time()
-        other.met_s = min(other.met_s, now)
-        if state.bringing_us / 1e6 <= now - other.met_s + _BREAK_S or self._lacks_previous:
+        other.differs_since_s = min(other.differs_since_s, now)
+        age_s = state.bringing_us / 1e6 + now - asked_s  # the reply may have waited behind that backlog
+        if not state.bringing_us or age_s <= max(_BACKLOG_S, now - other.differs_since_s) or self._lacks_previous:
             return False
         if other.brought[0] != self._copy.end:
             other.brought = self._copy.end, now
@@ -456,10 +460,10 @@ class Repair:
         other.repeats_slowly = False
         return has_waited
 
-    def _ends_turn(self, asked_s: float, turn_ends_s: float) -> bool:
-        """Whether a copy whose page was requested at ``asked_s`` must let another copy go first."""
+    def _ends_turn(self, asked_s: float, turn_ends_s: float, *, has_backlog: bool = False) -> bool:
+        """Whether a copy whose page was requested at ``asked_s`` must let another copy, or its own outbox, go first."""
         is_overdue = trio.current_time() > max(asked_s + _SLOW_PAGE_S, turn_ends_s)
-        return is_overdue and self._filling.statistics().tasks_waiting > 0
+        return is_overdue and (has_backlog or self._filling.statistics().tasks_waiting > 0)
 
     async def _fill(self, source: CaptureSource, other: _Other, state: Compared, clock: CopyClock) -> bool:
         """Fetch missing messages for one turn, and return whether that was all of them."""
@@ -476,6 +480,7 @@ class Repair:
         for start in sorted(buckets):
             seqs = [start + each for each in sorted(buckets.pop(start))]
             if not await self._fetch(source, other, state, seqs, clock, turn_ends_s):
+                other.differs_since_s = math.inf
                 return False
         return is_all
 
@@ -667,12 +672,12 @@ class Repair:
         clock: CopyClock,
         turn_ends_s: float = math.inf,
     ) -> bool:
-        """Fetch the messages at these offsets. Return False if it has stopped early, to let another copy go first."""
+        """Fetch the messages at these offsets. Return False if its turn has ended before the last one."""
         request, ends_turn = self._read_request(state), False
         while seqs and not ends_turn:
             asked_s = trio.current_time()
             page, count = await read_listed(self._sources, source, request, seqs)
-            ends_turn = self._ends_turn(asked_s, turn_ends_s)
+            ends_turn = self._ends_turn(asked_s, turn_ends_s, has_backlog=state.bringing_us > 0)
             await self._store(source.peer, other, page.rows, clock)
             for low, high in as_ranges(seqs[:count]):
                 other.passed.add_range(low, high)
