@@ -262,7 +262,7 @@ def test_a_restart_excuses_a_short_low_score_and_no_lasting_one(tmp_path):
 def test_a_rolling_restart_gives_no_member_a_low_score(tmp_path, spark_engine):
     traces = traces_of("rolling-restart", 1, tmp_path)
     report = analyze(traces)
-    assert report.tables["link_scores"]["milli"].min() < 0
+    assert report.tables["link_scores"]["milli"].min() >= 0
     assert "low-score" not in {each.kind for each in report.findings}
     assert analyze(traces, engine=spark_engine).findings == report.findings
 
