@@ -63,3 +63,11 @@ def test_an_export_that_would_be_misread_imports_nothing(queue, export, tmp_path
     save, cause = SPOILT[form]
     done, stored = imported(queue, tmp_path / "jobs.ndjson", save(export))
     assert done.code and cause in done.err and stored == []
+
+
+@pytest.mark.parametrize(("skip", "code"), [(2, 0), (3, 2)])
+def test_a_skip_beyond_the_end_is_refused(queue, export, tmp_path, skip, code):
+    (file := tmp_path / "jobs.ndjson").write_text(export)
+    queue("create", name := f"new-{next(_numbers)}")
+    done = queue("import", name, str(file), "--skip", str(skip))
+    assert (done.code, "has only 2 messages" in done.err) == (code, bool(code))

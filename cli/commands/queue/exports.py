@@ -181,7 +181,7 @@ def import_messages(
     async def body(client: "Client") -> int:
         queues = await at.queues(client)
         calls = queues._calls  # pyright: ignore[reportPrivateUsage]
-        await replay.import_messages(calls, await queues.info(queue), islice(wanted(), skip, None), count)
+        await replay.import_messages(calls, await queues.info(queue), _after(skip, wanted(), file), count)
         return await _set_schedules(run, queues, queue, schedules)
 
     try:
@@ -199,6 +199,12 @@ def import_messages(
         run.emit({"queue": queue, "messages": imported, "schedules": added, "left_out": rest})
     else:
         run.say(f"imported {imported:,} messages{f' and {added:,} schedules' if added else ''} into {printable(queue)}")
+
+
+def _after(skip: int, messages: "Iterator[MessageInfo]", file: Path) -> "Iterator[MessageInfo]":
+    if (found := sum(1 for _ in islice(messages, skip))) < skip:
+        raise CliError(f"--skip is {skip:,}, but {file} has only {found:,} messages to import", "D1001")
+    yield from messages
 
 
 async def _set_schedules(run: Invocation, queues: "ClientQueues", queue: str, schedules: "list[ScheduleInfo]") -> int:
