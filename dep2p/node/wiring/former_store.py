@@ -3,10 +3,16 @@
 import os
 from collections import Counter
 from pathlib import Path
+from typing import Final
 
 from dep2p.config.node_record import RECORD, NodeRecord, record_if_readable
 from dep2p.errors import ConfigError, StoreError
 from dep2p.errors.outside_text import printable
+
+_KEEP_HISTORY: Final = (
+    "copy the history with `dep2p queue create NAME --capture PATTERN` on another member, and repeat that here after "
+    "the change (an export lacks the durable positions, so its import makes durable readers read everything again)"
+)
 
 
 def require_nothing_left(data_dir: Path, former: Path) -> None:
@@ -28,7 +34,7 @@ def _contents(former: Path) -> dict[str, str]:
     held = contents_of(former)
     kinds: tuple[tuple[Counter[str], str, str], ...] = (
         (held.waiting, "unfinished messages or dead letters", "let the jobs finish, or export them"),
-        (held.history, "messages of history", "export the history, or let another member capture it"),
+        (held.history, "messages of history", _KEEP_HISTORY),
         (held.schedules, "schedules", "export the queues with schedules"),
         (held.partitions, "partitions of distributed queues", "drain or export the distributed queues"),
     )
