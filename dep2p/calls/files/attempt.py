@@ -189,14 +189,11 @@ class SendAttempt:
         awaits_ready = self._core.awaits_ready
         await run_sync(self._source.check_unchanged)
         self._is_handed_over = True
-        with anyio.move_on_after(self._timeout_s + self._hash_s + _IN_FLIGHT_BYTES / _FLIGHT_BYTES_PER_S_MIN):
-            if awaits_ready:
-                await self._ready.wait()
-            self._course.may_be_stored = True
-            await stream.send(self._core.end_item(self._source.digest()))
-            await stream.send_eof()
-            await anyio.sleep_forever()
-        raise RequestTimeoutError("the receiver did not confirm")
+        if awaits_ready:
+            await self._ready.wait()
+        self._course.may_be_stored = True
+        await stream.send(self._core.end_item(self._source.digest()))
+        await stream.send_eof()
 
     async def _verdict(self) -> FileVerdict:
         async for item in self._stream:
@@ -211,6 +208,7 @@ class SendAttempt:
     async def _watch_progress(self) -> None:
         """Tell the files that wait when this one moves. Raise RequestTimeoutError when it does not."""
         limit_s = self._timeout_s + min(self._timeout_s, _RECOVERY_S)
+        confirm_s = self._timeout_s + self._hash_s + _IN_FLIGHT_BYTES / _FLIGHT_BYTES_PER_S_MIN
         sent_bytes, progress, moved_at_s = self._stream.sent_bytes, 0, anyio.current_time()
         while True:
             await anyio.sleep(min(_LOOK_S, self._timeout_s / 2))
@@ -222,7 +220,10 @@ class SendAttempt:
             if has_moved:
                 moved_at_s = anyio.current_time()
                 self._course.line.note_progress()
-            elif anyio.current_time() - moved_at_s >= limit_s and not self._is_handed_over:
+            elif self._is_handed_over:
+                if anyio.current_time() - moved_at_s >= confirm_s:
+                    raise RequestTimeoutError("the receiver did not confirm")
+            elif anyio.current_time() - moved_at_s >= limit_s:
                 raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
 
     async def _watch_wire(self, begun: FileTransfer, watcher: WireWatcher) -> None:

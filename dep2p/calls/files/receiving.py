@@ -34,6 +34,7 @@ from dep2p.calls.files.transfer import (
 from dep2p.errors import Dep2pError, StreamClosedError
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.messaging.file_transfer import (
+    DATA_ITEM_BYTES_MAX,
     FileData,
     FileEnd,
     FileMove,
@@ -57,6 +58,8 @@ _PREDECESSOR_S: Final = 5.0
 _OFFER_S: Final = 30.0
 _IDLE_S: Final = 120.0
 """The idle timeout of a sender. Before START it needs time to read back the bytes that it sent earlier."""
+_ITEM_S: Final = DATA_ITEM_BYTES_MAX / 1_024
+"""How long a data item takes on a quarter of 32 kbit/s. The receiver sees nothing of it before its last byte."""
 _PRESENT: Final = "the file is already present"
 
 _logger = logging.getLogger("dep2p.messaging")
@@ -400,7 +403,7 @@ class FileInbox:
                 progress(FileTransfer(partial.target, stream.peer, offer.size, partial.received, started_at))
                 batch, written_s = [], anyio.current_time()
             if isinstance(event, FileStart):
-                idle_s = _IDLE_S
+                idle_s = _IDLE_S + _ITEM_S
                 started_at = event.offset
                 if started_at != partial.received:
                     await run_sync(partial.restart)
