@@ -33,7 +33,9 @@ def story_of(plan, breaches):
         or (each.who in names and each.what in _OF_READERS)
     ]
     for at_s, number, what, lane in hops:
-        receiver = history.machine_of[lane.peer]
+        if (receiver := history.machine_of.get(lane.peer)) is None:
+            events.append(Event(at_s, number, what, message, f"in {_name_of(lane.lane)} for {lane.peer} readers"))
+            continue
         route = "" if number == receiver or plan.are_adjacent(number, receiver) else ", beyond a hub"
         events.append(Event(at_s, number, what, message, f"in {_name_of(lane.lane)} for machine {receiver}{route}"))
     lines = ["The story of {}#{}:".format(*message), plan.actors[message[0]], *readers]

@@ -460,9 +460,11 @@ class DeliveryTopics:
         if audience.is_provisional and (audience.wait_for == "all" or not receipts):
             unaddressed, needs_all = of_lanes[-1], audience.wait_for == "all"
             if unaddressed.lane == UNASKED_LANE:
-                receipts.append(
-                    self._log.moving_receipts.make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
-                )
+                make = self._log.moving_receipts.make
+                made = make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
+                if audience.long_absent and not (receipts or made.has_ended):
+                    made.reason = "only absent members subscribe to its topic, and they may still get it"
+                receipts.append(made)
         return receipts
 
     # MQTT clients
