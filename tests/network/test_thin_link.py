@@ -66,6 +66,4 @@ def test_twenty_photos_cross_a_thin_link_once(lab, tmp_path, path):
         printed = (office.data_dir / "lab.log").read_bytes()
         assert [printed.count(base64.b64encode(each)) for each in photos] == [1] * PHOTOS
         assert ("p2p-circuit" in laptop.run("peer", "ls", "--json").stdout) == (path == "relay")
-        if path == "relay" and 1.2 < times <= 1.2 * (PHOTOS + 1) / PHOTOS:
-            pytest.xfail("the laptop met the relay before the office, and gave it the first photo to hold")
         assert times <= 1.2
