@@ -22,6 +22,7 @@ command -v nft >/dev/null || [ -x /usr/sbin/nft ] || missing+=(nftables)
 command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core fonts-inter)
 command -v prometheus >/dev/null || missing+=(prometheus)
 command -v nginx >/dev/null || [ -x /usr/sbin/nginx ] || missing+=(nginx-light)
+command -v haproxy >/dev/null || [ -x /usr/sbin/haproxy ] || missing+=(haproxy)
 command -v tinyproxy >/dev/null || missing+=(tinyproxy-bin)
 command -v microsocks >/dev/null || missing+=(microsocks)
 # Qt needs these also without a screen. PyInstaller needs objdump, and the shared library of Debian's Python.

@@ -118,18 +118,6 @@ async def test_websocket_admits_only_listed_origins_and_programs(autojump_clock)
                 assert await stream.receive_some() == b"\x82\4\x20\2\0\0"
 
 
-@pytest.mark.parametrize("header", ["X-Forwarded-For: 192.0.2.1", "Forwarded: for=192.0.2.1", "Via: 1.1 proxy"])
-async def test_a_websocket_client_behind_a_proxy_needs_a_login(autojump_clock, header):
-    lines = ["GET /mqtt HTTP/1.1", "Host: localhost:80", "Upgrade: websocket", "Connection: Upgrade", header]
-    lines += [f"Sec-WebSocket-{each}" for each in (f"Key: {'A' * 22}==", "Version: 13", "Protocol: mqtt")]
-    async with open_sites() as (site,):
-        stream = site.open("websocket")
-        await stream.send_all("\r\n".join([*lines, "\r\n"]).encode())
-        await stream.receive_some()
-        await stream.send_all(b"".join(b"\x82\x81\0\0\0\0%c" % each for each in connect_packet(version=4)))
-        assert (await stream.receive_some())[:6] in (b"\x82\4\x20\2\0\4", b"\x82\4\x20\2\0\5")
-
-
 @pytest.mark.real
 async def test_beyond_loopback_a_listener_needs_tls_or_a_setting_and_always_a_token(tmp_path):
     async with open_nodes(1) as (node,), trio.open_nursery() as nursery:

@@ -35,7 +35,7 @@ class Member:
     def start(self):
         command = [sys.executable, "-m", "dep2p", "--data-dir", self.directory, "daemon", *DAEMON_OPTIONS]
         command += [f"--set=mqtt.{kind}=127.0.0.1:{port}" for kind, port in self.ports.items()]
-        self._process = ForkedPopen(command)
+        self._process = ForkedPopen([*command, "--set=mqtt.allow_anonymous=true"])
 
     def is_ready(self):
         with socket.socket(socket.AF_UNIX) as control, socket.socket() as mqtt:

@@ -290,7 +290,7 @@ async def test_no_job_of_a_sealed_topic_goes_to_a_site_that_cannot_open_it(autoj
 async def test_an_anonymous_will_ends_once_every_listener_needs_a_login(autojump_clock, demands):
     async with open_sites() as (site,), site.node.subscribe("a") as messages:
         client = await site.connect(will=("a", b"will"))
-        for key, needs_token in zip(("listen", "websocket"), demands, strict=True):
+        for key, needs_token in zip(("listen", "tls"), demands, strict=True):
             site.server.listeners[key] = Mock(demands=Mock(token=needs_token))
         await client.drop()
         assert await bodies(messages, 2) == ([] if all(demands) else [b"will"])

@@ -30,8 +30,9 @@ EXAMPLE = ROOT / "examples/greenhouse"
 MQTT_JS = ROOT / "tests/interop/node_modules/mqtt/dist/mqtt.min.js"
 WAIT_S = 60
 MARKUP = "<b>kiosk</b>"
-ROUND_TRIPS = """async ([south, north, clientId, password]) => {
-    const reader = await mqtt.connectAsync(south, { protocolVersion: 4, clientId, clean: false }, false);
+ROUND_TRIPS = """async ([south, north, clientId, password, token]) => {
+    const login = { username: "page", password: token };
+    const reader = await mqtt.connectAsync(south, { protocolVersion: 4, clientId, clean: false, ...login }, false);
     const writer = await mqtt.connectAsync(north, { protocolVersion: 5, username: "bed-1", password }, false);
     await reader.subscribeAsync("sensors/+/photo", { qos: 2 });
     const got = [];
@@ -128,18 +129,20 @@ def test_the_page_builds_a_fleet(farm):
     with chromium() as browser:
         page = browser.new_page(ignore_https_errors=True, viewport={"width": 1360, "height": 820})
         page.set_default_timeout(WAIT_S * 1000)
-        watch_with_mqtt_js(farm, page)
+        token = farm.ask(farm.south, "token create greenhouse --rights subscribe")
+        watch_with_mqtt_js(farm, page, token)
         use_plain_http(farm, page)
         assert device.readline() == "commands/bed-1/fan off\n"
         given = [*map(farm.local, ("ws://localhost:8083", "wss://north:8084")), MARKUP]
-        got = page.evaluate(ROUND_TRIPS, [*given, Path("bed-1.token").read_text().strip()])
+        got = page.evaluate(ROUND_TRIPS, [*given, Path("bed-1.token").read_text().strip(), token])
         assert got == [[qos, 70_000] for qos in (2, 1, 0)]
         find_the_backlog(farm, page)
 
 
-def watch_with_mqtt_js(farm, page):
+def watch_with_mqtt_js(farm, page, token):
     page.goto(farm.local("http://localhost:8000"))
     page.get_by_label("Broker").fill(farm.local("ws://localhost:8083"))
+    page.get_by_label("Token").fill(token)
     page.get_by_role("button").click()
     expect(page.get_by_role("status")).to_have_text("connected")
     for text in ("sensors/bed-1/temp: 31.5", "commands/bed-1/fan: on"):
