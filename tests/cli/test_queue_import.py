@@ -71,3 +71,10 @@ def test_a_skip_beyond_the_end_is_refused(queue, export, tmp_path, skip, code):
     queue("create", name := f"new-{next(_numbers)}")
     done = queue("import", name, str(file), "--skip", str(skip))
     assert (done.code, "has only 2 messages" in done.err) == (code, bool(code))
+
+
+def test_an_export_whose_schedule_is_refused_imports_no_message(queue, export, tmp_path):
+    lines = list(map(json.loads, export.splitlines()))
+    lines[-1]["name"] = "no name of a schedule"
+    done, stored = imported(queue, tmp_path / "jobs.ndjson", "\n".join(map(json.dumps, lines)).encode())
+    assert done.code and "no name of a schedule" in done.err and stored == []

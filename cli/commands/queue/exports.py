@@ -5,7 +5,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import AsyncGenerator, Generator, Iterator
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, BinaryIO, Final, TypeAlias
 
@@ -154,18 +154,15 @@ def import_messages(
     Messages keep their keys, tags, headers, priorities and due times, and get new ids.
     """
     from dep2p.client.queues import replay
-    from dep2p.protocols.queues.admin import MessageInfo
 
     if finished and dead_of is not None:
         raise CliError("--dead-letters publishes nothing else, so it cannot be combined with --finished", "D1001")
     imported, left_out, dead = 0, Counter[str](), Counter[str]()
     schedules: list[ScheduleInfo] = []
 
-    def wanted() -> Iterator[MessageInfo]:
-        for item, channel in _read(file, partial=partial):
-            if not isinstance(item, MessageInfo):
-                schedules.extend([item] if dead_of is None else [])
-            elif item.state == _DEAD and channel != dead_of:
+    def wanted() -> "Iterator[MessageInfo]":
+        for item, channel in _read(file, schedules, partial=partial):
+            if item.state == _DEAD and channel != dead_of:
                 dead[channel] += 1
             elif dead_of is not None and channel != dead_of:
                 continue
@@ -181,8 +178,12 @@ def import_messages(
     async def body(client: "Client") -> int:
         queues = await at.queues(client)
         calls = queues._calls  # pyright: ignore[reportPrivateUsage]
-        await replay.import_messages(calls, await queues.info(queue), _after(skip, wanted(), file), count)
-        return await _set_schedules(run, queues, queue, schedules)
+        info, messages = await queues.info(queue), _after(skip, wanted(), file)
+        first = list(islice(messages, 1))  # validates the whole file, and finds its schedules
+        # The schedules go first: they need more rights than messages, and a second run does not repeat them.
+        added = await _set_schedules(run, queues, queue, schedules if dead_of is None else [])
+        await replay.import_messages(calls, info, chain(first, messages), count)
+        return added
 
     try:
         added = run.with_client(body)
@@ -239,16 +240,21 @@ def _advise_of_rest(run: Invocation, left_out: Counter[str], dead: Counter[str])
         )
 
 
-def _read(file: Path, *, partial: bool) -> "Iterator[tuple[MessageInfo | ScheduleInfo, str]]":
-    """Yield the items of an export, each dead letter with its channel, after all of it has been validated."""
+def _read(file: Path, schedules: "list[ScheduleInfo]", *, partial: bool) -> "Iterator[tuple[MessageInfo, str]]":
+    """Validate an export and add its schedules to the list. Then yield its messages, each dead letter with its
+    channel."""
     from tempfile import TemporaryFile
+
+    from dep2p.protocols.queues.admin import MessageInfo
 
     try:
         with contextlib.ExitStack() as stack:
             lines: IO[bytes] = sys.stdin.buffer if str(file) == "-" else stack.enter_context(file.open("rb"))
             copy = stack.enter_context(TemporaryFile()) if str(file) == "-" or not lines.seekable() else None
             is_cut = False
-            for _item, fields in _parse(lines, file, copy):
+            for item, fields in _parse(lines, file, copy):
+                if not isinstance(item, MessageInfo):
+                    schedules.append(item)
                 is_cut = fields.get("more") is True  # the first releases did not say
             lines = copy or lines
             if is_cut and not partial:
@@ -258,7 +264,9 @@ def _read(file: Path, *, partial: bool) -> "Iterator[tuple[MessageInfo | Schedul
                     tries=("export the queue again", "add --partial to import it anyway"),
                 )
             lines.seek(0)
-            yield from ((item, str(fields.get("channel", ""))) for item, fields in _parse(lines, file))
+            for item, fields in _parse(lines, file):
+                if isinstance(item, MessageInfo):
+                    yield item, str(fields.get("channel", ""))
     except NotTextError as error:
         tries = ("save it as UTF-8", "export again with --output, since a shell may change the encoding")
         raise CliError(f"cannot read {file}: {error.strerror}. Nothing was imported", "D6006", tries=tries) from None
