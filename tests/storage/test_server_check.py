@@ -98,8 +98,7 @@ def test_a_postgres_without_fsync_is_refused_with_remedies_that_work(replicas):
             wait_for("the setting", lambda: admin.execute("show fsync").fetchone() == (value,))
 
         set_fsync("off")
-        ending = '"interval" and replicas = 0$' if replicas else '"interval"$'
-        with pytest.raises(StoreError, match=f"fsync off. Set `fsync = on`.*{ending}"):
+        with pytest.raises(StoreError, match=r'fsync off. Set `fsync = on`.*"interval"$'):
             PostgresStore(PostgresServers(server.url, replicas)).open()
         assert _works(PostgresStore(server.url, is_synced=False)) == {"persistence": "warn"}
         set_fsync("on")
@@ -107,14 +106,14 @@ def test_a_postgres_without_fsync_is_refused_with_remedies_that_work(replicas):
 
 
 @real
-def test_a_redis_with_replicas_is_told_all_that_another_sync_needs():
+def test_a_redis_with_replicas_keeps_them_with_the_advised_sync():
     with contextlib.ExitStack() as stack:
         pair = ServerPair("redis")
         stack.callback(pair.remove)
         command(pair.primary, "CONFIG", "SET", "appendfsync", "everysec")
-        with pytest.raises(StoreError, match=r'appendfsync everysec.*sync = "interval" and replicas = 0$'):
+        with pytest.raises(StoreError, match=r'appendfsync everysec.*sync = "interval"$'):
             RedisStore(pair.url, replicas=1).open()
-        assert _works(RedisStore(pair.url, is_synced=False)) == {}
+        assert _works(RedisStore(pair.url, is_synced=False, replicas=1)) == {}
         command(pair.primary, "CONFIG", "SET", "appendfsync", "always")
         assert _works(RedisStore(pair.url, replicas=1)) == {}
 
