@@ -9,14 +9,11 @@ from typing import Final
 
 from msgspec import Struct
 
+from dep2p.base.restart_times import RETURN_S, SHUTDOWN_S
 from dep2p.base.topic_patterns import has_wildcard, matches
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX
 from dep2p.types import PeerId
 
-SHUTDOWN_S: Final = 15.0
-"""A subscription that ends within this time before its node disconnects is assumed to have ended with the node."""
-RETURN_S: Final = 60.0
-"""The seconds that a reconnected peer has to subscribe again, before its old subscriptions are forgotten."""
 _LONGEST_S: Final = 30 * 86_400.0
 """How long an absent peer is remembered. Readers migrated from the data of release 0.5.0 rely on this, and their
 messages may live that long."""

@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from dep2p.base.restart_times import RETURN_S
 from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
-from dep2p.gossipsub.absent_subscribers import RETURN_S
 from dep2p.gossipsub.effects import Lane
 from dep2p.gossipsub.events import StreamAccepted
 from dep2p.gossipsub.hubs.reports import HubReports

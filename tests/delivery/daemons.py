@@ -166,3 +166,10 @@ class Received(list):
 async def send(author, *bodies):
     for body in bodies:
         await (await author.publish_reliably("news", body, realm="team")).wait()
+
+
+async def has_ended(published):
+    """Whether a publish gets its result within a second."""
+    with trio.move_on_after(1) as scope:
+        await published.wait()
+    return not scope.cancelled_caught

@@ -8,7 +8,7 @@ import trio
 
 from dep2p import NoPeersSubscribedError
 from dep2p.node.delivery.programs.seat_store import SeatStore
-from tests.delivery.daemons import Readers, at_a_site, send
+from tests.delivery.daemons import Readers, at_a_site, has_ended, send
 
 
 async def read_until_killed(daemon, **options):
@@ -31,13 +31,27 @@ async def test_a_receipt_does_not_wait_for_it(site):
 
 
 @at_a_site
-async def test_a_publish_without_another_reader_is_refused(site):
+async def test_a_publish_without_another_reader_waits_for_its_restart(site):
     home, peer = await site.pair()
     for daemon in (peer, home):
         await read_until_killed(home, keep_seat=True)
-        async with daemon.client() as author:
-            with trio.fail_after(4.5), pytest.raises(NoPeersSubscribedError):
-                await send(author, b"x")
+        async with daemon.client() as author, home.client() as service:
+            published = await author.publish_reliably("news", b"x")
+            await trio.sleep(20)
+            assert not await has_ended(published)
+            async with service.subscribe("news", keep_seat=True) as news:
+                assert (await anext(news)).body == b"x"
+            await published.wait()
+
+
+@at_a_site
+async def test_a_publish_for_a_killed_script_alone_is_refused(site):
+    home, peer = await site.pair()
+    await read_until_killed(home, keep_seat=False)
+    await trio.sleep(60)
+    async with peer.client() as author:
+        with pytest.raises(NoPeersSubscribedError):
+            await send(author, b"x")
 
 
 @at_a_site
@@ -64,20 +78,21 @@ async def test_each_run_of_a_script_under_a_timeout_begins_with_a_current_value(
     async with peer.client() as author, Readers() as readers, trio.open_nursery() as nursery:
         await readers.start(author.subscribe("news"))
         nursery.start_soon(measure)
-        for _ in range(3):
+        for keep_seat, pause_s in [(False, 25), (False, 25), (None, 70), (None, 70), (None, 0)]:
             began_s = trio.current_time()
-            assert float((await read_until_killed(home))[0]) > began_s - 0.5
-            await trio.sleep(25)
+            assert float((await read_until_killed(home, keep_seat=keep_seat))[0]) > began_s - 0.5
+            await trio.sleep(pause_s)
         nursery.cancel_scope.cancel()
 
 
 @at_a_site
-async def test_nothing_piles_up_for_it_before_a_thin_link(site):
+async def test_nothing_piles_up_for_it_before_a_thin_link_once_its_time_is_up(site):
     home, peer = await site.pair()
     site.network.bytes_per_s = 8_000
     async with peer.client() as author, home.client() as script, Readers() as readers:
         await readers.start(author.subscribe("news"))
         await read_until_killed(home, keep_seat=True)
+        await trio.sleep(240)
         for _ in range(70):
             await send(author, os.urandom(20_000))
             await trio.sleep(1)

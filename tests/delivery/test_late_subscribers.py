@@ -125,7 +125,7 @@ async def test_beside_a_capture_the_late_program_gets_a_backlog_whose_program_st
         await capture(node)
         await subscribe_beside_a_backlog(fleet, node, stack)
     async with fleet.running("r") as node, program(node, "late.py", 3) as late:
-        assert await read(late, 100) == BACKLOG
+        assert await read(late, 340) == BACKLOG
     assert not fleet.hub.delivery().outbox()
 
 

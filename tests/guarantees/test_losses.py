@@ -367,9 +367,9 @@ async def test_a_reliable_publish_misses_a_stopped_program_with_a_good_receipt(f
             assert await read(orders) == []
 
 
-@pytest.mark.parametrize(("pause_s", "backlog"), [(50, [b"order"]), (70, [])])
+@pytest.mark.parametrize(("pause_s", "backlog"), [(290, [b"order"]), (310, ["gap"])])
 @in_a_firm
-async def test_a_program_gets_its_backlog_if_it_is_back_within_a_minute(firm, pause_s, backlog):
+async def test_a_service_gets_its_backlog_within_five_minutes_and_a_gap_later(firm, pause_s, backlog):
     async with firm.running("sender") as sender, firm.running("reader") as reader:
         reader.on_message("*")(ignore)
         async with reader.subscribe("orders", keep_seat=True):

@@ -26,7 +26,7 @@ def test_a_script_that_ends_by_itself_reads_current_values():
 
 
 def test_the_checker_finds_a_script_that_renews_its_seat(monkeypatch):
-    monkeypatch.setattr("dep2p.client.seat_guess._SCRIPT_MAX_S", 0)
+    monkeypatch.setattr("dep2p.client.seat_guess.RETURN_S", 0)
     assert [each.kind for each in breaches_of(history_of(says_so=0))] == ["stale value: script"]
 
 

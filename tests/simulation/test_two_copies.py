@@ -123,7 +123,7 @@ def test_a_copy_that_a_full_session_has_dropped_fails_its_receipt_and_can_be_rep
 
 
 @pytest.mark.parametrize("first_verdict", [Verdict.ACCEPT, Verdict.IGNORE], ids=lambda each: each.name)
-def test_a_validator_neither_strands_nor_reorders_a_newcomers_messages(first_verdict, monkeypatch):
+def test_a_validator_neither_strands_nor_reorders_a_newcomers_messages(first_verdict, monkeypatch, caplog):
     calls = itertools.count(1)
 
     async def validate(_message):
@@ -137,7 +137,10 @@ def test_a_validator_neither_strands_nor_reorders_a_newcomers_messages(first_ver
             pubsub.validators.by_topic["data.topic.s"] = [Validator(validate, 1_024, 10)]
 
     monkeypatch.setattr(TopicReceiver, "__init__", init_with_validator)
-    assert numbers_of(with_a_newcomer("mqtt2", (PROGRAM,)), "program") == [1, 2, 3, 4, 5, 6]
+    history = with_a_newcomer("mqtt2", (PROGRAM,))
+    # Each message comes once, so a validator that ignores it has refused it, and its author reports that.
+    assert numbers_of(history, "program") == [1, 2, 3, 4, 5, 6][first_verdict is Verdict.IGNORE :]
+    assert ("a validator of the topic refused it" in caplog.text) == (first_verdict is Verdict.IGNORE)
     assert next(calls) > 6
 
 

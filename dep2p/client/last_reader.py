@@ -1,0 +1,37 @@
+"""Decides whether leaving a `subscribe` or `listen` block confirms the message that was read last."""
+
+from threading import Thread, current_thread, get_ident
+from typing import Any
+
+from dep2p.client.background import CALLING_THREAD, runs_in_trio, task_getter
+
+
+class LastReader:
+    """Remembers the task or thread that got a block's last message. Create it in the client's event loop."""
+
+    def __init__(self) -> None:
+        self._loop_ident = get_ident()
+        self._current_task = task_getter()
+        self._reader: Any = None
+
+    def note(self) -> None:
+        """Record the caller as the reader."""
+        self._reader = self._caller()
+
+    def _caller(self) -> object:
+        if get_ident() != self._loop_ident:  # a blocking client takes a buffered message without its loop
+            return current_thread()
+        return CALLING_THREAD.get() or self._current_task()
+
+    def has_finished(self) -> bool:
+        """Whether the reader is done with its message, now that the caller leaves the block without an error.
+
+        Another task may have been cancelled in the middle of its work. Only asyncio tells how a task has ended, as
+        `asyncio.wait_for` needs, which reads in a task of its own. A thread that has raised looks finished too.
+        """
+        reader = self._reader
+        if reader is None or reader is self._caller():
+            return True
+        if isinstance(reader, Thread) or runs_in_trio():
+            return False
+        return reader.done() and not (reader.cancelled() or reader.cancelling()) and reader.exception() is None
