@@ -7,6 +7,7 @@ from typing import NamedTuple
 from tests.simulation import actions, bounds, days, gateways, moving_channel, slow_days, transient, workloads
 from tests.simulation.draft import Draft
 from tests.simulation.plan import LARGE_TOPOLOGIES, TOPOLOGIES, plan_of
+from tests.simulation.restarts import long_deploy
 from tests.simulation.scripts import scripts
 
 NOT_PASSED = {
@@ -25,7 +26,7 @@ RULES = {
     "independent-readers": "An accepted message never waits for another reader.",
     "prompt-acceptance": "A publisher is held up or refused only by its own machine, or at a bound of its own readers.",
     "any-holder": "A message outlasts its author's absence if another member was up to take it.",
-    "seats": "A subscription that is back within a minute gets all that was accepted while it ran.",
+    "seats": "A service that is back within five minutes, or a shorter run within one, gets its backlog.",
     "true-failures": "A receipt raises only if a reader lacks its message, or its own daemon has restarted.",
 }
 """A rule holds for every plan. While it is in `NOT_PASSED`, it holds only for a plan that has it as an option."""
@@ -96,6 +97,7 @@ FEATURES = {
     "newcomers": Feature(gateways.newcomers, rules=("seats",), share=0.08),
     "table-changes": Feature(gateways.table_changes, share=0.6),
     "asking-device": Feature(days.asking_device, share=0.05),
+    "long-deploy": Feature(long_deploy, rules=("seats",), share=0.06),
     # These change the steps of all the others.
     "patient-operator": Feature(days.patient_operator, share=0.7),
     "reboots": Feature(days.reboots, rules=("seats",), share=0.9),

@@ -2,6 +2,7 @@
 
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
+from tests.simulation.scripts import KILLED
 from tests.simulation.virtual import simulate
 
 
@@ -38,3 +39,8 @@ def test_a_script_without_a_seat_reads_a_current_value_while_the_only_service_re
 def test_a_lone_script_without_a_seat_leaves_no_mqtt_messages_for_its_next_run():
     history = history_of(Step(0, "late", 1, "r", 60), says_so=1, burst=5)
     assert (are_current(history), breaches_of(history)) == ([True] * 3, [])
+
+
+def test_a_killed_script_gets_its_minute_and_later_current_values():
+    history = history_of(Step(130, "script", 1, "r", amount=KILLED), Step(132, "send", 0, "s"), says_so=KILLED)
+    assert (are_current(history)[-1], all(are_current(history)), breaches_of(history)) == (True, False, [])
