@@ -42,7 +42,7 @@ except TimeoutError:
 STOPPED = "next(messages)\nsignal.raise_signal(signal.SIGTERM)"
 PROGRAMS = {
     "script": (BLOCKING, None, "next(messages)", "new", 2),
-    "service": (BLOCKING, None, STOPPED, "2", 0),
+    "own-signal": (BLOCKING, None, STOPPED, "new", 2),
     "unread": (ASYNCIO, None, "pass", "new", 3),
     "exit": (BLOCKING, None, "next(messages)\nsys.exit()", "new", 2),
     "kept": (BLOCKING, True, "next(messages)", "2", 0),
@@ -60,7 +60,7 @@ def node():
         yield root / daemon.name
 
 
-@pytest.mark.long_except("script", "service", "unread", "kept")
+@pytest.mark.long_except("script", "own-signal", "unread", "kept")
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_script_begins_anew_and_a_service_continues(node, name):
     template, keep_seat, body, expected, dropped = PROGRAMS[name]

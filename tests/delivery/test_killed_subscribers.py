@@ -8,7 +8,7 @@ import trio
 
 from dep2p import NoPeersSubscribedError
 from dep2p.node.delivery.programs.seat_store import SeatStore
-from tests.delivery.daemons import Readers, at_a_site, has_ended, send
+from tests.delivery.daemons import Readers, at_a_site, has_ended, run_at_a_site, send
 
 
 async def read_until_killed(daemon, **options):
@@ -100,6 +100,29 @@ async def test_nothing_piles_up_for_it_before_a_thin_link_once_its_time_is_up(si
         with trio.fail_after(4.5):
             await send(author, b"x")
     assert got == [b"x"]
+
+
+@pytest.mark.parametrize(("share", "delay_max_s"), [(0.5, 2), (1.5, 150)])
+def test_on_a_thin_link_a_new_reader_waits_only_for_what_the_link_has_not_carried(tmp_path, share, delay_max_s):
+    """The traffic for a service that has been stopped for four minutes takes ``share`` of a link of 64 kbit/s."""
+
+    async def story(site):
+        home, peer = await site.pair()
+        site.network.bytes_per_s = 8_000
+        async with peer.client() as author, home.client() as script, Readers() as readers:
+            await readers.start(author.subscribe("news"))
+            await read_until_killed(home, keep_seat=True)
+            for _ in range(120):
+                await send(author, os.urandom(round(16_000 * share)))
+                await trio.sleep(2)
+            await readers.start(script.subscribe("news", keep_seat=False))
+            began_s = trio.current_time()
+            await send(author, b"x")
+            return trio.current_time() - began_s
+
+    delay_s = run_at_a_site(story, tmp_path)
+    print(f"the new reader has waited {delay_s:.1f} s")
+    assert delay_s < delay_max_s
 
 
 async def restart_behind(site, bytes_per_s, latency_s, catching_up_s):
