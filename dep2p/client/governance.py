@@ -19,6 +19,7 @@ from dep2p.control.governance import (
     ReplaceAuthority,
     RotateRealm,
 )
+from dep2p.control.holdings import MemberHoldings
 from dep2p.control.replies import InviteReply
 from dep2p.errors import PeerNotFoundError
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
@@ -60,6 +61,11 @@ class ClientGovernance:
     async def remove(self, peer: str, *, reason: str = "", authority: "Identity | None" = None) -> LedgerReport:
         """Remove a member permanently, and begin a new epoch without it."""
         return await self._change("removals", RemoveMember(peer=peer, reason=reason, authority_seed=_seed(authority)))
+
+    async def _holdings(self, peer: str) -> MemberHoldings:
+        """List what a member's removal would cut off of the realm's queues."""
+        path = f"{await self._realm_path()}/members/{quote(peer, safe='')}/holdings"
+        return await self._transport.ask("GET", path, MemberHoldings)
 
     async def rotate(self, *, without: Sequence[str] = (), authority: "Identity | None" = None) -> LedgerReport:
         """Begin a new epoch, and remove the peers listed in ``without``."""

@@ -72,7 +72,13 @@ def test_a_realm_is_founded_gains_a_laptop_loses_it_and_changes_its_authority(
         wait_for("the new authority", lambda: key in run(laptop, "realm ledger").out)
 
         run(desk, "realm remove lapto", fails="D4001")
-        run(desk, "realm remove laptop --reason stolen")
+        run(desk, "queue create orders --realm team --node laptop")
+        put = "queue put orders --realm team --lines --outbox"
+        run(desk, put, "one\ntwo\n" + "x" * 2_000_000, fails="2 messages before it were published")
+        run(desk, "publish news --lines --retain", "one\n" + "x" * 2_000_000, fails="1 messages before it were")
+        run(desk, "realm remove laptop", fails="dep2p queue move orders 1 MEMBER --realm team")
+        run(desk, "realm rotate --without laptop", fails="nobody was removed")
+        assert "partition 1 of the queue 'orders'" in run(desk, "realm remove laptop --reason stolen --force").err
         desk.kill(signal.SIGKILL)
         desk.start()
         assert "stolen" in run(desk, "realm ledger").out

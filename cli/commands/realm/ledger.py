@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from dep2p.cli.commands.realm.holdings import ForceOption, confirm_cutting_off, holdings_of
 from dep2p.cli.commands.realm.options import (
     AuthorityKeyOption,
     MemberNameOption,
@@ -96,6 +97,7 @@ def remove(
     ] = "",
     realm: RealmOption = None,
     authority_key: AuthorityKeyOption = None,
+    force: ForceOption = False,
 ) -> None:
     """Remove a member permanently and rotate the key. Each node that learns of it disconnects the member."""
     key = None if authority_key is None else load_authority_key(authority_key)
@@ -103,6 +105,7 @@ def remove(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         found = await find_member(client, before, peer)
+        confirm_cutting_off(run, await holdings_of(run, client, realm, [found]), force=force)
         after = await client.governance(realm).remove(found, reason=reason, authority=key)
         await _report(run, client, before, after, f"removed {found}")
 
@@ -122,6 +125,7 @@ def rotate(
         ),
     ] = None,
     authority_key: AuthorityKeyOption = None,
+    force: ForceOption = False,
 ) -> None:
     """Give all members a new key. Offline members get it from any other member when they return."""
     key = None if authority_key is None else load_authority_key(authority_key)
@@ -129,6 +133,7 @@ def rotate(
     async def body(client: "Client") -> None:
         before = await client.governance(realm).ledger()
         peers = [await find_member(client, before, text) for text in without or ()]
+        confirm_cutting_off(run, await holdings_of(run, client, realm, peers), force=force)
         after = await client.governance(realm).rotate(without=peers, authority=key)
         await _report(run, client, before, after, "rotated" + (f" without {', '.join(peers)}" if peers else ""))
 
@@ -296,7 +301,7 @@ def register(sub: typer.Typer) -> None:
     command(
         sub,
         "remove",
-        examples=[("dep2p realm remove laptop --reason stolen", "also withdraws its invites")],
+        examples=[("dep2p realm remove laptop --reason stolen --force", "also withdraws its invites")],
         notes="Removal is permanent for that peer id. The member keeps what it has read, and queues keep its messages. "
         "In an open realm without a ledger this is also the first rotation: see `dep2p realm rotate`.",
     )(remove)

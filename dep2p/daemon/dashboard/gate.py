@@ -36,6 +36,7 @@ OPERATOR_ROUTES: Final = (
     "DELETE /v1/peers/{peer}",
     *(f"POST /v1/realms/{{realm}}/{part}" for part in ("invite", "invites", "removals", "epochs", "certificates")),
     "DELETE /v1/realms/{realm}/invites/{invite}",
+    "GET /v1/realms/{realm}/members/{peer}/holdings",
     "POST /v1/requests",
     "POST /v1/services/{name}/requests",
     "POST /v1/deliveries",

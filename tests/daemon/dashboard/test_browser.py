@@ -433,6 +433,11 @@ def test_an_admin_invites_rotates_sets_a_role_and_removes_a_member(scene: Scene,
     dialog.get_by_role("combobox").select_option("reader")
     click(dialog, "Set role")
     expect(page.get_by_role("table")).to_contain_text("reader")
+    holding = {"what": "partition 2 of the queue '<b>orders</b>'", "command": "dep2p queue move orders 2 MEMBER"}
+    page.route("**/holdings*", lambda route: route.fulfill(json={"holdings": [holding]}), times=1)
+    click(page, "Remove eve")
+    expect(dialog).to_contain_text(f"This cuts off {holding['what']}. To move it first: {holding['command']}")
+    click(dialog, "Cancel")
     click(page, "Remove eve")
     dialog.get_by_label("Reason").fill("writes markup")
     dialog.get_by_label("to confirm").fill(scene.ids["eve"][-6:])

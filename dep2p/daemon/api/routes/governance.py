@@ -14,6 +14,7 @@ from dep2p.control.governance import (
     RotateRealm,
     TermsCall,
 )
+from dep2p.control.holdings import MemberHoldings
 from dep2p.control.replies import InviteReply
 from dep2p.control.reply import Reply
 from dep2p.daemon.api.context import Control
@@ -41,6 +42,18 @@ async def remove(control: Control, request: HttpRequest) -> Reply:
     call = await read_call(request, control.bounds, RemoveMember)
     authority = _key(call.authority_seed)
     return await _governance(control, request).remove(call.peer, reason=call.reason, authority=authority)
+
+
+async def holdings(control: Control, request: HttpRequest) -> Reply:
+    """List the shards, queues and only copies of captures that a member's removal would cut off."""
+    from dep2p.node.wiring.queue_holdings import HoldingsSearch
+
+    realm, queues = path_text(request, "realm"), control.node.queues
+    (joined,) = control.node.joined_realms(realm)
+    search = HoldingsSearch(
+        joined.realm.name, joined.membership, await queues.hosts(realm=realm), lambda host: queues.at(host, realm=realm)
+    )
+    return MemberHoldings(tuple(await search.of(await control.find_peer(path_text(request, "peer"), realm))))
 
 
 async def rotate(control: Control, request: HttpRequest) -> Reply:
@@ -123,6 +136,7 @@ def _route(
 
 ROUTES: list[ApiRoute] = [
     _route("GET", "/v1/realms/{realm}/ledger", ledger, OBSERVE, returns(LedgerReport)),
+    _route("GET", "/v1/realms/{realm}/members/{peer}/holdings", holdings, owner_only, returns(MemberHoldings)),
     _route("POST", "/v1/realms/{realm}/removals", remove, owner_only, takes(RemoveMember, LedgerReport)),
     _route("POST", "/v1/realms/{realm}/epochs", rotate, owner_only, takes(RotateRealm, LedgerReport)),
     _route("POST", "/v1/realms/{realm}/certificates", admit, owner_only, takes(AdmitMember, LedgerReport)),

@@ -73,6 +73,11 @@ function memberActions(row, view) {
     fields: [{ label: "Reason, which the member also sees", name: "reason" }],
     typed: peer.slice(-6),
   };
+  async function askRemoval() {
+    const { holdings } = await call("GET", path`v1/realms/${realm}/members/${peer}/holdings`);
+    const warning = ({ what, command }) => ({ text: `This cuts off ${what}. To move it first:`, command });
+    return { ...removal, warnings: holdings.map(warning) };
+  }
   const remove = ({ reason }) =>
     post(path`v1/realms/${realm}/removals`, { peer, reason }).then(() => `Removed ${name}.`);
   const change = {
@@ -85,7 +90,7 @@ function memberActions(row, view) {
   const mayChange = hasRight(view, realm, "admin") && !row.is_appointed;
   return html`<${Ping} row=${row} />
     ${mayChange && row.role && row.role !== "admin" && html`<${Action} label="Set role" about="of ${name}" ask=${change} run=${admit} />`}
-    ${mayChange && html`<${Action} label="Remove" about=${name} tone="danger" ask=${removal} run=${remove} />`}`;
+    ${mayChange && html`<${Action} label="Remove" about=${name} tone="danger" ask=${askRemoval} run=${remove} />`}`;
 }
 
 function inviteActions({ realm, invite, state }, view) {

@@ -1,0 +1,44 @@
+"""The queues' messages that would be cut off with a member, for whoever is about to remove it."""
+
+import shlex
+
+from dep2p.control.reply import Reply
+
+
+class MemberHolding(Reply, frozen=True):
+    """Something that only one member stores."""
+
+    what: str
+    """Such as "partition 3 of the queue 'orders'"."""
+    command: str
+    """The command that moves it. Words in capitals are for the operator to fill in."""
+
+
+class MemberHoldings(Reply, frozen=True):
+    """What only one member stores of a realm's queues, as far as the members that answer know."""
+
+    holdings: tuple[MemberHolding, ...]
+
+
+def shard_holding(realm: str, queue: str, partition: int | None) -> MemberHolding:
+    """Describe a shard. Only its controller knows the number of its ``partition``."""
+    what = "a partition" if partition is None else f"partition {partition}"
+    number = "PARTITION" if partition is None else str(partition)
+    return MemberHolding(f"{what} of the queue {queue!r}", _command(realm, "move", queue, number, "MEMBER"))
+
+
+def capture_holding(realm: str, queue: str, pattern: str, *, is_last_only: bool) -> MemberHolding:
+    """Describe the only copy of a capture. ``queue`` is empty if its name is not known."""
+    command = _command(realm, "create", queue or "NAME", "--capture", pattern, *["--last-only"] * is_last_only)
+    return MemberHolding(f"the only copy of the capture of {pattern!r}", f"{command}  # on another member")
+
+
+def queue_holding(realm: str, queue: str, peer: str, messages: int | None) -> MemberHolding:
+    """Describe a whole queue. ``messages`` is None if its member does not answer."""
+    count = "an unknown number of" if messages is None else f"{messages:,}"
+    command = _command(realm, "export", queue, "--peer", peer, "--output", "FILE")
+    return MemberHolding(f"the queue {queue!r}, with {count} unfinished messages", command)
+
+
+def _command(realm: str, *words: str) -> str:
+    return shlex.join(["dep2p", "queue", *words, "--realm", realm])
