@@ -1,7 +1,7 @@
 """Which options of a queue somebody has chosen. Pure.
 
-Three options are lenient until they are chosen, and then hold as written, also at the value of their default. A store
-keeps the value of every option, so a note names those that were chosen at that value.
+Four options lose or reorder nothing until they are chosen, and then hold as written, also at the value of their
+default. A store keeps the value of every option, so a note names those that were chosen at that value.
 """
 
 from collections.abc import Collection, Mapping
@@ -10,7 +10,7 @@ from typing import Final, Literal, Protocol, get_args
 from dep2p.base.named_fields import named_fields
 from dep2p.protocols.queues.options import QueueOptions, portable_options
 
-LenientOption = Literal["max_attempts", "delay_max_s", "dead_items_max"]
+LenientOption = Literal["max_attempts", "delay_max_s", "dead_items_max", "order"]
 
 _LENIENT: Final[tuple[LenientOption, ...]] = get_args(LenientOption)
 _USUAL: Final = portable_options(QueueOptions())

@@ -34,7 +34,7 @@ def test_it_takes_the_options_of_a_node():
 @pytest.mark.real
 def test_two_nodes_of_one_program_exchange_every_kind_of_message(run):
     async def main():
-        async with Client.embedded(REALM, outbox="memory") as server:
+        async with Client.embedded(REALM, **with_outbox({})) as server:
 
             @server.on_request("echo")
             async def echo(request):

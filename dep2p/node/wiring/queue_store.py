@@ -59,6 +59,7 @@ class NodeQueueStore:
         """The captures of topics of each joined realm."""
         self.is_shared: bool = settings.standby
         self._settings = settings
+        self._lacks_disk = settings.store == "auto" and data_dir is None
         self._fairness = fairness
         self._peer = peer
         self._nursery: trio.Nursery | None = None
@@ -90,7 +91,7 @@ class NodeQueueStore:
 
         if isinstance(store, ServerStore):
             store.rows.damage.on_loss = self._on_loss
-        engine = QueueEngine(store, defaults=self._settings.defaults, rights=self.rights)
+        engine = QueueEngine(store, defaults=self._settings.defaults, rights=self.rights, lacks_disk=self._lacks_disk)
         engine.captures = self.captures
         if self._settings.removed_members_messages == "drop":
             engine.registry.dropped_authors = self.rights.removed_authors

@@ -1,5 +1,6 @@
 """The services of a node on top of messaging and pub/sub: made here, run and drained by the node, one set per realm."""
 
+import dataclasses
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, Protocol
@@ -129,6 +130,12 @@ class RealmServices(Struct, frozen=True):
     def stats(self) -> dict[str, object]:
         """Return the counts of each service."""
         return {name: service.stats() for name, service in self.each()}
+
+
+def queue_settings_in_tests(given: QueueSettings | None, limits: Limits) -> QueueSettings:
+    """Return the settings of a node on a test's host and without a data directory: its queues may be in memory."""
+    settings = given or _queue_settings_for(limits)
+    return dataclasses.replace(settings, store="memory") if settings.store == "auto" else settings
 
 
 def _queue_settings_for(limits: Limits) -> QueueSettings:

@@ -12,9 +12,11 @@ from dep2p.protocols.queues.wire.frames import (
     Delivered,
     DeliveryResult,
     decode_deliver,
+    decode_received,
     decode_settle,
     decode_skipped_deliver,
     deliver_payload,
+    encode_received,
     settle_payload,
 )
 from dep2p.protocols.wire.frame import encode_frame
@@ -86,17 +88,17 @@ def decode_lease(payload: bytes) -> WireLease:
     return WireLease(beat, lease_ms, serial, version, _decode_pairs(payload, _LEASE.size, "LEASE"))
 
 
-def encode_unlock(req_id: int, partition: int, epoch: int) -> bytes:
+def encode_unlock(req_id: int, partition: int, epoch: int, received: int | None = None) -> bytes:
     """Encode an UNLOCK frame: the sender works on nothing of the partition, and has sent every result before this."""
-    return encode_frame(UNLOCK, _HELD.pack(partition, epoch), req_id=req_id)
+    return encode_frame(UNLOCK, _HELD.pack(partition, epoch) + encode_received(received), req_id=req_id)
 
 
-def decode_unlock(payload: bytes) -> tuple[int, int]:
-    """Decode partition and epoch of an UNLOCK frame."""
-    if len(payload) != _HELD.size:
+def decode_unlock(payload: bytes) -> tuple[int, int, int | None]:
+    """Decode partition and epoch of an UNLOCK frame, and its number of received messages."""
+    if len(payload) < _HELD.size:
         raise ProtocolError("UNLOCK has the wrong length")
-    partition, epoch = _HELD.unpack(payload)
-    return partition, epoch
+    partition, epoch = _HELD.unpack_from(payload)
+    return partition, epoch, decode_received(payload[_HELD.size :])
 
 
 def encode_fenced_settle(req_id: int, epoch: int, ticket: int, results: Sequence[DeliveryResult]) -> bytes:

@@ -111,7 +111,8 @@ def test_frames_of_exclusive_channels() -> None:
     assert fenced.decode_heartbeat(payload_of(beat, fenced.HEARTBEAT, 5)) == (9, 4, held)
     lease = fenced.WireLease(9, 30_000, 5, 2, held)
     assert fenced.decode_lease(payload_of(fenced.encode_lease(5, lease), fenced.LEASE, 5)) == lease
-    assert fenced.decode_unlock(payload_of(fenced.encode_unlock(5, 1, 7), fenced.UNLOCK, 5)) == (1, 7)
+    assert fenced.decode_unlock(payload_of(fenced.encode_unlock(5, 1, 7), fenced.UNLOCK, 5)) == (1, 7, None)
+    assert fenced.decode_unlock(payload_of(fenced.encode_unlock(5, 1, 7, 9), fenced.UNLOCK, 5)) == (1, 7, 9)
     results = [DeliveryResult(Settle.FINISH, 1, 2), DeliveryResult(Settle.REQUEUE, 1, 3, 5_000, "the reason")]
     settle = payload_of(fenced.encode_fenced_settle(5, 7, 77, results), fenced.FENCED_SETTLE, 5)
     assert fenced.decode_fenced_settle(settle) == (7, 77, results)

@@ -32,10 +32,18 @@ EXTRAS = {
     "long": "a job needs more time than the queue allows, until the operator raises the limit",
     "cancellations": "the operator cancels jobs just after their publish",
     "standby": "the controller of a distributed queue has a standby and some of the shards, and fails over",
+    "default-order": "nobody chooses the queue's order, and a loop has an exclusive channel",
     "patient": "nobody chooses the attempts or their delays, so a failing job takes 17 minutes",
 }
-_CHANCES = {"priorities": 0.25, "long": 0.2, "cancellations": 0.25, "standby": 0.4, "patient": 0.12}
-"""These make a story longer, so they are drawn less often than the other extras."""
+_CHANCES = {
+    "default-order": 0.5,
+    "priorities": 0.25,
+    "long": 0.2,
+    "cancellations": 0.25,
+    "standby": 0.4,
+    "patient": 0.12,
+}
+"""All but the first make a story longer, so they are drawn less often than the other extras."""
 _OF_ANY_MACHINE = ("kill", "stop", "power-cut", "freeze", "partition", "full-disk")
 MACHINE_FAULTS = (*_OF_ANY_MACHINE, "failover")
 WORKER_FAULTS = ("crash", "deploy")
@@ -70,7 +78,12 @@ class QueuePlan:
 
     @property
     def is_fifo(self):
-        return "fifo" in self.kind
+        return "fifo" in self.kind or (self.kind == "loop" and self.has_default_order)
+
+    @property
+    def has_default_order(self):
+        """On shards, a key of such a queue may go to another one while its own is down."""
+        return "default-order" in self.extras and not (self.old_machines or (self.shards and self.faults))
 
     @property
     def has_standby(self):

@@ -108,6 +108,8 @@ class _Story:
             "msg_timeout_s": float(plan.timeout_s),
             "items_max": ROOMY if "unread" in extras else plan.items_max,
         }
+        if plan.has_default_order:
+            del options["order"]
         if plan.is_patient:
             del options["max_attempts"]
         if plan.has_long_job:

@@ -15,6 +15,7 @@ CHANNEL = "protocols.queues.channel.Channel"
 CORE = "protocols.queues.clients.push_consumer.PushCore"
 EXPIRED = "client.queues.push_consumer.ClientPushedMessage.expired"
 TAKES_TURN = "protocols.queues.exclusive_channel.ExclusiveChannel._takes_turn"
+LETS_OVERTAKE = "protocols.queues.exclusive_channel.ExclusiveChannel._lets_overtake"
 SEEDS = 8
 
 
@@ -68,7 +69,7 @@ PLANTED = {
     "undone": (EXPIRED, property(lambda message: message.id.endswith("7")), "extras=threads"),
     "hidden_repeat": (f"{CORE}.arrived", with_attempts(1), ""),
     "missed_tick": (f"{CHANNEL}._look_at", finish_one_tick_unseen, "extras=filter"),
-    "disorder": (TAKES_TURN, lambda *_arguments: True, "kind=exec-fifo skew=50"),
+    "disorder": (LETS_OVERTAKE, True, "kind=loop extras=default-order skew=50"),
     "overlap": (TAKES_TURN, lambda *_arguments: True, "kind=exec-fifo skew=50"),
     "stale_effect": (
         EXPIRED,
@@ -81,6 +82,7 @@ PLANTED = {
     "held_publisher": ("node.queues.broker.connection._RETRY_AFTER_MS", 200_000, "items_max=8"),
     "cancelled": ("protocols.queues.clients.push_consumer.RENEW_SHARE", 10.0, "timeout_s=60 slots=4"),
     "miscounted": (f"{CORE}.arrived", with_attempts(2), ""),
+    "charged_for_stop": (f"{CHANNEL}.release", nothing, "slots=2 faults=deploy,deploy,deploy"),
     "early_retry": (f"{CORE}._retry_at", lambda core, real, entry, _at: real(core, entry, 0.0), "kind=fifo"),
     "passed_over": ("protocols.queues.priorities.PriorityIndex.add", nothing, "extras=priorities items_max=1000"),
     "cut_short": ("protocols.queues.consumer.ChannelConsumer.touch", with_first_limit, "extras=long"),

@@ -86,7 +86,7 @@ class WorkerProgram:
             await _Commands(self, messages, self._history.note).work()
 
     async def _in_loop(self, queues):
-        async with queues.consume(QUEUE, CHANNEL) as messages:
+        async with queues.consume(QUEUE, CHANNEL, exclusive=self.plan.is_fifo) as messages:
             async for message in messages:
                 run = await self.work(message)
                 try:

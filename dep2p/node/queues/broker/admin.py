@@ -10,6 +10,7 @@ from dep2p.node.queues.access import Rights, parse_access
 from dep2p.node.queues.broker.copy_channels import continue_if_gone, dismiss_if_gone, locate_channel, with_other_copy
 from dep2p.node.queues.broker.dead_letters import DeadLetter
 from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.first_filter import require_no_loss
 from dep2p.node.queues.broker.inspector import StoredMessage
 from dep2p.node.queues.broker.interfaces import DurableNameAdmin
 from dep2p.node.queues.broker.log_reader import LogReader
@@ -124,6 +125,8 @@ class BrokerAdmin:
             await continue_if_gone(self._engine, queue, request.channel, self._owner)
         if request.start is not None and request.channel not in queue.channels:
             ack_floors = await LogReader(self._engine.inspector, queue).ack_floors(request.start)
+        if not request.drop_unmatched:
+            await require_no_loss(queue, request.filter, ack_floors or {}, self._engine.inspector.page)
         await self._engine.create_channel(
             self._namespace,
             request.queue,

@@ -35,6 +35,7 @@ from dep2p.node.realm.links.link import FrameCap, Link
 from dep2p.protocols.queues.admin import AdminRequest, R, ReceivedMessages, ReceiveMessages, operation_of
 from dep2p.protocols.queues.names import message_id
 from dep2p.protocols.queues.ordering.consumer_group import Lease
+from dep2p.protocols.queues.sent_deliveries import SentDeliveries
 from dep2p.protocols.queues.wire import exclusive as fenced
 from dep2p.protocols.queues.wire import frames as wire
 from dep2p.protocols.queues.wire.admin import decode_admin, encode_answer, parse_request
@@ -93,12 +94,15 @@ class QueueHost(Protocol):
 class _Subscription:
     """One consumer of the peer."""
 
-    __slots__ = ("consumer", "is_ending", "scope")
+    __slots__ = ("consumer", "is_ending", "scope", "sent", "unreceived")
 
     def __init__(self) -> None:
         self.consumer: LocalConsumer | None = None
         self.scope = trio.CancelScope()
         self.is_ending = False
+        self.sent = SentDeliveries()
+        self.unreceived: list[tuple[int, int]] = []
+        """The messages that were on their way when the peer unsubscribed."""
 
 
 class ServedQueueLink(Link):
@@ -188,12 +192,7 @@ class ServedQueueLink(Link):
         elif kind == wire.SUBSCRIBE:
             self._subscribe(req_id, payload)
         elif kind == wire.UNSUBSCRIBE:
-            if payload:
-                raise ProtocolError("UNSUBSCRIBE with a payload")
-            subscription = self._subscriptions.get(req_id)
-            if subscription is not None:
-                subscription.is_ending = True
-                subscription.scope.cancel()
+            self._unsubscribe(req_id, wire.decode_received(payload))
         elif kind == wire.ADMIN:
             self._admin(req_id, payload)
         else:
@@ -305,6 +304,15 @@ class ServedQueueLink(Link):
         )
         nursery.start_soon(run_contained, serve, f"a subscription of {self.peer}", partial(self._fail, req_id))
 
+    def _unsubscribe(self, req_id: int, received: int | None) -> None:
+        subscription = self._subscriptions.get(req_id)
+        if subscription is not None:
+            subscription.is_ending = True
+            subscription.unreceived = subscription.sent.after(received)
+            if subscription.consumer is not None:
+                subscription.consumer.set_ready(0)
+            subscription.scope.cancel()
+
     def _fail(self, req_id: int, _error: Exception) -> None:
         text = "an internal error ended the subscription: see the broker's log"
         self._put(wire.encode_refused(wire.ENDED, req_id, code_of(StreamClosedError(text)), text))
@@ -328,12 +336,14 @@ class ServedQueueLink(Link):
                         consumer.on_recall = partial(self._put, wire.encode_settled(req_id, wire.RECALL))
                     if self._is_draining:
                         consumer.set_ready(0)
-                    self._put(encode_frame(wire.SUBSCRIBED, b"", req_id=req_id))
+                    self._put(encode_frame(wire.SUBSCRIBED, wire.TAKES_COUNT, req_id=req_id))
                     try:
-                        await self._deliver_all(req_id, consumer)
+                        await self._deliver_all(req_id, consumer, subscription.sent)
                     except (QueueConsumerClosedError, NotOwnerError) as error:
                         self._put(wire.encode_refused(wire.ENDED, req_id, code_of(error), text_of(error)))
                     finally:
+                        if subscription.unreceived:
+                            consumer.release_unreceived(subscription.unreceived)
                         if isinstance(consumer, BrokerGroupMember):
                             consumer.is_leaving = subscription.is_ending
         except StreamClosedError:
@@ -342,14 +352,16 @@ class ServedQueueLink(Link):
             self._subscriptions.pop(req_id, None)
             self._ledger.release(self.peer, "queue_consumers", 1)
 
-    async def _deliver_all(self, req_id: int, consumer: LocalConsumer) -> None:
+    async def _deliver_all(self, req_id: int, consumer: LocalConsumer, sent: SentDeliveries) -> None:
         while True:
-            deliveries = await consumer.receive(_DELIVER_ITEMS)
+            deliveries = self._without_undeliverable(consumer, await consumer.receive(_DELIVER_ITEMS))
             by_lock = {(0, 0): deliveries}
             if isinstance(consumer, BrokerGroupMember):  # a frame has the messages of one partition
                 by_lock = {}
                 for each in deliveries:
                     by_lock.setdefault((each.partition, each.epoch), []).append(each)
+            keys = [(each.partition, each.seq) for group in by_lock.values() for each in group]
+            sent.add(keys, len(consumer.core.held))
             self._leaving.add(leaving := LeavingDeliveries(consumer, deliveries), self._start_renewing)
             try:
                 for (_partition, epoch), group in by_lock.items():
@@ -377,9 +389,6 @@ class ServedQueueLink(Link):
         size = timeout_ms = 0
         for each in deliveries:
             attributes, body = each.attributes, each.body
-            if attributes and (undeliverable := wire.undeliverable_because(attributes)):
-                self._reject(leaving.consumer, (each.partition, each.seq), epoch, undeliverable)
-                continue
             if each.deadline_s != deadline_s:
                 deadline_s = each.deadline_s
                 timeout_ms = max(0, round((deadline_s - now) * 1000))
@@ -392,6 +401,17 @@ class ServedQueueLink(Link):
                 batch, size = [], 0
         if batch:
             await self._send_batch(req_id, leaving, epoch, batch)
+
+    def _without_undeliverable(
+        self, consumer: LocalConsumer, deliveries: list[MessageDelivery]
+    ) -> list[MessageDelivery]:
+        kept: list[MessageDelivery] = []
+        for each in deliveries:
+            if each.attributes and (reason := wire.undeliverable_because(each.attributes)):
+                self._reject(consumer, (each.partition, each.seq), each.epoch, reason)
+            else:
+                kept.append(each)
+        return kept
 
     def _reject(self, consumer: LocalConsumer, key: tuple[int, int], epoch: int, reason: str) -> None:
         """Reject a message that no consumer of a member can ever take: delivered again, it would hold up those behind
@@ -432,10 +452,10 @@ class ServedQueueLink(Link):
                 self._subscriptions[req_id].scope.cancel()
 
     def _unlock(self, req_id: int, payload: bytes) -> None:
-        partition, epoch = fenced.decode_unlock(payload)
+        partition, epoch, received = fenced.decode_unlock(payload)
         member = self._member(req_id)
         if member is not None:
-            member.unlock(partition, epoch)
+            member.unlock(partition, epoch, self._subscriptions[req_id].sent.after(received))
 
     def _settle_fenced(self, req_id: int, payload: bytes) -> None:
         epoch, ticket, results = fenced.decode_fenced_settle(payload)

@@ -37,6 +37,7 @@ from dep2p.node.queues.broker.dead_letters import DeadLetters
 from dep2p.node.queues.broker.exclusive_consumer import BrokerGroupMember
 from dep2p.node.queues.broker.exclusive_port import LocalPort
 from dep2p.node.queues.broker.expected_workers import ExpectedWorkers
+from dep2p.node.queues.broker.first_filter import require_no_loss
 from dep2p.node.queues.broker.inbox import SharedDeliveries
 from dep2p.node.queues.broker.inspector import QueueInspector
 from dep2p.node.queues.broker.interfaces import AttachedConsumer, CaptureHost, RealmReach
@@ -106,7 +107,10 @@ class QueueEngine:
         rights: Rights | None = None,
         bounds: EngineBounds | None = None,
         registry: QueueRegistry | None = None,
+        lacks_disk: bool = False,
     ) -> None:
+        """``lacks_disk``: the store is in memory although nobody has chosen that, so it takes only ephemeral queues."""
+        self._lacks_disk = lacks_disk
         self.store = store
         self.registry: QueueRegistry = registry or QueueRegistry()
         self.blocks: BlockHistory | None = store.history if isinstance(store, SqliteStore) else None
@@ -263,6 +267,11 @@ class QueueEngine:
         access: Access | None = None,
     ) -> None:
         """Make a queue; durable on return. An existing queue with the same options only gets the ``access``."""
+        if self._lacks_disk and not is_ephemeral(name):
+            raise StoreError(
+                f"the node has no disk, so the messages of the queue {name[:80]!r} would end with its program. Open it "
+                'with a data_dir, or with queues=QueueSettings(store="memory") if they may be lost'
+            )
         registry = self.registry
 
         def write(batch: StoreBatch) -> Callable[[], object]:
@@ -655,6 +664,7 @@ class QueueEngine:
         if is_new and options.of_distributed and not is_ephemeral(channel):
             queue.channel(channel)
         if is_new:
+            await require_no_loss(queue, options.filter, {}, self.inspector.page)
             await self.create_channel(
                 namespace,
                 name,

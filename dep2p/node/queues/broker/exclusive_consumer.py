@@ -72,9 +72,12 @@ class BrokerGroupMember(LocalConsumer):
         self._exclusive.heartbeat(self.member, beat, seen, dict(held), engine.now())
         engine.changed()
 
-    def unlock(self, partition: int, epoch: int) -> None:
-        """Free a partition that the consumer hands over."""
+    def unlock(self, partition: int, epoch: int, on_their_way: Sequence[tuple[int, int]] = ()) -> None:
+        """Free a partition that the consumer hands over. Its messages that have not reached it cost no attempt."""
         self._engine.registry.at(self._engine.wall_us())
+        for key in reversed([*on_their_way, *self._inbox.unread()]):
+            if key[0] == partition and (run := self.core.held.get(key)) is not None and run.epoch == epoch:
+                self._exclusive.release(self.core, key)
         self._exclusive.unlock(self.member, partition, epoch)
         self._engine.changed()
 
@@ -96,7 +99,7 @@ class BrokerGroupMember(LocalConsumer):
     async def aclose(self) -> None:
         if self.error is None:
             if self.is_leaving:
-                self._release_unreceived()
+                self.release_unreceived()
             self.stop_because("it was closed")
             self._engine.detach(self._channel, self)
         await trio.lowlevel.checkpoint()

@@ -3,6 +3,7 @@
 import sys
 from collections import deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from dep2p.node.queues.types import MessageDelivery
@@ -82,6 +83,10 @@ class DeliveryInbox:
         if len(self._rest) > 1 and (message := self.runs[0].messages.get(self._rest.pop(0))) is not None:
             return _deliveries(self.runs[0], (message,))[0]
         return next(iter(self.take(1)), None)
+
+    def unread(self) -> list[tuple[int, int]]:
+        """Return partition and number of each message, and leave them here."""
+        return [*self._rest, *(key for run in islice(self.runs, int(bool(self._rest)), None) for key in run.messages)]
 
     def clear(self) -> list[tuple[int, int]]:
         """Take out all messages; return partition and number of each."""

@@ -196,15 +196,16 @@ class LocalConsumer(Consumer):
             self._channel.release(self.core, key, has_run=True)
         self._channel.detach(self.core, now)
 
-    def _release_unreceived(self) -> None:
-        """Give back the unreceived messages without an attempt. The last one goes first, to keep their order."""
-        for key in reversed(self._inbox.clear()):
+    def release_unreceived(self, on_their_way: Sequence[tuple[int, int]] = ()) -> None:
+        """Give back the unreceived messages without an attempt: those on their way over a link, and those that wait
+        here. The last one goes first, to keep their order."""
+        for key in reversed([*on_their_way, *self._inbox.clear()]):
             with contextlib.suppress(NotInFlightError):
                 self._channel.release(self.core, key)
 
     async def aclose(self) -> None:
         if self.error is None:
-            self._release_unreceived()
+            self.release_unreceived()
             self.stop_because("it was closed")
             self._engine.detach(self._channel, self)
         if self._channel.consumers.get(self.core.id) is not self.core:

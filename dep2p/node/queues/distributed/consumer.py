@@ -20,6 +20,7 @@ from dep2p.errors import Dep2pError, QueueConsumerClosedError, QueueNotFoundErro
 from dep2p.node.queues.client_metrics import Handovers
 from dep2p.node.queues.consumer import BATCH_ITEMS, Consumer
 from dep2p.node.queues.ordered_consumer import ExclusiveConsumer, PartitionHold
+from dep2p.node.queues.remote.consumer import FATAL
 from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.wire.frames import DeliveryResult, QueueCode, Settle, Settled
 from dep2p.protocols.timing.backoff import Backoff
@@ -43,6 +44,8 @@ class ShardAccess(Struct, frozen=True):
     partitions: Callable[[], Awaitable[tuple[int, ...]]]
     stranded: Callable[[], Awaitable[list[int]]]
     """Return the partitions whose subscription is at a node that is away and has them no more. Raises nothing."""
+    open_token: Callable[[], Awaitable[Consumer]]
+    """Subscribe at the controller."""
 
 
 class _ShardSubscription:
@@ -187,6 +190,7 @@ class DistributedConsumer(Consumer):
         self.handovers: Handovers = Handovers()
         self._has_one_attempt = has_one_attempt
         self._token = token
+        self._open_token = shards.open_token
         self._open_shard = shards.open
         self._partitions = shards.partitions
         self._stranded = shards.stranded
@@ -205,13 +209,10 @@ class DistributedConsumer(Consumer):
 
     async def run(self) -> None:
         """Run until it is closed, or its queue or channel is deleted."""
-        token = self._token
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    if isinstance(token, ExclusiveConsumer):
-                        token.on_assigned = self._on_assigned
-                    nursery.start_soon(self._watch, token)
+                    nursery.start_soon(self._watch)
                     nursery.start_soon(self._follow_moves)
                     nursery.start_soon(self._return_surplus)
                     while self.error is None:
@@ -222,15 +223,31 @@ class DistributedConsumer(Consumer):
         finally:
             self._close(QueueConsumerClosedError("the consumer was closed"))
             with trio.CancelScope(shield=True):
-                await token.aclose()
+                await self._token.aclose()
 
-    async def _watch(self, token: Consumer) -> None:
+    async def _watch(self) -> None:
         """Watch the subscription at the controller, which sends no messages and may end the consumer."""
+        try:
+            while True:
+                await self._wait_for_new_controller()
+                await self._token.aclose()
+                self._token = await self._open_token()
+        except Dep2pError as error:
+            self._close(error)
+
+    async def _wait_for_new_controller(self) -> None:
+        """Return when this node has become the controller, or has ceased to be it. That ends the subscription there,
+        but must not cost the jobs of healthy shards their runs. Raises the errors that end the consumer."""
+        token = self._token
+        if isinstance(token, ExclusiveConsumer):
+            token.on_assigned = self._on_assigned
+            self._on_assigned()
         try:
             while True:
                 await token.receive()
         except Dep2pError as error:
-            self._close(error)
+            if isinstance(error, FATAL) or self.error is not None:
+                raise
 
     async def _follow_moves(self) -> None:
         """Resubscribe to partitions that have moved off a node that is down and so cannot report the move."""
@@ -350,6 +367,8 @@ class DistributedConsumer(Consumer):
         """Take messages of a shard."""
         now = trio.current_time()
         self._inbox.extend(_Waiting(shard, replace(each, partition=shard.partition), now) for each in deliveries)
+        if self.error is not None:  # `aclose` has not reached this shard yet
+            self._release_inbox()
         self._arrived.unpark_all()
 
     def revoked(self, shard: _ShardSubscription, *, notified: bool) -> None:

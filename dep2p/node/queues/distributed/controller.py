@@ -423,11 +423,13 @@ class QueueController:
         name = request.channel
         start = None if request.start is None else await self._messages.positions(queue, request.start)
         request = replace(request, start=None)  # the controller's own logs are empty
+        if name in queue.channels:  # a shard that lacks it is being repaired, which must not fail its consumers
+            request = replace(request, drop_unmatched=bool(request.filter))
 
         def of_shard(location: ShardLocation) -> CreateChannel:
             return replace(request, queue=location.shard, start=None if start is None else start(location))
 
-        if is_ephemeral(name):
+        if is_ephemeral(name) and (queue.channels or not request.filter):  # each shard must accept a first filter
             reply = await perform_locally(request)
             await self._shards.ask_all(queue, of_shard, is_needed=False)
             return reply

@@ -473,10 +473,13 @@ class DistributedQueue:
         )
         has_one_attempt = (await self._controller.ask(DescribeQueue(queue=self.name))).max_attempts_of(channel) == 1
         of_distributed = replace(options, of_distributed=True)
-        token = await self._controller.open_subscription(
-            self.name, channel, replace(of_distributed, max_in_flight=1, bytes_max=None)
-        )
 
+        async def open_token() -> Consumer:
+            return await self._controller.open_subscription(
+                self.name, channel, replace(of_distributed, max_in_flight=1, bytes_max=None)
+            )
+
+        token = await open_token()
         opened_at: dict[int, ShardLocation] = {}
 
         async def open_shard(partition: int, ready: int) -> Consumer:
@@ -505,7 +508,7 @@ class DistributedQueue:
             moved = {each: at for each, at in opened_at.items() if used.locations.get(each, at) != at}
             return [each for each, at in moved.items() if at in used.replaced or not self._is_up(at.node)]
 
-        shards = ShardAccess(open_shard, partitions, stranded)
+        shards = ShardAccess(open_shard, partitions, stranded, open_token)
         consumer = DistributedConsumer(
             self.name, channel, options.max_in_flight, token, shards, has_one_attempt=has_one_attempt
         )

@@ -314,7 +314,12 @@ def channel_differences(
     if found is None:
         text = "" if channel.filter is None else channel.filter.text
         yield CreateChannel(
-            queue=shard, channel=channel.name, from_start=True, filter=text, exclusive=channel.is_exclusive
+            queue=shard,
+            channel=channel.name,
+            from_start=True,
+            filter=text,
+            exclusive=channel.is_exclusive,
+            drop_unmatched=bool(text),
         )
     limits = share_of(channel.pace.limits, shards)
     if limits != (NO_CHANNEL_LIMITS if found is None else found.limits):

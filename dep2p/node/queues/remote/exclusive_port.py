@@ -55,7 +55,7 @@ class RemotePort(RemoteConsumer):
 
     def unlock(self, partition: int, epoch: int) -> None:
         """See `Port`."""
-        self._put(lambda req_id: fenced.encode_unlock(req_id, partition, epoch))
+        self._put(lambda req_id: fenced.encode_unlock(req_id, partition, epoch, self._received))
 
     def send_results(
         self, epoch: int, results: Sequence[DeliveryResult], on_settled: Callable[[Settled | None], None] | None

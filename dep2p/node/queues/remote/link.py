@@ -93,6 +93,8 @@ class QueueLink(Link):
         super().__init__(stream, gate, limits, counters, cap=cap)
         self._waiting: dict[int, Callable[[LinkAnswer], None]] = {}
         self._subscribers: dict[int, Subscriber] = {}
+        self._received: dict[int, int] = {}
+        """The number of messages that each subscription has got."""
         self._next_id = 1
         self._on_ended = on_ended
         self.connection.job_holders.append(self._is_holding)
@@ -123,11 +125,16 @@ class QueueLink(Link):
 
     def add(self, req_id: int, subscriber: Subscriber) -> None:
         """Route messages with this ``req_id`` to ``subscriber`` from now on."""
-        self._subscribers[req_id] = subscriber
+        self._subscribers[req_id], self._received[req_id] = subscriber, 0
 
     def remove(self, req_id: int) -> None:
         """Remove a subscription; later messages of it are ignored."""
         self._subscribers.pop(req_id, None)
+        self._received.pop(req_id, None)
+
+    def received(self, req_id: int) -> int | None:
+        """Return the number of messages that a subscription has got; None once it is removed."""
+        return self._received.get(req_id)
 
     def put(self, frame: bytes) -> None:
         """Send a frame, however many wait already. Raises StreamClosedError."""
@@ -170,6 +177,7 @@ class QueueLink(Link):
             if subscriber is None:
                 self.counters["deliveries_dropped_late"] += len(messages)
             else:
+                self._received[req_id] += len(messages)
                 subscriber.deliver(messages)
         elif kind == fenced.FENCED_DELIVER:
             epoch, messages = fenced.decode_fenced_deliver(payload)
@@ -177,6 +185,7 @@ class QueueLink(Link):
             if subscriber is None:
                 self.counters["deliveries_dropped_late"] += len(messages)
             else:
+                self._received[req_id] += len(messages)
                 subscriber.deliver_fenced(epoch, messages)
         elif kind == fenced.LEASE:
             lease = fenced.decode_lease(payload)
@@ -190,7 +199,8 @@ class QueueLink(Link):
                 subscriber.settled(settled)
         elif kind == wire.ENDED:
             code, _, text = wire.decode_refused(payload)
-            subscriber = self._subscribers.pop(req_id, None)
+            subscriber = self._subscribers.get(req_id)
+            self.remove(req_id)
             if subscriber is not None:
                 subscriber.ended(error_of(code, text))
         elif kind in (wire.PUBLISHED, wire.SUBSCRIBED, wire.ANSWER, wire.REFUSED):
@@ -214,6 +224,7 @@ class QueueLink(Link):
         if subscriber is None or self.error is not None:
             self.counters["deliveries_dropped_late"] += len(whole) + 1
             return
+        self._received[req_id] += len(whole) + 1
         delay_s = _TOO_LARGE_DELAYS_S[min(large.attempts, len(_TOO_LARGE_DELAYS_S)) - 1]
         reason = self.size_guard.refusal("a message", size_bytes)
         results = [DeliveryResult(Settle.REQUEUE, large.partition, large.seq, delay_s * 1_000, reason)]

@@ -31,7 +31,16 @@ def early_retry(history):
             yield f"{job.name} after {run.began_s - before.ended_s:.0f} s"
 
 
-RULES = (cancelled, miscounted, early_retry)
+def charged_for_stop(history):
+    """A clean stop of a worker costs no attempt of a job that it has not begun."""
+    for job in history.jobs.values():
+        if job.runs and (run := job.runs[0]).attempts > 1:
+            faults = history.faults_that_hit(job, None, job.tried_s, run.began_s)
+            if faults and all(each.kind == "deploy" for each in faults) and not history.plan.old_machines:
+                yield f"{job.name} has attempt {run.attempts} in its first run"
+
+
+RULES = (cancelled, miscounted, early_retry, charged_for_stop)
 
 
 def _undisturbed_runs(history):
