@@ -20,6 +20,7 @@ from bench.harness.compare import Pair, Run, alternate, ours_and_theirs
 from bench.harness.processes import Crew, WorkerError
 from bench.harness.report import Result, Sample
 from bench.harness.servers import missing, nats_can_sync
+from bench.log.absent import absent_subscribers
 from bench.log.answer import answer
 from bench.log.backlog import backlog
 from bench.log.fleet import fleet
@@ -40,7 +41,7 @@ async def log(run: Run) -> list[Result]:
     """Measure all cases. Raises WorkerError."""
     if shutil.which("mosquitto_pub") is None:
         raise WorkerError(str(missing("mosquitto-clients")))
-    parts = log_rates, answer, subscribers, fleet, quiet_topics, backlog
+    parts = log_rates, answer, subscribers, fleet, quiet_topics, backlog, absent_subscribers
     return [result for part in parts for result in await part(run)]
 
 

@@ -43,6 +43,8 @@ NAMES = {
         "log/backlog-memory",
         "log/backlog-start",
         "log/lost",
+        "log/absent/20/first-hour",
+        "log/absent/20/later",
     },
     "hub": {f"hub/{each}" for each in ("readings", "written", "stored", "growth", "copy", "replay", "busy-receipt")}
     | {f"hub/busy-receipt/{each}" for each in ("copy", "replay", "rebuild")}

@@ -180,10 +180,11 @@ async def test_an_absent_subscriber_makes_room_for_an_absent_capture(fleet):
     async with fleet.running("site", delivery_disk_bytes_max=2_000_000, delivery_lost_bytes_max=1_000) as site:
         await fleet.leave_subscribed("laptop", "photos")
         await publish(site, [bytes(100_000)] * 8, "photos")
-        await publish(site, [bytes(100_000)] * 14)
+        await publish(site, [bytes(100_000)] * 15)
         await trio.sleep(5)
-        assert Counter(each.topic for each in site.delivery().outbox()) == {"a.b": 14}
-        assert sum(each.count for each in site.losses.unacknowledged) == 8
+        waiting = Counter(each.topic for each in site.delivery().outbox())
+        assert waiting["a.b"] == 15 and waiting["photos"] <= 2
+        assert sum(each.count for each in site.losses.unacknowledged) == 8 - waiting["photos"]
 
 
 @in_a_fleet

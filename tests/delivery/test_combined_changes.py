@@ -86,9 +86,9 @@ async def test_an_offline_leaf_drops_no_backlog_for_the_sake_of_unknown_readers(
         await publish(site, [b"first"])
     fleet.network.partition(fleet.hub.peer_id, site.peer_id)
     async with fleet.running("site", delivery_disk_bytes_max=2_000_000, delivery_lost_bytes_max=1_000) as site:
-        published = await publish(site, [bytes(100_000)] * 16)
+        published = await publish(site, [bytes(100_000)] * 17)
         await trio.sleep(5)
-        assert site.delivery().log.bounds.is_short_of_space and not published[0].receipts[0].has_ended
+        assert site.delivery().log.bounds.excess_bytes > 0 and not published[0].receipts[0].has_ended
 
 
 @in_a_fleet

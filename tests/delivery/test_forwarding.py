@@ -191,9 +191,10 @@ async def test_a_leaf_hears_of_a_reader_that_has_been_away_for_hours(fleet):
     await trio.sleep(3_700)
     async with fleet.running("device", is_leaf=True) as device:
         with pytest.raises(NoPeersSubscribedError):
-            await device.publish_reliably("a", b"brief")
-        await device.publish_reliably("a", b"0", ttl_s=WEEK_S)
-    assert await wake_and_read(fleet) == [b"0"]
+            await device.publish_reliably("a", b"brief", ttl_s=60)
+        await device.publish_reliably("a", b"0")
+        await device.publish_reliably("a", b"1", ttl_s=WEEK_S)
+    assert await wake_and_read(fleet) == [b"0", b"1"]
 
 
 @in_a_fleet

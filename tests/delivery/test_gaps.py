@@ -146,12 +146,15 @@ def test_a_report_moves_on_from_a_message_whose_reader_is_stuck():
     assert gaps.to_send_with([third]) == (counts, report_id)
 
 
-def test_a_member_counts_as_absent_before_its_first_missed_message_is_committed():
+def test_a_delivered_copy_is_taken_back_only_from_the_count_of_its_own_readers():
     notes = {}
     gaps = GapReports(notes, notes.__setitem__, Random(1))
-    gaps.before_commit = lambda _prepare: None
-    gaps.add_absent(["ann"], ["a"])
+    gaps.add_absent("ann", {"a.1": 2, "b.1": 1})
+    for topic in ("a.2", "c.1"):
+        gaps.remove_absent("ann", topic, lambda each: each[0])
     assert gaps.absent_peers() == ["ann"]
+    gaps.end_absent("ann")
+    assert gaps.counts("ann") == {"a.1": 1, "b.1": 1}
 
 
 @in_a_fleet

@@ -221,17 +221,18 @@ async def test_a_leaf_without_its_hub_finds_the_readers_later(fleet):
 
 
 @in_a_fleet
-async def test_at_the_bound_an_absent_subscriber_is_skipped_and_a_named_reader_refuses(fleet):
+async def test_at_the_bound_an_absent_subscriber_gives_way_and_a_named_reader_refuses(fleet):
     async with AsyncExitStack() as stack:
         device = await stack.enter_async_context(fleet.running("device", delivery_disk_bytes_max=8 << 20))
         await fleet.leave_subscribed("away", "a")
         body = bytes(500_000)
         await device.publish_reliably("a", b"the dial for this one fails")
         await trio.sleep(30)
-        states = [(await device.publish_reliably("a", body, ttl_s=WEEK_S)).receipts[0].state for _ in range(12)]
-        assert states[0] is not DeliveryState.FAILED is states[-1]
+        receipts = [(await device.publish_reliably("a", body, ttl_s=WEEK_S)).receipts[0] for _ in range(20)]
+        await trio.sleep(1)
+        assert receipts[0].state is DeliveryState.FAILED and not any(each.has_ended for each in receipts[-12:])
         with pytest.raises(DeliveryQueueFullError, match="delivery_disk_bytes_max"):
-            for _ in range(12):
+            for _ in range(20):
                 await device.send(fleet.identities["away"].peer_id, "n", body, reliable=True, wait=False)
         messages = await stack.enter_async_context(fleet.hub.subscribe("b"))
         await trio.sleep(5)

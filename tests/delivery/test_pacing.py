@@ -51,7 +51,7 @@ async def test_each_sender_in_the_line_for_an_absent_reader_is_refused_after_its
 
 
 @in_a_fleet
-async def test_senders_with_a_time_to_live_wait_in_line_until_there_is_room(fleet):
+async def test_senders_with_a_time_to_live_wait_in_line_for_room(fleet):
     away, accepted = Identity.generate().peer_id, []
     async with fleet.running("shop", delivery_queue_items_max=1) as shop, trio.open_nursery() as nursery:
 
@@ -61,7 +61,7 @@ async def test_senders_with_a_time_to_live_wait_in_line_until_there_is_room(flee
         await send()
         for _ in range(2):
             nursery.start_soon(send)
-            await trio.sleep(320)
+            await trio.sleep(120)
         for count in (1, 2):
             assert len(accepted) == count
             shop.outbox.drop()

@@ -57,7 +57,7 @@ async def test_the_copies_outlast_a_restart_and_go_once_they_are_delivered(tmp_p
 
 async def test_the_oldest_copies_give_way_and_become_a_gap(tmp_path, autojump_clock):
     crowd = Crowd(tmp_path, pubsub_absent_subscriber_s=60, delivery_disk_bytes_max=4_000_000)
-    bodies, got = [os.urandom(100_000) for _ in range(7)], []
+    bodies, got = [os.urandom(100_000) for _ in range(12)], []
     async with after_an_absence(crowd, bodies) as publisher:
         await trio.sleep(31)
         async with reading(crowd, publisher, got):
@@ -107,6 +107,6 @@ async def test_a_burst_pushes_out_the_oldest_copies_and_not_its_own_last_ones(tm
 async def test_what_was_counted_for_a_member_that_is_back_already_becomes_its_gap(tmp_path, autojump_clock):
     crowd, got = Crowd(tmp_path, pubsub_absent_subscriber_s=60), []
     async with crowd.open("publisher") as publisher, reading(crowd, publisher, got):
-        absent_of(publisher).count([crowd.peer("away")], ["orders"])
+        absent_of(publisher).count([crowd.peer("away")], ["orders"], 0, 0.0)
         await trio.sleep(10)
         assert got == [1]

@@ -129,7 +129,7 @@ def test_a_subscriber_that_is_off_for_a_night_holds_up_no_receipt_and_misses_not
     assert got == list(range(30))
 
 
-def test_a_dead_subscriber_costs_a_leaf_and_its_hub_nothing():
+def test_a_dead_subscriber_costs_a_leaf_and_its_hub_one_copy_and_no_finding():
     async def script(stage):
         async with stage.program(1, "leaf") as leaf, stage.program(2, "dead") as dead:
             for client in (leaf, dead):
@@ -143,8 +143,8 @@ def test_a_dead_subscriber_costs_a_leaf_and_its_hub_nothing():
             for _ in range(30):
                 await leaf.publish_reliably("prices", os.urandom(20_000))
                 await trio.sleep(1)
-            await trio.sleep(30)
-            assert stage.world.disks.store_bytes(0) - before < 200_000
+            await stage.pass_days(0.1)
+            assert stage.world.disks.store_bytes(0) - before < 1.2 * 30 * 20_000
             assert {each.kind for machine in (0, 1) for each in await stage.findings(machine)} <= {"members_down"}
 
     play(script, 3, hubs=1, topology="leaves")

@@ -59,18 +59,12 @@ def test_a_sensor_and_a_display_reach_each_other_for_longer_than_one_time_to_liv
     play(script, 3, **GOVERNED_LEAVES)
 
 
-def test_without_a_time_to_live_a_long_sleeper_gets_a_message_after_its_authors_next_wake():
+@pytest.mark.parametrize("is_captured", [True, False])
+def test_devices_that_take_turns_need_no_time_to_live(is_captured):
     async def script(stage):
-        await capture(stage, "readings.>")
-        got = await read_and_sleep(stage, 2)
-        await stage.stop(1)
-        for number in range(3):
-            await stage.pass_days(0.25)
-            await wake_and_publish(stage, 1, number, None)
-            await stage.pass_days(0.25)
-            await stage.start(2)
-            got += await read_and_sleep(stage, 2)
-        assert got[:2] == [0, 1]
+        if is_captured:
+            await capture(stage, "readings.>")
+        await take_turns(stage, 1, 2, rounds=3, gap_days=0.5, ttl_s=None)
 
     play(script, 3, hubs=1, topology="leaves")
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dep2p.host.interface import Host
-from dep2p.node.delivery.accepting.audience_finder import AudienceFinder
+from dep2p.node.delivery.accepting.audience_finder import AudienceFinder, OfflineReaders
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import sent_to_marks
 from dep2p.node.delivery.migrations.inferred_readers import InferredReaders
@@ -17,7 +17,7 @@ from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.readers.capture_replacement import CaptureReplacement
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
 from dep2p.node.delivery.readers.ended_members import forget_ended_members
-from dep2p.node.delivery.readers.eviction import evict_when_short
+from dep2p.node.delivery.readers.eviction import Eviction
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.readers.links import ReaderLinks
 from dep2p.node.delivery.readers.member_replacement import MemberReplacement
@@ -42,6 +42,7 @@ from dep2p.types import PeerId
 
 if TYPE_CHECKING:
     from dep2p.node.delivery.jobs.held_jobs import HeldJobs
+    from dep2p.node.delivery.readers.absent_captures import SpareCopies
 
 _FIRST_CONTACT_S: Final = 4.0
 _POLL_S: Final = 0.05
@@ -84,6 +85,7 @@ class RealmReaders:
         self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
         self.vanished: VanishedReaders = VanishedReaders(log, known, self.lanes, self._backfill)
         self.absent: AbsentReaders = AbsentReaders(log, known, self.lanes, self._backfill)
+        self.eviction: Eviction = Eviction(log, known, self.absent, lambda each: self.spare.has_other_copy(each))
         absences = self.vanished.absences
         self._unaddressed = OfflinePublishes(log, known, self.discovery, self.lanes, self._backfill, absences)
         member_replacement = MemberReplacement(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
@@ -104,7 +106,11 @@ class RealmReaders:
             pubsub,
             subscribers,
             captures,
-            absences,
+            OfflineReaders(
+                absences,
+                self.absent,
+                lambda: context.journal.is_durable and (pubsub.hubs.is_leaf or membership.is_intermittent),
+            ),
         )
         log.on_jobs_confirmed = lambda lane, jobs: self.held_jobs.keep_confirmed(lane, jobs)
 
@@ -114,6 +120,13 @@ class RealmReaders:
         from dep2p.node.delivery.jobs.held_jobs import HeldJobs
 
         return HeldJobs(self._log, self.known, self.lanes)
+
+    @cached_property
+    def spare(self) -> "SpareCopies":
+        """Knows which messages an absent copy of a capture can do without. It is created on first use."""
+        from dep2p.node.delivery.readers.absent_captures import SpareCopies
+
+        return SpareCopies(self._log, self._captures.can_fetch, self.known)
 
     def restore(self) -> None:
         """Load the stored readers of all members, and resume the backfills that a restart has interrupted."""
@@ -159,7 +172,7 @@ class RealmReaders:
                     nursery.start_soon(ReconnectionWarning(self._host, self._membership, self.known).run)
                 nursery.start_soon(self._capture_replacement.run)
                 nursery.start_soon(self._move_jobs)
-                nursery.start_soon(evict_when_short, self._log, self.known)
+                nursery.start_soon(self.eviction.run)
                 task_status.started()
         finally:
             end()

@@ -25,7 +25,7 @@ from dep2p.node.delivery.log.message_log import DROPPED, MessageLog, logger
 from dep2p.node.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.node.delivery.receiving.receiver import DeliveryInbound
 from dep2p.node.delivery.sending.sender import PeerSender
-from dep2p.node.delivery.types import AWAITS_WORKER, TTL_MAX_S, DeliveryStats, OutboxItem, TopicDraft
+from dep2p.node.delivery.types import AWAITS_WORKER, TTL_MAX_S, DeliveryStats, FillingRoom, OutboxItem, TopicDraft
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import JOB_LANES, LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
@@ -122,6 +122,10 @@ class DeliveryOfTopics(Protocol):
 
         Returns the appended batches, whose commits may still be pending. The caller publishes the remaining drafts.
         """
+        ...
+
+    def filling_rooms(self) -> list[FillingRoom]:
+        """Return the rooms of the outbox that are half full."""
         ...
 
 
@@ -378,8 +382,9 @@ class ReliableDelivery:
         """Accept a message for ``peer``; its handler is that of notifies ``name`` there.
 
         Returns when the message is in the outbox: on disk where that is durable. Then it is delivered, or the receipt
-        and `statuses` say why not. Waits while the outbox is full, or with ``wait`` False raises
-        DeliveryQueueFullError. Cancelled, the message may have been accepted. With room left, only every eighth call is
+        and `statuses` say why not. Waits while the outbox is full, and raises DeliveryQueueFullError without ``wait``,
+        after ``ttl_s``, or after five minutes if the receiver is absent.
+        Cancelled, the message may have been accepted. With room left, only every eighth call is
         a checkpoint. ``ttl_s``: seconds from now until it expires, at most 30 days; ``Limits.delivery_age_max_s`` by
         default. A message that expires or fails is kept, bounded, for `lost` and `replay`.
 
@@ -438,14 +443,19 @@ class ReliableDelivery:
         admission = self.context.admission
         if not admission.lines and self._log.append_direct(entry):
             await entry.caller.wait()
-        elif wait and entry.lane in admission.lines and len(entry.receipt.body) < self._small_bytes:
-            await admission.sleep(entry.lane, partial(self._attempt, entry), entry.caller)
+        elif wait and entry.lane in admission.lines and self._only_queues(entry):
+            await admission.sleep(entry.lane, partial(self._attempt, entry), entry.caller, entry.receipt.name)
         else:
             await self.accept(entry.receipt, wait=wait)
         if entry.general is not None:
             await entry.general.stored()
         elif entry.error is not None:
             raise type(entry.error)(str(entry.error))
+
+    def _only_queues(self, entry: SingleEntry) -> bool:
+        """Whether a message needs no check of its size, no deadline of its own, and cannot pass its lane's line."""
+        receipt = entry.receipt
+        return len(receipt.body) < self._small_bytes and not (receipt.ttl_s or entry.lane.receiver.waiting_for_programs)
 
     def _attempt(self, entry: SingleEntry, first_of: Hashable | None) -> PeerSender | None:
         """Try to append a direct message that waits for room. Returns its lane if that is still full, else None.
@@ -474,7 +484,8 @@ class ReliableDelivery:
         if not self._journal.may_accept:
             raise self._journal.lack_of_disk()
         entry = _DirectEntry(self._log, receipt)
-        has_waited = await self._log.append(entry, wait=wait, is_call=True)
+        entry.called_s = receipt.created_s
+        has_waited = await self._log.append(entry, wait=wait)
         if has_waited:
             self._since_yield = 0
         elif not entry.rows:
@@ -485,7 +496,8 @@ class ReliableDelivery:
         """Wait until every message accepted so far has been acknowledged, has failed or has expired."""
         self._end_lingers()
         for sending in self._log.own_lanes():
-            await sending.flush()
+            if not sending.is_for_sleeper:
+                await sending.flush()
         await trio.lowlevel.checkpoint()
 
     def _end_lingers(self) -> None:
@@ -607,13 +619,17 @@ class ReliableDelivery:
         """List the messages that wait, oldest first for each reader. Of a long backlog, only the start is listed."""
         sizes = [len(each.core.unsettled) for each in self._log.listed_lanes() if each.core.unsettled]
         most = 2 * max(self._items_max, _LISTED_MIN)
-        return self._first_of_each(most if sum(sizes) <= most else max(1, most // len(sizes)))
+        return self._first_of_each(most if sum(sizes) <= most else max(1, most // len(sizes)), self._log.listed_lanes())
 
     def oldest(self) -> list[OutboxItem]:
-        """List the oldest message of each reader. For the daemon."""
-        return self._first_of_each(1)
+        """List the oldest message of each reader that is awaited. For the daemon."""
+        return self._first_of_each(1, [each for each in self._log.listed_lanes() if not each.is_for_sleeper])
 
-    def _first_of_each(self, count: int) -> list[OutboxItem]:
+    def filling_rooms(self) -> list[FillingRoom]:
+        """Return the rooms of the outbox that are half full. For the daemon."""
+        return [] if self.topics is None else self.topics.filling_rooms()
+
+    def _first_of_each(self, count: int, lanes: list[PeerSender]) -> list[OutboxItem]:
         now = trio.current_time()
         return [
             OutboxItem(
@@ -629,7 +645,7 @@ class ReliableDelivery:
                 backlog=lane.backlog - at,
                 ttl_s=message.ttl_s or self.context.limits.delivery_age_max_s,
             )
-            for lane in self._log.listed_lanes()
+            for lane in lanes
             for at, message in enumerate(islice(lane.core.unsettled.values(), count))
         ]
 
@@ -639,7 +655,7 @@ class ReliableDelivery:
         return DeliveryStats(
             self._journal.is_durable,
             sum(each.backlog for each in sendings),
-            sum(each.size_bytes + each.tail.size_bytes for each in sendings),
+            sum(each.backlog_bytes for each in sendings),
             len({each.peer for each in sendings if each.backlog}),
             sum(1 for each in sendings if each.link is not None),
             len(self.inbound.links()),

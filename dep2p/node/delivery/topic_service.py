@@ -33,7 +33,7 @@ from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.delivery.route_choice import MemberRoutes
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.service import ReliableDelivery, checked_ttl_s
-from dep2p.node.delivery.types import TopicDraft
+from dep2p.node.delivery.types import FillingRoom, TopicDraft
 from dep2p.node.history.capture.service import Captures
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.pubsub.topic_readers import TopicReaders
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from dep2p.node.delivery.forwarding.holder import ParcelKeeper
     from dep2p.node.delivery.mesh.author import MeshAuthor
     from dep2p.node.delivery.mesh.relay import MeshRelay
-    from dep2p.node.delivery.readers.absent_captures import SpareCopies
 
 _OWN_HEADERS_BYTES: Final = 32
 """The bytes reserved for dep2p's own headers on a publish that is sent singly, not counting the topic's name."""
@@ -123,8 +122,8 @@ class DeliveryTopics:
         self._host = delivery.host
         self._tasks: list[Callable[[], Awaitable[None]]] = []
         log.parcels = lambda: self._parcels
-        log.on_failure = lambda message: self._spare.note_failure(message)
-        captures.bringing_s = lambda peer, pattern: self._spare.bringing_s(peer, pattern)
+        log.on_failure = lambda message: self.readers.spare.note_failure(message)
+        captures.bringing_s = lambda peer, pattern: self.readers.spare.bringing_s(peer, pattern)
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.node.delivery.forwarding.leaf import LeafUploads
 
@@ -153,12 +152,6 @@ class DeliveryTopics:
         from dep2p.node.delivery.forwarding.holder import ParcelKeeper
 
         return ParcelKeeper(self._log, self._membership)
-
-    @cached_property
-    def _spare(self) -> "SpareCopies":
-        from dep2p.node.delivery.readers.absent_captures import SpareCopies
-
-        return SpareCopies(self._log, self._captures.can_fetch, self._known)
 
     async def _accept_uploads(self, stream: ByteStream) -> None:
         if not self._log.context.start(partial(self._parcels.serve, stream)):
@@ -232,6 +225,10 @@ class DeliveryTopics:
         """Return how many messages wait until this node has learnt their readers."""
         return {"unasked": self._log.lane(self._rights.own, UNASKED_LANE).backlog}
 
+    def filling_rooms(self) -> list[FillingRoom]:
+        """See `DeliveryOfTopics`."""
+        return self.readers.eviction.filling_rooms()
+
     # Programs
 
     async def publish(
@@ -245,7 +242,7 @@ class DeliveryTopics:
         headers: Mapping[str, object] | None = None,
     ) -> TopicPublish:
         """See :meth:`dep2p.node.pubsub.topic.Topic.publish`."""
-        ttl_s = _checked_options(by)
+        ttl_s, called_s = _checked_options(by), trio.current_time()
         body = as_bytes(body, "the message")
         check_topic_length(topic, self._pubsub.params.topic_bytes_max)
         self._calls.append(turn := Sleeper())
@@ -260,9 +257,9 @@ class DeliveryTopics:
             if self._calls:
                 self._calls[0].wake()
         entry.origin, entry.readdress = origin, partial(self._readdressed, publish, audience)
-        entry.sequence = PROGRAM.get(), topic
+        entry.sequence, entry.called_s = (PROGRAM.get(), topic), called_s
         self._make_room(audience, entry.size_bytes)
-        await self._log.append(entry, wait=wait, is_call=True)
+        await self._log.append(entry, wait=wait)
         (published,) = entry.published(self._awaited)
         if not entry.rows:
             await trio.lowlevel.checkpoint()
@@ -323,7 +320,7 @@ class DeliveryTopics:
 
     def _make_room(self, audience: Audience, size_bytes: int) -> None:
         for peer in audience.capturing if len(audience.capturing) > 1 else ():
-            self._spare.make_room(peer, size_bytes)
+            self.readers.spare.make_room(peer, size_bytes)
 
     def _checked_headers(self, topic: str, headers: Mapping[str, object] | None) -> MessageHeaders:
         checked = NO_HEADERS if headers is None else self._pubsub.checked_headers(headers)
@@ -411,7 +408,7 @@ class DeliveryTopics:
                 "run `dep2p queue create --capture` on more members, or ask for fewer"
             )
         may_find_readers = audience.is_provisional and self._pubsub.hubs.is_leaf and self._log.unaddressed.is_awaited
-        if not (counted or len(audience.groups) > len(audience.resting) or may_find_readers):
+        if not (counted or audience.crowd or len(audience.groups) > len(audience.resting) or may_find_readers):
             raise NoPeersSubscribedError(
                 f"no peer to acknowledge {topic!r}: none is subscribed now. Wait for one, name critical_peers, "
                 "or capture the topic with `dep2p queue create --capture`"
@@ -447,13 +444,16 @@ class DeliveryTopics:
         if len(audience.capturing) > 1 and (audience.wait_for != "all" or audience.named):
             copies = [by_peer[peer] for peer in audience.capturing]
             for each in copies:
-                each.watch(partial(self._spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
+                each.watch(partial(self.readers.spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
         receipts = [by_peer[peer] for peer in audience.counted]
         # A receipt that counts copies, or is for a named member, must not stand for a capture that has its own.
         has_equals = len(audience.capturing) > 1 and not audience.named and not isinstance(audience.wait_for, int)
         if has_equals or audience.is_provisional:
             equals = [by_peer[peer] for peer in audience.capturing] if has_equals else []
             self._log.moving_receipts.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
+        if audience.crowd:
+            shared, needs_all = of_lanes[-2 if audience.is_provisional else -1], audience.wait_for == "all"
+            receipts.append(self.readers.absent.receipt_for(shared, audience.crowd, needs_all=needs_all))
         if audience.groups and not isinstance(audience.wait_for, int):
             jobs = of_lanes[len(audience.readers) :][: len(audience.groups) - len(audience.resting)]
             receipts += map(self._log.moving_receipts.make, jobs)
@@ -462,7 +462,7 @@ class DeliveryTopics:
             if unaddressed.lane == UNASKED_LANE:
                 make = self._log.moving_receipts.make
                 made = make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
-                if audience.long_absent and not (receipts or made.has_ended):
+                if (audience.sharing or audience.sleepers) and not (receipts or made.has_ended):
                     made.reason = "only absent members subscribe to its topic, and they may still get it"
                 receipts.append(made)
         return receipts

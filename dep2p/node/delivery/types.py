@@ -1,7 +1,8 @@
 """The data types of the outbox's interface: messages to publish, listed messages and statistics."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -52,6 +53,16 @@ class DeliveryStats:
     links_in: int
     lost_items: int
     """Messages that failed or expired, and are kept to be sent again."""
+
+
+class FillingRoom(Struct, frozen=True):
+    """A room of the outbox that is at least half full."""
+
+    kind: Literal["outbox", "shared", "holder"]
+    used_bytes: int
+    room_bytes: float
+    backlogs: Sequence[tuple[PeerId, int]]
+    """The members whose messages are in it, each with their size, the largest first."""
 
 
 class TopicDraft(Struct, gc=False):

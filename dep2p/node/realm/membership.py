@@ -169,6 +169,7 @@ class Membership(LedgerStanding):
         features = (*options.features, LEAF_MARK) if realm.is_leaf else options.features
         self.realm = realm
         self.has_transient_identity: bool = options.is_transient
+        self.is_intermittent: bool = options.is_intermittent
         self._host = host
         self._limits = limits
         self._on_loss = options.on_loss

@@ -4,10 +4,12 @@ A stale audience loses messages, so three rules end an entry:
 
 - Every event that bears on audiences changes the value of ``state``, which empties the cache.
 - A member can become unreachable, or pass a limit of absence, without an event. So an entry's standings are compared
-  again before it is used, at most every `_CHECK_S`.
+  again before it is used, at most every `_CHECK_S`. Those of a crowd that is offline are compared less often, so that
+  its size does not raise the cost of a publish. It loses nothing by that, since each message is kept or counted for it.
 - An audience that is in transition, such as one that waits for a successor, has no standings. It lasts `_CHECK_S`.
 """
 
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -19,6 +21,7 @@ from dep2p.node.delivery.readers.audience import Audience
 from dep2p.types import PeerId
 
 _CHECK_S: Final = 0.25
+_CHECK_S_PER_TALLIED: Final = 0.05
 _KEPT_S: Final = 600.0
 """The cache is emptied this often, which forgets the topics that are no longer used."""
 _SIZE_MAX: Final = 131_072
@@ -33,6 +36,7 @@ class _CachedAudience(Struct):
 
     found: FoundAudience
     check_at_s: float
+    tallied_checked_s: float
 
 
 class AudienceCache:
@@ -59,7 +63,11 @@ class AudienceCache:
         if (entry := self._entries.get(publish)) is None:
             return None
         if self._now_s >= entry.check_at_s:
-            if not self._finder.still_holds(entry.found):
+            pause_s = len(entry.found.tallied_standings) * _CHECK_S_PER_TALLIED
+            if with_tallied := self._now_s >= entry.tallied_checked_s + pause_s:
+                entry.tallied_checked_s = self._now_s
+            if not self._finder.still_holds(entry.found, with_tallied=with_tallied):
+                entry.tallied_checked_s = -math.inf  # for the other topics of this entry
                 del self._entries[publish]
                 return None
             entry.check_at_s = self._now_s + _CHECK_S
@@ -70,8 +78,8 @@ class AudienceCache:
         entry = self._by_readers.get(readers := tuple(found.audience.readers))
         # An entry in transition is shared only while it lasts, or each new topic would prolong it for the others.
         if entry is None or entry.found != found or (found.standings is None and self._now_s >= entry.check_at_s):
-            entry = self._by_readers[readers] = _CachedAudience(found, self._now_s + _CHECK_S)
-            self._size += _AUDIENCE_SIZE + len(found.standings or readers)
+            entry = self._by_readers[readers] = _CachedAudience(found, self._now_s + _CHECK_S, self._now_s)
+            self._size += _AUDIENCE_SIZE + len(found.standings or readers) + len(found.tallied_standings)
         self._entries[publish] = entry
         self._size += 1
         return entry.found.audience

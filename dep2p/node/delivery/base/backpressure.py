@@ -27,6 +27,8 @@ class _Waiter(Struct, eq=False):
     attempt: Attempt
     task: trio.lowlevel.Task | None
     lane: Hashable
+    name: str
+    """The message's handler or topic."""
     sequence: Hashable | None = None
 
 
@@ -60,9 +62,9 @@ class LogAdmission:
             self._finish(first)
         return None
 
-    async def wait(self, lane: Hashable, attempt: Attempt, sequence: Hashable | None = None) -> None:
+    async def wait(self, lane: Hashable, attempt: Attempt, sequence: Hashable | None = None, name: str = "") -> None:
         """Queue for room in a full lane, and return once ``attempt`` has appended or refused the message."""
-        waiter = _Waiter(next(self._numbers), attempt, trio.lowlevel.current_task(), lane, sequence)
+        waiter = _Waiter(next(self._numbers), attempt, trio.lowlevel.current_task(), lane, name, sequence)
         self.lines.setdefault(lane, deque()).append(waiter)
         if sequence is not None:
             self._sequences.setdefault(sequence, OrderedDict())[waiter] = None
@@ -73,12 +75,12 @@ class LogAdmission:
             self.lane_ahead(sequence)
             raise
 
-    async def sleep(self, lane: Hashable, attempt: Attempt, sleeper: Sleeper) -> None:
+    async def sleep(self, lane: Hashable, attempt: Attempt, sleeper: Sleeper, name: str) -> None:
         """Queue for room like `wait`, but return only when ``sleeper`` is woken, usually by the message's commit.
 
         That saves the sending task one wake-up. Other messages must already be waiting for ``lane``.
         """
-        self.lines[lane].append(waiter := _Waiter(next(self._numbers), attempt, None, lane))
+        self.lines[lane].append(waiter := _Waiter(next(self._numbers), attempt, None, lane, name))
         try:
             await sleeper.wait()
         except BaseException:

@@ -378,6 +378,11 @@ class Journal:
             await pending.done.wait()
         return pending.error is None
 
+    async def commit_all(self) -> bool:
+        """Like `commit`, but also wait for a commit that is under way. Unlike `flush`, it waits for no later change."""
+        self.before_commit(lambda: None)
+        return await self.commit()
+
     async def flush(self) -> None:
         """Wait until all pending changes have been written."""
         if self.is_durable:

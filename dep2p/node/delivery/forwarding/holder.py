@@ -18,6 +18,7 @@ from dep2p.node.delivery.log.record_entry import RecordEntry
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.access import author_id
+from dep2p.node.realm.interface import MemberEvent
 from dep2p.node.realm.links.pull_link import LinkCalls, SessionLink
 from dep2p.node.realm.membership import Membership
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, JOB_LANES, PARCEL_LANES, lane_key
@@ -87,6 +88,14 @@ class ParcelKeeper:
         self._cursors = DatedNotes(log.context, "cursor ")
         self._links: dict[PeerId, list[_AuthorLink]] = {}
         self._failing: set[PeerId] = set()
+        self._given_way: set[PeerId] = set()
+        """The readers whose parcels have made room. They get no more until they are back, or authors would upload the
+        same backlog at each start."""
+        membership.subscribe(self._on_member)
+
+    def _on_member(self, event: MemberEvent) -> None:
+        if event.peer in self._given_way and self._membership.topology.is_reachable(event.peer):
+            self._given_way.remove(event.peer)
 
     # Authors
 
@@ -119,10 +128,14 @@ class ParcelKeeper:
     async def _answer(self, inlet: _AuthorLink, frame: Frame) -> None:
         author, reports = inlet.link.peer, inlet.answering
         upload, parcels = decode_upload(frame, self._context.zstd_for(inlet.link.connection))
+        held_bytes_max = self._log.bounds.held_bytes_max()
         for reader, lane in [*upload.asked, *((one.reader, one.lane) for each in parcels for one in each.addresses)]:
             peer = author_id(reader)
             is_absent = not self._membership.topology.is_reachable(peer)
-            reports[peer, lane] = LaneReport(reader, lane, is_absent=is_absent, is_refused=not self._serves(peer))
+            lacks_room = peer in self._given_way or self._held_bytes(peer) >= held_bytes_max
+            self._context.counts["parcels_refused_full"] += lacks_room
+            is_refused = lacks_room or not self._serves(peer)
+            reports[peer, lane] = LaneReport(reader, lane, is_absent=is_absent, is_refused=is_refused)
         for reader, lane in upload.asked:
             report, key = reports[author_id(reader), lane], _key(author_id(reader), author, lane)
             if upload.is_recall:
@@ -140,8 +153,6 @@ class ParcelKeeper:
                 for held, receipt in entries[0].kept:
                     if held.backlog == 1 and self._log.is_connected(held.peer):
                         await receipt.until_ended()
-        if not self._log.bounds.has_spare_room:
-            self._context.counts["parcels_refused_full"] += 1
         inlet.answer()
 
     async def _forget(self, author: PeerId, reader: PeerId, number: int) -> bool:
@@ -164,12 +175,12 @@ class ParcelKeeper:
         return await self._context.journal.commit() and lane.link is None
 
     def _serves(self, reader: PeerId) -> bool:
-        if reader == self._rights.own or self._membership.member(reader) is not None:
-            return self._log.bounds.has_spare_room and reader not in self._failing
-        # Without a ledger, a member that this node has never met is listed for only a day of its absence. It may be
-        # gone for good, so it must not take the room of the others.
-        is_expected = self._membership.topology.is_expected_back(reader)
-        return is_expected and self._log.bounds.is_nearly_empty and reader not in self._failing
+        is_listed = reader == self._rights.own or self._membership.member(reader) is not None
+        # Without a ledger, a member that this node has never met is listed for only a day of its absence.
+        return (is_listed or self._membership.topology.is_expected_back(reader)) and reader not in self._failing
+
+    def _held_bytes(self, reader: PeerId) -> int:
+        return sum(each.backlog_bytes for each in self._log.lanes_of(reader) if each.lane in PARCEL_LANES)
 
     async def _store(
         self, author: PeerId, reports: dict[_Lane, LaneReport], encoded: list[bytes], parcels: list[Parcel]
@@ -226,6 +237,19 @@ class ParcelKeeper:
         """Drop all parcels for a reader after one has failed, to keep their order. The authors upload them again."""
         if reader not in self._failing and self._context.start(partial(self._start_over, reader)):
             self._failing.add(reader)
+
+    async def give_way(self, reader: PeerId) -> bool:
+        """Drop all parcels for an absent reader to make room, and return whether that has happened.
+
+        Their authors still have them. The oldest cannot go alone, since the reader takes a lane's messages in order.
+        """
+        if reader in self._failing:
+            return False
+        self._failing.add(reader)
+        self._given_way.add(reader)
+        self._context.counts["parcels_refused_full"] += 1
+        await self._start_over(reader)
+        return True
 
     async def _start_over(self, reader: PeerId) -> None:
         for lane in self._log.lanes_of(reader):

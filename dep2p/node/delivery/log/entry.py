@@ -20,6 +20,10 @@ class LogEntry(ABC):
     """The number of messages in the entry, which all go to the same lanes. `MessageLog.append` requires 1."""
     size_bytes: int
     ttl_s: float
+    called_s: float | None = None
+    """When a program made the call. Its time to live, and its wait for an absent reader's room, count from then."""
+    may_wait: bool = False
+    """Whether a program has made the call, and waits for room."""
     is_long_lived: bool = False
     """Whether the message is exempt from the default per-lane limits, as if it had a long time to live."""
     is_from_client: bool = False
@@ -59,6 +63,10 @@ class LogEntry(ABC):
 
     def is_dispensable(self, lane: PeerSender) -> bool:
         """Whether the reader is among those that lose messages first when space runs short."""
+        return False
+
+    def is_for_sleeper(self, lane: PeerSender) -> bool:
+        """Whether the lane's copy is `FOR_SLEEPER`."""
         return False
 
     def is_awaited(self, lane: PeerSender) -> bool:

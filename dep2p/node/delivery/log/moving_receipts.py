@@ -9,6 +9,7 @@ from functools import partial
 from weakref import WeakSet, WeakValueDictionary
 
 from dep2p.node.delivery.receipts import MessageCopies, Receipt
+from dep2p.protocols.delivery.records import PASSED_ON
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import PeerId
 
@@ -60,6 +61,27 @@ class MovingReceipt(Receipt, eq=False, kw_only=True):
             self.ended()
 
 
+class CrowdReceipt(MovingReceipt, eq=False, kw_only=True):
+    """The one receipt for a crowd of offline subscribers, which share a copy. Each gets its own when it returns."""
+
+    awaited: frozenset[PeerId]
+    shared: Receipt
+    given_to: set[PeerId]
+
+    def given(self, copy: Receipt) -> None:
+        """Wait for the copy of a member that has returned, and no longer for the shared one once all have theirs."""
+        if copy.peer in self.awaited and not self.has_ended:
+            self.given_to.add(copy.peer)
+            self.follow(copy)
+            if len(self.given_to) == len(self.awaited):
+                self.let_go(self.shared)
+
+    def _review(self, part: Receipt) -> None:
+        if part is self.shared and part.reason == PASSED_ON:
+            part.reason = "some of its offline subscribers have left, or their messages had to make room"
+        super()._review(part)
+
+
 class MovingReceipts:
     """Finds the moving receipt of a message for as long as a program holds it."""
 
@@ -89,6 +111,29 @@ class MovingReceipts:
             outcome=DeliveryState.ACKNOWLEDGED if has_other_readers else DeliveryState.FAILED,
         )
         made.follow(part)
+        return made
+
+    def make_for_crowd(self, shared: Receipt, awaited: frozenset[PeerId], needs_all: bool) -> CrowdReceipt:
+        """Return the receipt for the ``awaited`` members among those that share the copy ``shared``."""
+        made = CrowdReceipt(
+            shared.head,
+            shared.flags,
+            shared.body,
+            shared.created_s,
+            ttl_s=shared.ttl_s,
+            number=shared.number,
+            peer=shared.peer,
+            name=shared.name,
+            topic=shared.topic,
+            lane=shared.lane,
+            needs_all=needs_all,
+            outcome=DeliveryState.FAILED,
+            awaited=awaited,
+            shared=shared,
+            given_to=set(),
+        )
+        self._following.add(made)
+        made.follow(shared)
         return made
 
     def copied(self, original: Receipt, copy: Receipt) -> None:

@@ -199,25 +199,31 @@ class GapReports:
 
         A count of zero is kept, so that topics which share a counter still map to the same counter.
         """
-        self._take_back(PeerId(_LAPSED + peer), topic)
-
-    def _take_back(self, key: PeerId, topic: str) -> None:
-        counts = self.counts(key)
+        counts = self.counts(key := PeerId(_LAPSED + peer))
         topic = self._counted_as(key, topic, counts)
         if count := counts.get(topic):
             self._note(_NOTE + key, msgpack.encode(counts | {topic: count - 1}))
 
-    def add_absent(self, peers: Iterable[PeerId], topics: Iterable[str]) -> None:
-        """Count messages that share a spare copy for ``peers``. What no backfill takes back becomes a gap."""
-        self.add_skipped([PeerId(_ABSENT + peer) for peer in peers], topics)
+    def add_absent(self, peer: PeerId, missed: Mapping[str, int]) -> None:
+        """Count the shared messages of an absence that has ended. What no backfill takes back becomes a gap."""
+        if missed:
+            counts = Counter(self.counts(PeerId(_ABSENT + peer))) + Counter(missed)
+            self._note(_NOTE + _ABSENT + peer, msgpack.encode(counts))
 
-    def remove_absent(self, peer: PeerId, topic: str) -> None:
-        """Take back one message of `add_absent`, because a backfill has given it to ``peer``."""
-        self._take_back(PeerId(_ABSENT + peer), topic)
+    def remove_absent(self, peer: PeerId, topic: str, readers_of: Callable[[str], object]) -> None:
+        """Take back one message of `add_absent`, because a backfill has given it to ``peer``.
+
+        It may have been counted under another topic with the same readers.
+        """
+        counts = self.counts(PeerId(_ABSENT + peer))
+        if not counts.get(topic):
+            readers = readers_of(topic)
+            topic = next((each for each, count in counts.items() if count and readers_of(each) == readers), topic)
+        if count := counts.get(topic):
+            self._note(_NOTE + _ABSENT + peer, msgpack.encode(counts | {topic: count - 1}))
 
     def absent_peers(self) -> list[PeerId]:
         """Return the members that have a count of `add_absent`."""
-        self._note_tallies()
         return [PeerId(key.removeprefix(_NOTE + _ABSENT)) for key in self._notes if key.startswith(_NOTE + _ABSENT)]
 
     def end_absent(self, peer: PeerId) -> None:

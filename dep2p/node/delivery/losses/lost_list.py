@@ -19,7 +19,7 @@ from dep2p.types import RealmId
 
 EXPIRED_WHILE_OFF: Final = f"{TOO_OLD}, which by this machine's clock ended while the node was off"
 _DISK_SHARE: Final = 1 / 16
-"""The share of the store's capacity that lost messages may use, so that a small disk has room for new ones."""
+"""The share of the outbox's room that lost messages may use. Otherwise a message that gives way would free nothing."""
 
 
 class LostList:
@@ -30,6 +30,7 @@ class LostList:
         self._drops = drops
         self._journal = journal
         self._latest = LostMessages(limits.delivery_lost_items_max, limits.delivery_lost_bytes_max)
+        self._outbox_bytes_max = limits.delivery_disk_bytes_max
         self._shelf = shelf_of(realm_id)
         self._shelved: Counter[str] = Counter()
         """How many lost messages are only on disk, by receiver."""
@@ -55,7 +56,8 @@ class LostList:
 
         The caller writes the message to disk, in the commit that removes it from its lane.
         """
-        self._push_out(self._latest.add(message, self._journal.store.capacity_bytes * _DISK_SHARE))
+        room_bytes = min(self._journal.store.capacity_bytes, self._outbox_bytes_max)
+        self._push_out(self._latest.add(message, room_bytes * _DISK_SHARE))
 
     def _push_out(self, messages: list[LostMessage]) -> None:
         self._journal.forget_lost(self._realm_id, messages)

@@ -99,14 +99,24 @@ class SpareCopies:
         """
         if message.head or not is_of_subscribers(message.lane) or message.peer not in self._directory.capturing:
             return
-        waiting = waiting_record(self._log, message)
-        seqno = waiting.record.seqno
+        seqno = decode_topic_record(message.body).seqno
         self._failed_until[message.peer] = max(seqno, self._failed_until.get(message.peer, b""))
-        may_be_named = waiting.record.sent_to is None
-        if message.state is DeliveryState.EXPIRED and not may_be_named:
-            addressed = (each for each in self._directory.capturing if mark_of(each) in waiting.captured_by)
-            holders = [each for each in addressed if self._has_confirmed(each, seqno)]
-            message.is_spare |= bool(holders) and self._can_fetch(message.peer, message.topic, holders)
+        if message.state is DeliveryState.EXPIRED:
+            self.has_other_copy(message)
+
+    def has_other_copy(self, message: Receipt) -> bool:
+        """Whether another copy of its capture has confirmed a message, which names no critical peers.
+
+        The message becomes spare if its receiver can fetch it from there.
+        """
+        waiting = waiting_record(self._log, message)
+        if waiting.record.sent_to is None or message.peer not in self._directory.capturing:
+            return False
+        others = (each for each in self._directory.capturing if each != message.peer)
+        addressed = (each for each in others if mark_of(each) in waiting.captured_by)
+        holders = [each for each in addressed if self._has_confirmed(each, waiting.record.seqno)]
+        message.is_spare |= bool(holders) and self._can_fetch(message.peer, message.topic, holders)
+        return bool(holders)
 
     def _has_confirmed(self, member: PeerId, seqno: bytes) -> bool:
         if not self._is_reachable(member) or self._failed_until.get(member, b"") >= seqno:

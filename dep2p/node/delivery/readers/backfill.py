@@ -19,7 +19,7 @@ from dep2p.gossipsub.headers import OwnHeader
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.readers.client_lanes import ClientLanes
-from dep2p.node.delivery.receipts import Receipt, copy_of_receipt
+from dep2p.node.delivery.receipts import DISPENSABLE, Receipt, copy_of_receipt
 from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS, stored_receipts
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.logged import mark_of
@@ -32,6 +32,7 @@ from dep2p.protocols.delivery.late_readers import (
     LateCaptures,
     LateGroup,
     LateReaders,
+    ReturnedReaders,
     SeqnoSet,
     WaitingRecord,
     stored_plans,
@@ -218,7 +219,7 @@ class Backfill:
         realm, stamp_us = self._context.realm_id, self._context.ages.stamp_us
         ttls_ms = [round(one.ttl_s * 1e3) or USUAL_TTL_MS for one in made]
         rows = [
-            OutboxRow(realm, target.key, one.number, stamp_us(one.created_s), "", "", b"", 0, one.body, ttl_ms)
+            OutboxRow(realm, target.key, one.number, stamp_us(one.created_s), "", "", b"", one.flags, one.body, ttl_ms)
             for one, ttl_ms in zip(made, ttls_ms, strict=True)
         ]
         # A backlog that has filled the disk can leave it only through its copies, one page at a time.
@@ -243,4 +244,6 @@ class Backfill:
                     record, run=run, sent_to=sent_to(record.topic), served=None, served_groups=None
                 )
                 copies.append(_Copy(each, copy_of_receipt(each, target.peer, target.lane, encode_topic_record(record))))
+                if isinstance(rule, ReturnedReaders):  # the member may leave again, for good
+                    copies[-1].made.flags = DISPENSABLE
         return copies

@@ -1,44 +1,155 @@
-"""Makes room in a nearly full outbox. Messages that wait only for ordinary subscriptions of offline members are dropped
-and reported."""
+"""Makes room by the rule of `protocols.delivery.room`, and says which rooms are filling up.
 
-from functools import partial
+Only these can give way: a subscriber's messages, a holder's parcels, which their authors still have, and a capture's
+messages that another copy has. The senders of all other messages wait instead.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 import trio
+from msgspec import Struct
 
+from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.log.message_log import DROPPED, MessageLog
+from dep2p.node.delivery.readers.absent import ABSENT, AbsentReaders
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import DISPENSABLE, Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
-from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, is_of_subscribers
+from dep2p.node.delivery.types import FillingRoom
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, PRECAUTION_LANE, is_of_subscribers
+from dep2p.protocols.delivery.room import FULL_FROM, SMALL_SHARE, WARN_FROM, ReaderBacklog, in_order_of_giving_way
+from dep2p.protocols.delivery.states import PATIENCE_S
+from dep2p.types import PeerId
 
-_EVICTED: Final = "it made room in a full outbox, because its subscriber is absent"
-_PAUSE_S: Final = 1.0
+_EVICTED: Final = "it made room in a full outbox, because its reader is absent and had the largest backlog"
+_STEP_SHARE: Final = 1 / 64
+"""After this part of a room has gone, another backlog may be the largest."""
+_RESCAN_BYTES_PER_S: Final = 1 << 20
+"""Limits how often the messages that could not give way are read again."""
 
 
-async def evict_when_short(log: MessageLog, known: KnownReaders) -> None:
-    """Free space whenever the outbox is nearly full, until cancelled.
+class _Search(Struct):
+    """How far a lane has been searched for messages that can give way."""
 
-    The spare copies for which no receipt waits are dropped first, and then the backlogs of offline subscribers, the
-    largest first.
-    """
-    looked_until: dict[str, int] = {}
-    while True:
-        await log.short_of_space.wait()
-        if not (spare := log.lane(known.own, PRECAUTION_LANE)).pins and spare.drop_all(DROPPED):
+    began_s: float
+    after: int = 0
+    kept_bytes: int = 0
+
+
+def _oldest_s(lane: PeerSender) -> float:
+    first = next(iter(lane.core.unsettled.values()), None)
+    return -math.inf if first is None else first.created_s
+
+
+class Eviction:
+    """Drops the messages that give way. ``has_other_copy`` says whether another copy of a capture has a message."""
+
+    def __init__(
+        self, log: MessageLog, known: KnownReaders, absent: AbsentReaders, has_other_copy: Callable[[Receipt], bool]
+    ) -> None:
+        self._log = log
+        self._bounds = log.bounds
+        self._known = known
+        self._absent = absent
+        self._has_other_copy = has_other_copy
+        self._searches: dict[str, _Search] = {}
+        log.bounds.may_give_way = self._may_give_way
+
+    def _may_give_way(self, lane: PeerSender) -> bool:
+        is_droppable = is_of_subscribers(lane.lane) or lane.lane in PARCEL_LANES
+        return lane.peer == ABSENT or (is_droppable and not self._known.is_up(lane.peer))
+
+    async def run(self) -> None:
+        """Keep the rooms from filling up, until cancelled."""
+        journal = self._log.context.journal
+        while True:
+            while await self._make_room():
+                # The store measures itself at a commit. Going on with an old figure would drop too much.
+                while not await journal.commit_all():  # noqa: ASYNC110  (only while the disk fails)
+                    await trio.sleep(STORE_RETRY_S)
+                await trio.lowlevel.checkpoint()
+                self._log.context.admission.admit()
+            await self._bounds.until_grown()
+
+    async def _make_room(self) -> bool:
+        """Free a part of one full room, and return whether anything has gone."""
+        bounds, log = self._bounds, self._log
+        excess_bytes = sum(each.backlog_bytes for each in log.lanes_of(ABSENT)) - bounds.part_bytes * FULL_FROM
+        if excess_bytes > 0 and await self._absent.give_way(excess_bytes + bounds.part_bytes * _STEP_SHARE, math.inf):
+            return True
+        if bounds.held_bytes() > bounds.part_bytes and await self._drop_largest(PARCEL_LANES, 0):
+            return True
+        if (excess_bytes := bounds.excess_bytes) <= 0:
+            self._searches.clear()
+            return False
+        if not (spare := log.lane(self._known.own, PRECAUTION_LANE)).pins and spare.drop_all(DROPPED):
             log.unaddressed.note_missing()
-        lanes = [each for each in log.lanes.values() if is_of_subscribers(each.lane)]
-        for lane in sorted(lanes, key=lambda each: each.size_bytes + each.tail.size_bytes, reverse=True):
-            await log.context.journal.commit()
-            is_absent = not known.is_up(lane.peer) and not log.capture_replacement.keeps(lane)
-            if lane.backlog and is_absent and log.bounds.is_short_of_space:
-                after, looked_until[lane.key] = looked_until.get(lane.key, 0), lane.core.next_number - 1
-                await log.sweep(lane, lane.core.next_number, partial(_evict, lane), after)
-        await trio.sleep(_PAUSE_S)
+            return True
+        return await self._drop_largest(None, min(excess_bytes, bounds.capacity_bytes * _STEP_SHARE))
 
+    async def _drop_largest(self, numbers: range | None, size_bytes: float) -> bool:
+        lanes = (
+            each for each in self._log.lanes.values() if each.backlog and (numbers is None or each.lane in numbers)
+        )
+        backlogs = [
+            ReaderBacklog(each, each.backlog_bytes, _oldest_s(each), self._may_give_way(each)) for each in lanes
+        ]
+        if sum(each.size_bytes for each in backlogs if each.may_give_way) <= self._bounds.capacity_bytes * SMALL_SHARE:
+            return False  # something else has filled the disk
+        for lane, before_s in in_order_of_giving_way(backlogs):
+            if lane.lane in PARCEL_LANES:
+                has_freed = await self._log.parcels().give_way(lane.peer)
+            elif lane.peer == ABSENT:
+                has_freed = await self._absent.give_way(size_bytes, before_s)
+            else:
+                has_freed = await self._drop_oldest(lane, size_bytes, before_s)
+            if has_freed:
+                return True
+        return False
 
-def _evict(lane: PeerSender, page: list[Receipt]) -> list[Receipt]:
-    for each in page:
-        if each.flags & DISPENSABLE:
-            lane.drop_read(each, _EVICTED)
-    return []
+    async def _drop_oldest(self, lane: PeerSender, size_bytes: float, before_s: float) -> bool:
+        now, search = trio.current_time(), self._searches.get(lane.key)
+        # Another copy of a capture may have confirmed a message since it was passed over.
+        if search is None or now > search.began_s + 1 + search.kept_bytes / _RESCAN_BYTES_PER_S:
+            search = self._searches[lane.key] = _Search(now)
+        is_for_capture, freed_bytes = self._log.capture_replacement.keeps(lane), 0
+        while page := await self._log.read_unpinned(lane, search.after):
+            for each in page:
+                if freed_bytes >= size_bytes or each.created_s >= before_s:
+                    return bool(freed_bytes)
+                search.after = each.number
+                if self._has_other_copy(each) if is_for_capture else each.flags & DISPENSABLE:
+                    freed_bytes += each.size_bytes
+                    self._log.context.counts["messages_gave_way"] += not each.is_spare
+                    lane.drop_read(each, _EVICTED)
+                else:
+                    search.kept_bytes += each.size_bytes
+        return bool(freed_bytes)
+
+    # For the operator
+
+    def filling_rooms(self) -> list[FillingRoom]:
+        """Return the rooms that are half full of messages which have waited for a while."""
+        bounds, late_s = self._bounds, trio.current_time() - PATIENCE_S
+        own, held = Counter[PeerId](), Counter[PeerId]()
+        for lane in self._log.listed_lanes():
+            if lane.backlog and _oldest_s(lane) <= late_s:
+                (held if lane.lane in PARCEL_LANES else own)[lane.peer] += lane.backlog_bytes
+        shared_bytes = sum(each.backlog_bytes for each in self._log.lanes_of(ABSENT))
+        shared = Counter(self._absent.shares.backlogs() if shared_bytes > bounds.part_bytes * WARN_FROM else ())
+        for member in shared:
+            shared[member] = min(shared[member], shared_bytes)  # a share still counts the copies that have expired
+        rooms = [
+            FillingRoom("outbox", bounds.used_bytes, bounds.capacity_bytes, own.most_common()),
+            FillingRoom("shared", shared_bytes, bounds.part_bytes, shared.most_common()),
+            FillingRoom("holder", bounds.held_bytes(), bounds.part_bytes, held.most_common()),
+        ]
+        return [
+            each
+            for each in rooms
+            if each.used_bytes > each.room_bytes * WARN_FROM
+            and sum(size for _peer, size in each.backlogs) > each.room_bytes * SMALL_SHARE
+        ]

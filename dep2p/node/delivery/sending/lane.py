@@ -27,6 +27,10 @@ class HeldParcels(Protocol):
         """Drop all parcels for a reader after one has failed, so that none overtakes it. Their authors send them
         again."""
 
+    async def give_way(self, reader: PeerId) -> bool:
+        """Drop all parcels for an absent reader to make room, and return whether that has happened."""
+        ...
+
 
 class SendingLane(Protocol):
     """The state and methods of a lane that its pager, dialer and writer use."""

@@ -15,7 +15,7 @@ from dep2p.base.concurrency.wait_queue import WaitQueue
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import Connection
 from dep2p.node.delivery.context import DeliveryContext
-from dep2p.node.delivery.receipts import UNSTORED, Receipt
+from dep2p.node.delivery.receipts import FOR_SLEEPER, UNSTORED, Receipt
 from dep2p.node.delivery.sending.dialer import LaneDialer, logger
 from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS, DiskTail
 from dep2p.node.delivery.sending.lane import HeldParcels
@@ -138,6 +138,17 @@ class PeerSender:
     def backlog(self) -> int:
         """The number of pending messages, in memory and on disk."""
         return self.items + self.tail.items
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the pending messages, in memory and on disk."""
+        return self.size_bytes + self.tail.size_bytes
+
+    @property
+    def is_for_sleeper(self) -> bool:
+        """Whether the lane's messages in memory are `FOR_SLEEPER`, from the oldest to the newest."""
+        unsettled = self.core.unsettled.values()
+        return bool(unsettled and next(iter(unsettled)).flags & next(reversed(unsettled)).flags & FOR_SLEEPER)
 
     def held_for_neighbours(self, topic: str) -> int:
         """Return how many pending messages are exempt from the lane's limit, because a slow program held them up.
