@@ -8,7 +8,7 @@ import anyio
 import pytest
 import trio
 
-from dep2p import ConfigError, ListenError, Node, Realm
+from dep2p import ConfigError, ListenError, Node, QueueSettings, Realm
 from dep2p.client import Client, ControlError, DaemonUnreachableError
 from dep2p.client.reconnection.outages import ReconnectOptions
 from dep2p.daemon.api.resources.topics import TopicTable
@@ -16,7 +16,6 @@ from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem
 from dep2p.embedded.options import EmbeddedOptions
 from dep2p.testing import MemoryNetwork
-from tests.outboxes import with_outbox
 
 REALM = Realm.from_psk(b"k" * 32, "team")
 
@@ -34,7 +33,7 @@ def test_it_takes_the_options_of_a_node():
 @pytest.mark.real
 def test_two_nodes_of_one_program_exchange_every_kind_of_message(run):
     async def main():
-        async with Client.embedded(REALM, **with_outbox({})) as server:
+        async with Client.embedded(REALM, outbox="memory", queues=QueueSettings(store="memory")) as server:
 
             @server.on_request("echo")
             async def echo(request):
