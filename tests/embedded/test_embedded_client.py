@@ -16,6 +16,7 @@ from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem
 from dep2p.embedded.options import EmbeddedOptions
 from dep2p.testing import MemoryNetwork
+from tests.outboxes import with_outbox
 
 REALM = Realm.from_psk(b"k" * 32, "team")
 

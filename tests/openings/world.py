@@ -11,7 +11,7 @@ import anyio.from_thread
 import pytest
 import trio
 
-from dep2p import Limits, Node, Realm, sync
+from dep2p import Limits, Node, QueueSettings, Realm, sync
 from dep2p.client import Client
 from tests.daemon.processes import DaemonProcess
 from tests.openings.program import Program, in_own_thread, made_calls
@@ -61,7 +61,9 @@ async def _opened(opening, folder, stack):
 async def opened_world(opening):
     async with AsyncExitStack() as stack:
         folder, realm = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-"))), Realm.generate("team")
-        peer = await stack.enter_async_context(Node.open(realm, **with_outbox(_OFFLINE)))
+        peer = await stack.enter_async_context(
+            Node.open(realm, queues=QueueSettings(store="memory"), **with_outbox(_OFFLINE))
+        )
         program = Program(await _opened(opening, folder / "node", stack), opening == "blocking")
         await program.join_realm(realm, peer.listen_addrs())
         with trio.fail_after(WAIT_S):
