@@ -1,6 +1,6 @@
 """Decides whether leaving a `subscribe` or `listen` block confirms the message that was read last."""
 
-from threading import Thread, current_thread, get_ident
+import threading
 from typing import Any
 
 from dep2p.client.background import CALLING_THREAD, runs_in_trio, task_getter
@@ -10,7 +10,7 @@ class LastReader:
     """Remembers the task or thread that got a block's last message. Create it in the client's event loop."""
 
     def __init__(self) -> None:
-        self._loop_ident = get_ident()
+        self._loop_ident = threading.get_ident()
         self._current_task = task_getter()
         self._reader: Any = None
 
@@ -19,8 +19,8 @@ class LastReader:
         self._reader = self._caller()
 
     def _caller(self) -> object:
-        if get_ident() != self._loop_ident:  # a blocking client takes a buffered message without its loop
-            return current_thread()
+        if threading.get_ident() != self._loop_ident:  # a blocking client takes a buffered message without its loop
+            return threading.current_thread()
         return CALLING_THREAD.get() or self._current_task()
 
     def has_finished(self) -> bool:
@@ -32,6 +32,6 @@ class LastReader:
         reader = self._reader
         if reader is None or reader is self._caller():
             return True
-        if isinstance(reader, Thread) or runs_in_trio():
+        if isinstance(reader, threading.Thread) or runs_in_trio():
             return False
         return reader.done() and not (reader.cancelled() or reader.cancelling()) and reader.exception() is None

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, chdir, suppress
 import pytest
 import trio
 
-from dep2p import DeliveryFailedError, Lagged, NoPeersSubscribedError
+from dep2p import DeliveryFailedError, DeliveryUnknownError, Lagged, NoPeersSubscribedError
 from tests.delivery.daemons import Readers, at_a_site, has_ended, run_at_a_site, send
 
 SERVICE_AND_GROUP = pytest.mark.parametrize("options", [{}, {"group": "billing"}], ids=["service", "group"])
@@ -76,19 +76,20 @@ def test_a_later_return_gets_a_gap_once(tmp_path, options):
             await run(home, 70, **options)
             await trio.sleep(340)
             late, again = await run(home, 30, **options), await run(home, 30, **options)
-        assert sum(gaps_in(late)) >= 14 and not gaps_in(again)
+        assert sum(gaps_in(late)) >= (1 if options else 14) and not gaps_in(again)
 
     run_at_a_site(story, tmp_path)
 
 
+@SERVICE_AND_GROUP
 @pytest.mark.parametrize("pause_s", [10, 3_700])
-def test_a_late_service_gets_a_gap_although_its_five_minutes_were_quiet(tmp_path, pause_s):
+def test_a_late_service_gets_a_gap_although_its_five_minutes_were_quiet(tmp_path, pause_s, options):
     async def story(site):
         home = await site.daemon()
-        await run(home, 70)
+        await run(home, 70, **options)
         await trio.sleep(310 + pause_s)
         await home.restart()
-        assert await run(home, 5) == [Lagged(1)]
+        assert await run(home, 5, **options) == [Lagged(1)]
 
     run_at_a_site(story, tmp_path)
 
@@ -185,7 +186,43 @@ def test_a_laptop_that_is_switched_off_after_its_program_delays_no_receipt(tmp_p
     run_at_a_site(story, tmp_path)
 
 
+@at_a_site
+async def test_a_late_worker_gets_no_gap_if_another_member_has_kept_its_group_going(site):
+    home, peer = await site.pair()
+    async with peer.client() as other, Readers() as readers:
+        await readers.start(other.subscribe("news", group="billing"))
+        await run(home, 70, group="billing")
+        await trio.sleep(320)
+        assert await run(home, 5, group="billing") == []
+
+
+@SERVICE_AND_GROUP
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_publish_waits_for_its_only_reader_to_restart_and_says_so(tmp_path, options, is_remote):
+    async def story(site):
+        home, peer = await site.pair()
+        async with (peer if is_remote else home).client() as author:
+            await run(home, 70, **options)
+            await trio.sleep(200)
+            published = await author.publish_reliably("news", b"x")
+            with pytest.raises(DeliveryUnknownError):
+                await published.wait()
+            assert await run(home, 5, **options) == [Lagged(1), b"x"]
+            await published.wait()
+
+    run_at_a_site(story, tmp_path)
+
+
 # Scripts
+
+
+@at_a_site
+async def test_a_periodic_script_in_a_group_gets_no_gap(site):
+    home = await site.daemon()
+    async with shop(home, 30):
+        for _ in range(3):
+            assert not gaps_in(await run(home, 40, group="billing"))
+            await trio.sleep(400)
 
 
 async def age_of_first(daemon, error=None):
@@ -269,7 +306,7 @@ async def test_a_backlog_is_listed_as_failed_after_an_hour_unless_it_names_the_m
         assert not (await author.outbox.listing(failed=True)).items
         await trio.sleep(500)
         (failed,) = (await author.outbox.listing(failed=True)).items
-        assert "has not come back" in failed.last_error
+        assert "dep2p outbox replay" in failed.last_error
         assert await run(home, 5) == [Lagged(1), b"named"]
 
 

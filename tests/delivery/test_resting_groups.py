@@ -3,7 +3,6 @@
 import pytest
 import trio
 
-from dep2p import Lagged
 from dep2p.errors import Dep2pError
 from dep2p.node.delivery.jobs.offers import OFFER_REQUEST
 from dep2p.testing import open_nodes
@@ -58,7 +57,7 @@ async def test_a_job_from_before_the_end_outlasts_those_that_were_kept_for_a_res
         await trio.sleep(1)
         await send(author, b"kept for a restart")
         await trio.sleep(360)
-        assert await jobs_of_the_next_run(home) == [Lagged(1), b"accepted for the worker"]
+        assert await jobs_of_the_next_run(home) == [b"accepted for the worker"]
 
 
 async def test_a_malformed_offer_of_jobs_is_refused_with_the_reason(autojump_clock):

@@ -68,6 +68,7 @@ DECIDING = {
     "protocols.delivery.seats.late_programs": ("_KEPT_MAX",),
     "protocols.delivery.seats.lifetimes": ("_RESTING_MAX",),
     "node.delivery.programs.ended_scripts": ("_FILTERS_MAX",),
+    "node.delivery.readers.late_groups": ("_LAPSED_MAX",),
     "protocols.delivery.presence": ("RESTART_S",),
     "gossipsub.absent_subscribers": ("_PEERS_MAX", "_NAMES_MAX"),
     "protocols.capture.position": ("_GAPS_MAX", "_HOLES_MAX", "_AUTHORS_WITH_HOLES_MAX"),

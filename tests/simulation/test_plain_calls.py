@@ -69,7 +69,7 @@ def test_a_reader_that_ends_for_good_delays_no_receipt_and_leaves_nothing(group,
             await trio.sleep(1)
             with trio.move_on_after(90.5):
                 await tick(shop, [])
-            await trio.sleep(30)
+            await trio.sleep(240)
             assert await outboxes(shop) == [0, 0] and await stage.findings(0) == []
 
     play(script, old_machines=old)
@@ -89,7 +89,7 @@ def test_each_run_of_a_script_begins_with_a_current_value(neighbour, is_killed):
             await office.handlers_ready()
             ticker.start_soon(tick, shop, published)
             for _run in range(3):
-                await trio.sleep(10.3)
+                await trio.sleep(65.3 if is_killed else 10.3)  # sooner, it would count as a service that has died early
                 count, got = len(published), []
                 with trio.move_on_after(3) as life:
                     async with stage.world.client(1, life, "cron.py") as client, client.subscribe("prices") as prices:
@@ -208,7 +208,7 @@ def test_only_a_command_with_a_time_to_live_does_not_run_late():
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(("setting", "arriving"), [("", [1]), ('limits.delivery_age_max_s = "30d"', [0, 1])])
+@pytest.mark.parametrize(("setting", "arriving"), [('limits.delivery_age_max_s = "5m"', [1]), ("", [0, 1])])
 def test_a_message_of_the_previous_release_keeps_the_time_to_live_that_it_had(setting, arriving):
     got = []
 

@@ -81,7 +81,7 @@ class RealmReaders:
         self._membership.admission.on_first_link = self._expect_admission
         pubsub.hold_queued_by(UnreadTopics(known, self._links, self.discovery, pubsub))
         known.subscribers.append(lambda _member, _old, _new: pubsub.release_queued())
-        self.lanes: ReaderLanes = ReaderLanes(log, known, self.seen, membership)
+        self.lanes: ReaderLanes = ReaderLanes(log, known)
         self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
         self.vanished: VanishedReaders = VanishedReaders(log, known, self.lanes, self._backfill)
         self.absent: AbsentReaders = AbsentReaders(log, known, self.lanes, self._backfill)
@@ -154,7 +154,9 @@ class RealmReaders:
         end = self._membership.subscribe(self._on_member)
         try:
             async with trio.open_nursery() as nursery:
-                self._own_table = OwnTable(self.known, self._pubsub.joined, self._captures, undeclared)
+                self._own_table = OwnTable(
+                    self._log.context, self.known, self._pubsub.joined, self._captures, undeclared
+                )
                 self._links.declare_own = self._own_table.declare_now
                 nursery.start_soon(self._own_table.run)
                 await nursery.start(self.known.run)

@@ -36,7 +36,6 @@ class MemberRoutes:
         self._gate = log.context.gate
         self._topology = log.context.gate.topology
         self._known = readers.known
-        self._seen = readers.seen
         self._direct_max = direct_max
         self._make_mesh = make_mesh
         self._mesh: MeshAuthor | None = None
@@ -107,10 +106,6 @@ class MemberRoutes:
         return any(topology.dialable()) and not (topology.is_dialable(self._known.own) or topology.is_dialable(peer))
 
     # Lanes
-
-    def reaches(self, peer: PeerId) -> bool:
-        """Whether the mesh is known to deliver to ``peer``: a cursor has come back that way since the last stall."""
-        return self._mesh is not None and peer in self._mesh.reached
 
     def added(self, lane: PeerSender) -> None:
         """Offer a lane's new messages to the holder, if the lane is routed through the hub or its reader is away."""
@@ -187,6 +182,6 @@ class MemberRoutes:
         if self._handover is None:
             from dep2p.node.delivery.forwarding.holder_choice import Handover
 
-            self._handover = Handover(self._log, self._seen, self._needs_holder)
+            self._handover = Handover(self._log, self._needs_holder)
         self._handover.want(lane)
         return self._handover

@@ -127,7 +127,7 @@ class DeliveryTopics:
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.node.delivery.forwarding.leaf import LeafUploads
 
-            log.uploads = uploads = LeafUploads(log, self.seen, membership)
+            log.uploads = uploads = LeafUploads(log, membership)
             self._tasks.append(uploads.parcels.run)
         elif not pubsub.hubs.is_leaf:
             log.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, self._make_mesh_author)

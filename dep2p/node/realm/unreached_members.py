@@ -41,12 +41,6 @@ class UnreachedMembers:
         """Drop the failure of a member that has connected, or has gone down."""
         self._failed_at.pop(peer, None)
 
-    def lacks_way(self, peer: PeerId) -> bool:
-        """Whether a failed dial is likely to fail again, because neither a relay nor a tunnel leads to the member."""
-        overlay = self._table.overlay
-        expects_records = bool(overlay.hubs) and not overlay.is_leaf  # a newcomer gets them after the readers' tables
-        return peer in self._failed_at or not (overlay.has_record(peer) or expects_records)
-
     def problems(self) -> list[str]:
         """Return a sentence if such a dial has failed lately."""
         since = trio.current_time() - _REPORTED_S

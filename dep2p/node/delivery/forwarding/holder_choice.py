@@ -11,7 +11,6 @@ import trio
 from dep2p.host.interface import Connection
 from dep2p.node.delivery.forwarding.uploads import ParcelUploads
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.rights.right_set import RightKind
 from dep2p.types import PeerId
@@ -28,9 +27,9 @@ class Handover:
     may have readers' cursors for this node.
     """
 
-    def __init__(self, log: MessageLog, known: SeenSubscribers, is_wanted: Callable[[PeerSender], bool]) -> None:
+    def __init__(self, log: MessageLog, is_wanted: Callable[[PeerSender], bool]) -> None:
         self._is_wanted = is_wanted
-        self.parcels: ParcelUploads = ParcelUploads(log, known, self)
+        self.parcels: ParcelUploads = ParcelUploads(log, self)
         self._context = log.context
         self._gate = log.context.gate
         self._topics: dict[PeerSender, str] = {}

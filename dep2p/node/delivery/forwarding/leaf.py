@@ -1,6 +1,5 @@
 """Routes a leaf's publishes through its hub as their holder, unless the hub is the only reader."""
 
-import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -11,7 +10,6 @@ from dep2p.host.interface import Connection
 from dep2p.node.delivery.forwarding.uploaded_lane import UploadedLane, run_of
 from dep2p.node.delivery.forwarding.uploads import STALL_S, ParcelUploads
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.realm.membership import Membership
@@ -29,8 +27,8 @@ _LOOKUPS_MAX: Final = QUERIES_MAX // 4
 class LeafUploads:
     """Routes a leaf's reliable publishes through its hub as holder. Implements `LaneUploads` and `HolderChoice`."""
 
-    def __init__(self, log: MessageLog, known: SeenSubscribers, membership: Membership) -> None:
-        self.parcels: ParcelUploads = ParcelUploads(log, known, self)
+    def __init__(self, log: MessageLog, membership: Membership) -> None:
+        self.parcels: ParcelUploads = ParcelUploads(log, self)
         self._log = log
         self._context = log.context
         self._membership = membership
@@ -58,17 +56,6 @@ class LeafUploads:
 
     def stored(self, copies: Sequence[tuple[PeerSender, Receipt]]) -> None:
         """Do nothing: a leaf's route does not depend on how many readers a message has."""
-
-    def reaches(self, peer: PeerId) -> bool:
-        """Whether messages for ``peer`` are expected to reach it through the hub.
-
-        False if the hub is disconnected, failing or has refused a lane to ``peer``, or if ``peer`` is connected
-        directly.
-        """
-        is_refused = any(self._state(each).direct_until_s > -math.inf for each in self._log.lanes_of(peer))
-        is_connected = self._membership.verified_connection(peer) is not None
-        bypasses_hub = is_refused or is_connected or self.parcels.is_failing
-        return not bypasses_hub and self.holder() is not None
 
     def added(self, lane: PeerSender) -> None:
         """Schedule the upload of a lane's new messages to the hub, unless the hub is the only reader so far."""

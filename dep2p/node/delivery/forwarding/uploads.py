@@ -20,7 +20,6 @@ from dep2p.node.delivery.forwarding.packing import Pages, first_to_go, pack_parc
 from dep2p.node.delivery.forwarding.upload_link import UploadLink
 from dep2p.node.delivery.forwarding.uploaded_lane import UploadedLane, run_of
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.access import author_id
@@ -67,10 +66,9 @@ class HolderChoice(Protocol):
 class ParcelUploads:
     """Uploads the lanes that are given to `offer` or `route`, all to the same holder."""
 
-    def __init__(self, log: MessageLog, known: SeenSubscribers, choice: HolderChoice) -> None:
+    def __init__(self, log: MessageLog, choice: HolderChoice) -> None:
         context = self._context = log.context
         self._log = log
-        self._known = known
         self._choice = choice
         self._topology = context.gate.topology
         self._lanes: dict[str, UploadedLane] = {}
@@ -351,7 +349,6 @@ class ParcelUploads:
                 self._context.counts["cursors_malformed"] += 1
             else:
                 state.is_absent = False
-                self._known.note_reached(lane.peer)
                 self._choice.confirmed(lane.peer)
 
     def _on_end(self, link: UploadLink) -> None:

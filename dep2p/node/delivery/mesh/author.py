@@ -28,7 +28,6 @@ from dep2p.protocols.delivery.mesh import MESH_ADDRESSES_MAX, MeshAddress
 from dep2p.protocols.delivery.parcels import PARCEL_BYTES, PARCEL_RECORDS_MAX, LaneReport
 from dep2p.protocols.delivery.records import TopicRecord, decode_topic_record
 from dep2p.protocols.timing.backoff import Backoff
-from dep2p.types import PeerId
 
 _STALL_S: Final = 3.0
 """A lane falls back to its own link after this long without a confirmation through the mesh, plus the transfer time."""
@@ -69,8 +68,6 @@ class MeshAuthor:
     """Batches this node's messages into parcels for the mesh. It gets the readers' cursors as `MeshRelay.on_cursor`."""
 
     def __init__(self, log: MessageLog, relay: MeshRelay) -> None:
-        self.reached: set[PeerId] = set()
-        """The members whose confirmations have arrived through the mesh, with no stall since then."""
         self._log = log
         self._context = log.context
         self._relay = relay
@@ -151,7 +148,6 @@ class MeshAuthor:
 
     def _leave(self, state: _MeshLane) -> None:
         self._context.counts["mesh_lanes_stalled"] += 1
-        self.reached.discard(state.lane.peer)
         state.refusals += 1
         state.numbers, state.direct_until_s = range(0), trio.current_time() + _DIRECT.after(state.refusals)
         state.sleeper.wake()
@@ -225,5 +221,4 @@ class MeshAuthor:
             return
         if state.numbers:
             state.refusals = 0
-            self.reached.add(state.lane.peer)
         self._sleeper.wake()

@@ -240,9 +240,12 @@ class Backfill:
                     continue
                 copied.add(record.seqno)
             if isinstance(rule, LateGroup) or record.is_from_client == (target.lane == CLIENT_LANE):
+                was_named = record.may_be_named
                 record = structs.replace(
                     record, run=run, sent_to=sent_to(record.topic), served=None, served_groups=None
                 )
+                if record.may_be_named != was_named:
+                    record.names_peers = was_named
                 copies.append(_Copy(each, copy_of_receipt(each, target.peer, target.lane, encode_topic_record(record))))
                 if isinstance(rule, ReturnedReaders):  # the member may leave again, for good
                     copies[-1].made.flags = DISPENSABLE

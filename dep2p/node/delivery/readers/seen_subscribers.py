@@ -1,8 +1,4 @@
-"""Stores the subscribers that pub/sub has seen, and which of them the outbox has been able to reach.
-
-So after a restart, a gather still expects the absent subscribers, and those that the outbox reaches still need no
-gossip.
-"""
+"""Stores the subscribers that pub/sub has seen, so that a gather still expects the absent ones after a restart."""
 
 from collections.abc import Callable
 from typing import Final
@@ -30,10 +26,11 @@ _NAMES_PER_S: Final = 2_000
 
 
 class SeenSubscriber(Struct, array_like=True):
-    """The stored subscriptions of one member, and whether the outbox has reached it."""
+    """The stored subscriptions of one member."""
 
     names: list[str]
-    was_reached: bool
+    was_reached: bool = False
+    """Unused. It holds its place in the records that releases up to 0.15.0 have stored."""
     left_at_s: int = 0
     """The Unix time at which the member went offline; 0 while it is online."""
 
@@ -57,25 +54,11 @@ class SeenSubscribers:
         self._membership = membership
         self._known = known
         self._links = links
-        self._reached: set[PeerId] = {membership.rights.own}
-        self._noted: set[PeerId] = set()
         self._due: dict[PeerId, None] = {}
         """The members that the next save looks at: those that have changed, and those that were present at the last."""
         self._changed = trio.Event()
         self._interest.follow_absent(self._due.setdefault)
         known.subscribers.append(self._on_listing)
-
-    def was_reached(self, peer: PeerId) -> bool:
-        """Whether the outbox has been able to reach a member, which then needs no gossiped copy."""
-        return peer in self._reached or self._membership.verified_connection(peer) is not None
-
-    def note_reached(self, peer: PeerId) -> None:
-        """Record that the outbox can reach a member, although this node may never have been connected to it."""
-        self._noted.add(peer)
-        if peer not in self._reached:
-            self._reached.add(peer)
-            self._due[peer] = None
-            self.note_change()
 
     @property
     def sites(self) -> list[PeerId]:
@@ -100,8 +83,6 @@ class SeenSubscribers:
                 self._interest.restore(peer, reader.names, now - self.away_s(reader))
                 if self._membership.topology.is_reachable(peer):
                     self._interest.peer_up(peer, now)
-                if reader.was_reached:
-                    self._reached.add(peer)
 
     async def run(
         self, on_saved: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -131,7 +112,6 @@ class SeenSubscribers:
         self._links.review_role()
 
     def _on_verified(self, connection: Connection) -> None:
-        self._reached.add(connection.peer)
         self._due[connection.peer] = None
         self.note_change()
 
@@ -146,8 +126,6 @@ class SeenSubscribers:
             self._interest.peer_up(event.peer, trio.current_time())
         elif event.kind == "down":
             self._interest.left_again(event.peer, trio.current_time())
-        elif event.kind in ("left", "removed", "expired") and self._membership.topology.has_ended(event.peer):
-            self._noted.discard(event.peer)
         self._due[event.peer] = None
         self.note_change()
 
@@ -164,15 +142,13 @@ class SeenSubscribers:
         self._due.clear()
         for peer, (names, since_s) in subscribers.items():
             stored = self.stored.get(peer)
-            reader = self.stored[peer] = SeenSubscriber(names, self.was_reached(peer))
+            reader = self.stored[peer] = SeenSubscriber(names)
             if since_s is None:
                 self._due[peer] = None
             else:
                 reader.left_at_s = (stored and stored.left_at_s) or round(self._unix_s(now) - now + since_s)
             if reader != stored:
                 self._context.note(_NOTE + peer, msgpack.encode(reader))
-            if reader.was_reached:
-                self._reached.add(peer)
         for peer in due:
             if peer not in subscribers:
                 self._forget(peer)
@@ -181,6 +157,3 @@ class SeenSubscribers:
     def _forget(self, peer: PeerId) -> None:
         if self.stored.pop(peer, None) is not None:
             self._context.note(_NOTE + peer, None)
-        is_reader = peer in self._known.directory.members or self._membership.announces(peer, SITE_KIND)
-        if not (is_reader or peer in self._noted or peer == self._known.own):
-            self._reached.discard(peer)

@@ -48,10 +48,6 @@ class LaneUploads(Protocol):
         ``copies`` has the lane and the receipt for each message and receiving member.
         """
 
-    def reaches(self, peer: PeerId) -> bool:
-        """Whether an indirect route is expected to reach a member to which this node has never been connected."""
-        ...
-
     def added(self, lane: "PeerSender") -> None:
         """Upload a lane's new messages if the lane uses a holder, and end the lane's own link if that is not needed."""
 
