@@ -1,9 +1,12 @@
 """The checker holds the product to the rules on restarts."""
 
 import pytest
+import trio
 
+from dep2p import NoPeersSubscribedError
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
+from tests.simulation.scripted import play
 from tests.simulation.virtual import simulate
 
 
@@ -29,3 +32,65 @@ def test_the_checker_finds_a_service_that_has_only_a_minute(monkeypatch):
 def test_the_checker_finds_a_late_service_that_is_not_told(monkeypatch):
     monkeypatch.setattr("dep2p.node.delivery.programs.seats.ProgramSeats._tell_late", lambda *_, **__: None)
     assert kinds_of_breaches("program", 340) == ["restart without a gap: program"]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("group", [None, "crew"])
+@pytest.mark.parametrize(("old", "pause_s", "is_upgraded"), [(0, 240, False), (1, 40, False), (1, 40, True)])
+def test_a_deploy_beside_the_last_release_misses_nothing(group, old, pause_s, is_upgraded):
+    """An old subscriber has its minute, in which its node may be upgraded with the seat on its disk."""
+    got, published = [], []
+
+    async def keep(order):
+        got.append(int(order.body))
+
+    async def ignore(_order):
+        pass
+
+    async def serve(stage, seconds):
+        async with stage.program(1, "billing") as service:
+            service.on_message("orders", group=group)(keep)
+            await trio.sleep(seconds)
+
+    async def script(stage):
+        async with stage.program(0, "shop") as shop:
+            shop.on_message("orders")(ignore)
+            await serve(stage, 70)
+            for number in range(pause_s // 10):
+                await trio.sleep(10)
+                await shop.publish_reliably("orders", b"%d" % number)
+                published.append(number)
+            await trio.sleep(3)
+            if is_upgraded:
+                await stage.stop(1)
+                stage.world.old_machines.clear()
+                await stage.start(1)
+                await trio.sleep(200)
+            await serve(stage, 20)
+
+    play(script, old_machines=(old,))
+    assert sorted(got) == published
+
+
+@pytest.mark.parametrize("lasts_s", [10, 100])
+def test_stopping_the_subscribe_command_refuses_publishes_at_once_and_leaves_check_green(lasts_s):
+    async def look(stage):
+        with trio.move_on_after(lasts_s) as life:
+            async with stage.world.client(1, life) as command, command.subscribe("chat") as messages:
+                async for _ in messages:
+                    pass
+
+    async def script(stage):
+        async with stage.program(0, "shop") as shop:
+            for pause_s in (400, 4_000):
+                stage.start_soon(look, stage)
+                await trio.sleep(5)
+                await (await shop.publish_reliably("chat", b"hello")).wait()
+                await trio.sleep(lasts_s)
+                with pytest.raises(NoPeersSubscribedError):
+                    await shop.publish_reliably("chat", b"anyone?")
+                await stage.world.skip(pause_s, 4)
+                await trio.sleep(30)
+                assert await stage.findings(0) == await stage.findings(1) == []
+
+    play(script)
