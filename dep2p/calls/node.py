@@ -304,8 +304,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         the receipt says why not; the message expires after ``ttl_s`` seconds. A client requires ``reliable``.
 
         When this returns, a reliable message is in the node's outbox, which is on disk if the node has a data
-        directory. Raises DeliveryQueueFullError (with ``wait`` False, or after five minutes for an absent peer),
-        MessageTooLargeError, NotInRealmError, StoreError.
+        directory. Raises DeliveryQueueFullError (with ``wait`` False, after ``ttl_s``, or after five minutes for an
+        absent peer), MessageTooLargeError, NotInRealmError, StoreError.
         A send that is not reliable raises the same errors as :meth:`notify`.
         """
         if type(reliable) is not bool or "wait" in options:

@@ -50,6 +50,19 @@ async def test_the_receipt_fails_if_the_shared_copy_gives_way(tmp_path, autojump
             await first.wait()
 
 
+async def test_a_restart_of_the_only_hub_gives_no_member_a_copy_of_its_own(tmp_path, autojump_clock):
+    crowd, absent = Crowd(tmp_path), identities(10)
+    crowd.store("publisher", absent, DEVICE)
+    async with crowd.open("publisher") as publisher:
+        crowd.declare(publisher, absent, "orders", 60)
+        await publisher.publish_reliably("orders", b"order")
+    publisher.host.kill()
+    await trio.sleep(100)
+    async with crowd.open("publisher") as publisher:
+        await trio.sleep(60)
+        assert not publisher.delivery().outbox() and len(publisher.delivery().topics.readers.absent.firsts) == 10
+
+
 @pytest.mark.parametrize("ttl_s", [None, 60])
 async def test_a_kill_of_the_publisher_loses_no_count(tmp_path, autojump_clock, monkeypatch, ttl_s):
     monkeypatch.setattr(crowds, "OWN_COPIES_MAX", 2)

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 import trio
-from msgspec import structs
+from msgspec import msgpack, structs
 
 from dep2p.protocols.delivery.readers.rows import ReaderRow, ReaderTable
 from dep2p.protocols.delivery.readers.wire import TableNews
@@ -110,3 +110,22 @@ async def test_what_was_counted_for_a_member_that_is_back_already_becomes_its_ga
         absent_of(publisher).count([crowd.peer("away")], ["orders"], 0, 0.0)
         await trio.sleep(10)
         assert got == [1]
+
+
+async def test_the_count_that_release_0_15_has_stored_adds_to_the_tallies(tmp_path, autojump_clock):
+    crowd, got = Crowd(tmp_path, pubsub_absent_subscriber_s=60), []
+    async with after_an_absence(crowd, [b"old"]) as publisher:
+        await trio.sleep(31)
+        context = publisher.delivery().context
+        for key in [each for each in context.notes if each.startswith(("absent tally ", "absent marks "))]:
+            context.note(key, None)
+        context.note(f"gaps absent {crowd.peer('away')}", msgpack.encode({"orders": 3}))  # two have given way
+    publisher.host.kill()
+    async with crowd.open("publisher") as publisher, trio.open_nursery() as nursery:
+        await nursery.start(read, [], publisher)
+        await trio.sleep(60)
+        await publisher.publish_reliably("orders", b"new")
+        async with reading(crowd, publisher, got):
+            await trio.sleep(60)
+        nursery.cancel_scope.cancel()
+    assert [each for each in got if each != 2] == [b"old", b"new"] and len(got) == 3

@@ -79,8 +79,7 @@ async def _play_days(stage, plan):
         stage.world.disks.apply(machine)
     for machine in (_HUB, _GONE) if plan.gone == "capture" else (_HUB,):
         async with stage.program(machine, "admin") as client:
-            pattern = "site.pictures" if plan.gone == "capture" else "site.>"
-            await client.queues.of().create("archive", {"capture": pattern, "bytes_max": 2 << 20})
+            await client.queues.of().create("archive", {"capture": "site.>", "bytes_max": 2 << 20})
     await _read(stage, _SLEEPER, "site.readings")
     if plan.gone == "subscriber":
         await _read(stage, _GONE, "site.>" if plan.gone_reads_all else "site.pictures")

@@ -81,6 +81,28 @@ def test_a_device_may_fill_most_of_its_disk_while_all_captures_are_down_and_drop
     play(script, 3, **LEAVES)
 
 
+@pytest.mark.parametrize("is_named", [False, True], ids=["subscriber", "critical peer"])
+def test_only_a_gone_members_subscription_gives_way_to_sends_although_it_also_captures(monkeypatch, is_named):
+    limit_outboxes(monkeypatch, 8 << 20)
+
+    async def script(stage):
+        async with stage.program(1, "admin") as client, client.subscribe("pictures", keep_seat=True):
+            await client.queues.of().create("archive", {"capture": "other"})
+            await trio.sleep(10)
+            await stage.stop(1, 2)
+        await trio.sleep(60)
+        async with stage.program(0, "camera") as camera:
+            for number in range(15):
+                await camera.publish_reliably("pictures", picture(number), [stage.peers[1]] if is_named else None)
+            await trio.sleep(10)
+            with pytest.raises(DeliveryQueueFullError) if is_named else contextlib.nullcontext():
+                for number in range(18):
+                    await camera.send(stage.peers[2], "pictures", picture(number), reliable=True)
+            assert bool((await camera.outbox.listing(failed=True)).items) != is_named
+
+    play(script, 3)
+
+
 async def fill_with_sends(client, peer, name="pictures"):
     for size_bytes in (500_000, 20_000, 500, 0):
         with contextlib.suppress(DeliveryQueueFullError):

@@ -60,13 +60,6 @@ def test_an_unfixed_plan_has_only_the_breach_that_it_is_named_after(path):
     pytest.xfail(breaches[0].text)
 
 
-def test_a_receipt_that_fails_for_absent_readers_says_that_they_may_get_the_message():
-    plan = read_plan(PINNED / "unfixed/false-failure-of-a-cut-off-leaf-whose-only-reader-is-long-absent.json")
-    (breach, *_) = breaches = breaches_of(simulate(plan))
-    assert "they may still get it" in breach.text
-    assert "for absent readers" in story_of(plan, breaches)
-
-
 def test_the_manual_states_the_limit_of_each_unfixed_plan():
     limits = tomllib.loads((PINNED / "unfixed/limits.toml").read_text("utf-8"))
     assert sorted(limits) == sorted(each.stem for each in PINNED.glob("unfixed/*.json"))

@@ -156,4 +156,5 @@ def test_a_wake_costs_a_few_bytes_for_each_reader_that_is_gone(days):
 
     for readers in (), displays:  # in realms of the same age, since 40 days add some 60 bytes even without readers
         play(partial(script, readers), 8, **GOVERNED_LEAVES)
-    assert costs[1] - costs[0] < 20 * len(displays)
+    # For its 30 days, a message names each reader for which the hub must hold it.
+    assert costs[1] - costs[0] < (20 if days else 160) * len(displays)

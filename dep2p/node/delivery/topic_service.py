@@ -462,7 +462,7 @@ class DeliveryTopics:
             if unaddressed.lane == UNASKED_LANE:
                 make = self._log.moving_receipts.make
                 made = make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
-                if (audience.sharing or audience.sleepers) and not (receipts or made.has_ended):
+                if audience.sharing and not (receipts or made.has_ended):
                     made.reason = "only absent members subscribe to its topic, and they may still get it"
                 receipts.append(made)
         return receipts

@@ -192,7 +192,10 @@ class AbsentReaders:
             return
         if new.is_gone and not new.lineage.is_replaced:  # a successor inherits only what is in the member's own lanes
             self._end(member)
-        elif new.away_since_s != old.away_since_s or _ordered(new) != _ordered(old):
+            return
+        # A realm's only hub moves the start of each absence when it restarts, although nobody has seen the member.
+        may_have_been_seen = new.away_since_s is None or self._context.gate.topology.expects_informant()
+        if (new.away_since_s != old.away_since_s and may_have_been_seen) or _ordered(new) != _ordered(old):
             self._give(member, old)
 
     def hand_over(self, members: Iterable[PeerId]) -> None:

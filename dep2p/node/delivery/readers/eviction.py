@@ -1,7 +1,7 @@
 """Makes room by the rule of `protocols.delivery.room`, and says which rooms are filling up.
 
-Only these can give way: a subscriber's messages, a holder's parcels, which their authors still have, and a capture's
-messages that another copy has. The senders of all other messages wait instead.
+Only these can give way: the messages of a subscriber or an MQTT site, a holder's parcels, which their authors still
+have, and a capture's messages that another copy has. The senders of all other messages wait instead.
 """
 
 import math
@@ -15,10 +15,12 @@ from msgspec import Struct
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.log.message_log import DROPPED, MessageLog
 from dep2p.node.delivery.readers.absent import ABSENT, AbsentReaders
+from dep2p.node.delivery.readers.backfill import waiting_record
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import DISPENSABLE, Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.types import FillingRoom
+from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.delivery.lanes import PARCEL_LANES, PRECAUTION_LANE, is_of_subscribers
 from dep2p.protocols.delivery.room import FULL_FROM, SMALL_SHARE, WARN_FROM, ReaderBacklog, in_order_of_giving_way
 from dep2p.protocols.delivery.states import PATIENCE_S
@@ -60,7 +62,17 @@ class Eviction:
 
     def _may_give_way(self, lane: PeerSender) -> bool:
         is_droppable = is_of_subscribers(lane.lane) or lane.lane in PARCEL_LANES
-        return lane.peer == ABSENT or (is_droppable and not self._known.is_up(lane.peer))
+        if not is_droppable or self._known.is_up(lane.peer):
+            return lane.peer == ABSENT
+        return not self._log.capture_replacement.is_orphaned(lane)  # a successor will need its messages
+
+    def _may_go(self, message: Receipt) -> bool:
+        if message.flags & DISPENSABLE:
+            return True
+        waiting = waiting_record(self._log, message)
+        if waiting.is_due_at_capture(mark_of(message.peer)):
+            return self._has_other_copy(message)
+        return waiting.record.sent_to is not None  # otherwise it may name its reader as a critical peer
 
     async def run(self) -> None:
         """Keep the rooms from filling up, until cancelled."""
@@ -115,13 +127,13 @@ class Eviction:
         # Another copy of a capture may have confirmed a message since it was passed over.
         if search is None or now > search.began_s + 1 + search.kept_bytes / _RESCAN_BYTES_PER_S:
             search = self._searches[lane.key] = _Search(now)
-        is_for_capture, freed_bytes = self._log.capture_replacement.keeps(lane), 0
+        freed_bytes = 0
         while page := await self._log.read_unpinned(lane, search.after):
             for each in page:
                 if freed_bytes >= size_bytes or each.created_s >= before_s:
                     return bool(freed_bytes)
                 search.after = each.number
-                if self._has_other_copy(each) if is_for_capture else each.flags & DISPENSABLE:
+                if self._may_go(each):
                     freed_bytes += each.size_bytes
                     self._log.context.counts["messages_gave_way"] += not each.is_spare
                     lane.drop_read(each, _EVICTED)
