@@ -9,7 +9,7 @@ import trio
 from libp2p.io.abc import ReadWriteCloser
 from libp2p.io.exceptions import ConnectionClosedError
 
-from dep2p import Node, Realm
+from dep2p import Node, QueueSettings, Realm
 from dep2p.host.addresses import parse_address
 from dep2p.host.loop_watch import LoopWatch
 from dep2p.host.network_watch import NetworkWatch
@@ -74,6 +74,8 @@ class Wires:
         ip = ip or f"203.0.113.{len(self._nodes) + 1}"
         usual = {"relay": "server"} if self.hub is None else {"relay": "client", "bootstrap": self.hub.listen_addrs()}
         quiet = {"listen": [], "advertise": [f"/ip4/{ip}/tcp/4001"], "port_mapping": "off", "lossy_paths": "off"}
+        if not options.get("data_dir"):
+            usual["queues"] = QueueSettings(store="memory")
         node = await self._stack.enter_async_context(Node.open(realm or self.realm, **(quiet | usual | options)))
         self._nodes[ip] = node
         self.hub = self.hub or node
