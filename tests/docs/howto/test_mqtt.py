@@ -129,7 +129,7 @@ def test_the_page_builds_a_fleet(farm):
     with chromium() as browser:
         page = browser.new_page(ignore_https_errors=True, viewport={"width": 1360, "height": 820})
         page.set_default_timeout(WAIT_S * 1000)
-        token = farm.ask(farm.south, "token create greenhouse --rights subscribe")
+        token = farm.type(farm.south, "token create greenhouse").strip()
         watch_with_mqtt_js(farm, page, token)
         use_plain_http(farm, page)
         assert device.readline() == "commands/bed-1/fan off\n"
@@ -165,7 +165,9 @@ def find_the_backlog(farm, page):
 
     wait_for("the absent client's message", lambda: backlogs()[MARKUP] == 1)
     listed = farm.type(farm.south, "mqtt clients")
-    assert re.search(rf"{MARKUP} +away +persistent[ -]+1 +0 +sensors/\+/photo", listed) and "north" in listed
+    assert (
+        re.search(rf"{MARKUP} +away +persistent[ -]+greenhouse +1 +0 +sensors/\+/photo", listed) and "north" in listed
+    )
     assert re.search(r"MQTT .* Clients  1 +Sessions  2", farm.ask(farm.south, "status"))
     assert "--mqtt" in farm.cli("mqtt", "clients", "--data-dir", str(farm.hub.data_dir)).err
     with farm.south.http() as http:
