@@ -146,6 +146,9 @@ def test_a_malformed_publish_with_a_number_is_refused(queues: Served, fields: di
 
 def test_filters(queues: Served) -> None:
     _put(queues, {"body": "r", "encoding": "utf-8", "tags": ["red"]}, {"body": "b", "encoding": "utf-8", "tags": ["b"]})
+    lossy = queues.http.post(CONSUME, params={"filter": "tag = b"})
+    assert lossy.json()["code"] == "D1005" and "would delete waiting messages" in lossy.json()["detail"]
+    assert queues.http.post(CHANNEL, json={"filter": "tag = b", "drop_unmatched": True}).is_success
     with queues.http.stream("POST", CONSUME, params={"filter": "tag = b", "max_in_flight": "2"}) as answer:
         lines = _lines(answer)
         next(lines)
