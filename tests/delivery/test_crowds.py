@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p import DeliveryFailedError
-from dep2p.protocols.delivery.readers import crowds
+from dep2p.protocols.delivery import crowds
 from tests.realm.crowd import DEVICE, Crowd, identities
 from tests.realm.test_absent_crowds import read
 

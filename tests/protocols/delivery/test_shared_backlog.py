@@ -6,7 +6,7 @@ import pytest
 
 from dep2p.base.topic_patterns import matches
 from dep2p.protocols.delivery.addressing import Addressees
-from dep2p.protocols.delivery.readers.crowds import OWN_COPIES_MAX, OWN_COPIES_OF_DEVICE_MAX, offline_copies
+from dep2p.protocols.delivery.crowds import OWN_COPIES_MAX, OWN_COPIES_OF_DEVICE_MAX, offline_copies
 from dep2p.protocols.delivery.readers.shared_backlog import SharedBacklog
 
 

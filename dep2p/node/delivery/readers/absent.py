@@ -127,9 +127,10 @@ class AbsentReaders:
     async def _delete_oldest(self, filters: Filters | None, size_bytes: float, before_s: float) -> int:
         """Delete the oldest copies of one tally, or with None of any, and return their size."""
         lane, freed_bytes = self.lane, 0
-        is_chosen = cache(
-            lambda topic: filters is None or self.shares.filters_of(topic) == self.shares.still_read(filters)
-        )
+
+        def is_chosen(topic: str) -> bool:
+            return filters is None or self.shares.filters_of(topic) == self.shares.still_read(filters)
+
         after = self._given_way_until.pop(filters, 0)
         while freed_bytes < size_bytes and (page := await self._log.read_unpinned(lane, after)):
             chosen: list[Receipt] = []
