@@ -50,6 +50,14 @@ async def test_the_receipt_fails_if_the_shared_copy_gives_way(tmp_path, autojump
             await first.wait()
 
 
+async def test_an_outbox_in_memory_keeps_a_copy_for_each_whose_loss_its_stop_reports(tmp_path, autojump_clock):
+    crowd, absent = Crowd(tmp_path), identities(10)
+    crowd.store("publisher", absent, DEVICE)
+    async with crowd.open("publisher", outbox="memory") as publisher:
+        crowd.declare(publisher, absent, "orders", 60)
+        assert len((await publisher.publish_reliably("orders", b"order")).receipts) == 10
+
+
 async def test_a_restart_of_the_only_hub_gives_no_member_a_copy_of_its_own(tmp_path, autojump_clock):
     crowd, absent = Crowd(tmp_path), identities(10)
     crowd.store("publisher", absent, DEVICE)

@@ -158,3 +158,39 @@ def test_a_wake_costs_a_few_bytes_for_each_reader_that_is_gone(days):
         play(partial(script, readers), 8, **GOVERNED_LEAVES)
     # For its 30 days, a message names each reader for which the hub must hold it.
     assert costs[1] - costs[0] < (20 if days else 160) * len(displays)
+
+
+def test_a_busy_leaf_stops_keeping_copies_for_a_holder_and_its_reader_still_gets_all(monkeypatch):
+    monkeypatch.setattr("dep2p.node.delivery.readers.absent._OWN_BACKLOG_MAX", 3)
+
+    async def script(stage):
+        await capture(stage, "readings.>")
+        await read_and_sleep(stage, 2)
+        await stage.pass_days(0.5)
+        async with stage.program(1, "sensor") as sensor:
+            for number in range(5):
+                await sensor.publish_reliably("readings.tank", b"%d" % number)
+                await stage.pass_days(0.01)
+            assert len((await sensor.outbox.listing()).items) == 3
+        await stage.start(2)
+        assert await read_and_sleep(stage, 2) == list(range(5))
+
+    play(script, 3, **GOVERNED_LEAVES)
+
+
+def test_a_client_waits_for_the_one_receipt_of_a_crowd(monkeypatch):
+    monkeypatch.setattr("dep2p.protocols.delivery.crowds.OWN_COPIES_MAX", 1)
+
+    async def script(stage):
+        for display in (1, 2):
+            await read_and_sleep(stage, display)
+        await trio.sleep(30)
+        async with stage.program(0, "sensor") as sensor:
+            published = await sensor.publish_reliably("readings.tank", b"7")
+            assert list(published.missing) == ["absent"]
+            for display in (1, 2):
+                await stage.start(display)
+                assert await read_and_sleep(stage, display) == [7]
+            await published.wait()
+
+    play(script, 3, **GOVERNED_LEAVES)

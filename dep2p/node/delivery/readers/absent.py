@@ -36,6 +36,8 @@ _REVIEW_S: Final = 30.0
 _LASTING_S: Final = 10 * _REVIEW_S
 """A copy with a longer time to live outlasts the next review, which stores the tallies."""
 _AUDIENCES_MAX: Final = 1_024
+_OWN_BACKLOG_MAX: Final = 10_000
+"""Ends the copies that a device keeps for a holder, or a dead subscriber would cost a busy one a write for 30 days."""
 
 
 def _ordered(listing: MemberReaders) -> set[str]:
@@ -151,6 +153,16 @@ class AbsentReaders:
         return freed_bytes
 
     # New messages
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the shared copies outlast this node. If not, its stop must wait for, or report, each reader's own."""
+        return self._context.journal.is_durable
+
+    def must_share(self, long_absent: Iterable[PeerId]) -> set[PeerId]:
+        """Return the members that share already, and those of ``long_absent`` that have had enough of their own."""
+        backlogs = ((each, sum(lane.backlog for lane in self._log.lanes_of(each))) for each in long_absent)
+        return {*self.firsts, *(member for member, count in backlogs if count >= _OWN_BACKLOG_MAX)}
 
     def count(self, members: Sequence[PeerId], topics: Sequence[str], size_bytes: int, ttl_s: float) -> None:
         """Count a new message on each of ``topics``, before their copies get their numbers.
