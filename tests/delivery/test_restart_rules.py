@@ -213,6 +213,22 @@ def test_a_publish_waits_for_its_only_reader_to_restart_and_says_so(tmp_path, op
     run_at_a_site(story, tmp_path)
 
 
+@SERVICE_AND_GROUP
+def test_a_restarting_only_reader_does_not_slow_its_publisher_down(tmp_path, options):
+    async def story(site):
+        home, peer = await site.pair()
+        bodies = [b"%d" % each for each in range(1_100)]
+        async with peer.client() as author:
+            await run(home, 70, **options)
+            await trio.sleep(2)
+            with trio.fail_after(100):
+                for body in bodies:
+                    await author.publish_reliably("news", body)
+            assert await run(home, 30, **options) == bodies
+
+    run_at_a_site(story, tmp_path)
+
+
 # Scripts
 
 
