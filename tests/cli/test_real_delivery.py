@@ -71,6 +71,19 @@ def test_many_reliable_publishes_are_each_confirmed_or_reported(people: tuple[Pe
     ann.run("outbox", "drop", "--all")
 
 
+def test_a_publish_says_that_it_waits_for_a_group_that_has_just_ended(people: tuple[Person, Person]) -> None:
+    ann, _bob = people
+    worker = ann.background("subscribe", "chores", "--group", "crew", "--raw", "-n", "1")
+    wait_for("the first job", lambda: ann.run("publish", "chores", "x", "--reliable", expect=None).returncode == 0)
+    finish(worker)
+    publish = ("publish", "chores", "y", "--reliable", "-t")
+    wait_for("the worker's end", lambda: "has just ended" in ann.run(*publish, "0", expect=None).stderr)
+    for many in ((), ("--count", "2")):
+        said = ann.run(*publish, "0.2", *many, expect=1).stderr
+        assert said.count("the only subscriber, on") == 1 and f"dep2p outbox replay --peer {ann.peer_id}" in said
+    ann.run("outbox", "drop", "--all")
+
+
 def test_concurrent_lines_arrive_once_and_in_order(people: tuple[Person, Person]) -> None:
     ann, bob = people
     lines = [f"{number:0{5_000 if number % 100 == 50 else 4}}," for number in range(600)]

@@ -205,7 +205,7 @@ def test_a_publish_waits_for_its_only_reader_to_restart_and_says_so(tmp_path, op
             await run(home, 70, **options)
             await trio.sleep(200)
             published = await author.publish_reliably("news", b"x")
-            with pytest.raises(DeliveryUnknownError):
+            with pytest.raises(DeliveryUnknownError, match=f"only subscriber, on {home.host.peer_id}.*outbox replay"):
                 await published.wait()
             assert await run(home, 5, **options) == [Lagged(1), b"x"]
             await published.wait()

@@ -7,6 +7,7 @@ from dep2p.base.limits import Limits
 from dep2p.control.replies import DeliveryReceipt
 from dep2p.errors import DeliveryUnknownError
 from dep2p.node.delivery.receipts import Receipt
+from dep2p.protocols.delivery.states import AWAITS_RESTART
 
 _ENDED_MAX: Final = 65_536
 _WAITING_MIN: Final = 16_384
@@ -20,7 +21,7 @@ def receipt_reply(receipt: Receipt) -> DeliveryReceipt:
         peer=receipt.peer,
         state=str(receipt.state),
         tries=receipt.tries,
-        reason=receipt.reason,
+        reason=AWAITS_RESTART if receipt.awaits_restart and not receipt.has_ended else receipt.reason,
         may_have_been_taken=receipt.may_have_been_taken,
     )
 
