@@ -56,8 +56,8 @@ class ControlBounds:
     confirm_warn_s: float = 30.0
     """Seconds after which the log names a program that has a reliable message in hand."""
     confirm_timeout_s: float = 300.0
-    """Seconds after which such a program loses its subscription, and the message goes to another one: the messages of
-    its sender wait behind it, by default for so long."""
+    """Seconds after which such a program loses its subscription, if another one waits that can take the message. The
+    messages of its sender wait behind it."""
     streams_max: int = _STANDARD.control_streams_max
     stream_unattached_timeout_s: float = 60.0
     """Seconds after which a stream without an attached client is reset."""

@@ -14,7 +14,7 @@ from dep2p.host.interface import ByteStream, Connection
 from dep2p.identity import Identity
 from dep2p.node.realm.handshake_responder import FEATURES
 from dep2p.node.realm.membership import Membership
-from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
+from dep2p.protocols.realm.handshake import AUTH_PROTOCOL, IMPLIED_FEATURES
 from tests.realm.realm_nodes import OTHER, TEAM
 
 pytestmark = pytest.mark.real
@@ -50,7 +50,10 @@ async def test_members_on_real_hosts_verify_and_learn_of_each_other() -> None:
     async with memberships(3) as (made, hosts):
         for membership in made[1:]:
             connection = await membership.connect(hosts[0].peer_id, hosts[0].listen_addrs())
-            assert membership.is_verified(connection) and membership.features(connection) == set(FEATURES)
+            assert membership.is_verified(connection) and membership.features(connection) == {
+                *FEATURES,
+                *IMPLIED_FEATURES,
+            }
         await until_all_up(made, 2)
 
 

@@ -25,7 +25,15 @@ from dep2p.node.delivery.log.message_log import DROPPED, MessageLog, logger
 from dep2p.node.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.node.delivery.receiving.receiver import DeliveryInbound
 from dep2p.node.delivery.sending.sender import PeerSender
-from dep2p.node.delivery.types import AWAITS_WORKER, TTL_MAX_S, DeliveryStats, FillingRoom, OutboxItem, TopicDraft
+from dep2p.node.delivery.types import (
+    AWAITS_WORKER,
+    TTL_MAX_S,
+    DeadlyMessage,
+    DeliveryStats,
+    FillingRoom,
+    OutboxItem,
+    TopicDraft,
+)
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import JOB_LANES, LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
@@ -628,6 +636,15 @@ class ReliableDelivery:
     def filling_rooms(self) -> list[FillingRoom]:
         """Return the rooms of the outbox that are half full. For the daemon."""
         return [] if self.topics is None else self.topics.filling_rooms()
+
+    def deadly(self) -> list[DeadlyMessage]:
+        """List the messages on which their receivers keep ending. For the daemon."""
+        now, found = trio.current_time(), list[DeadlyMessage]()
+        for lane in self._log.listed_lanes():
+            if crashed := lane.writer.crashes.crashed_on(lane.core.unsettled, now):
+                message = lane.core.unsettled[crashed.number]
+                found.append(DeadlyMessage(message.id, lane.peer, message.topic or message.name, crashed.crashes))
+        return found
 
     def _first_of_each(self, count: int, lanes: list[PeerSender]) -> list[OutboxItem]:
         now = trio.current_time()

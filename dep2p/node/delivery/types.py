@@ -41,6 +41,16 @@ class OutboxItem:
     """The age at which a pending message expires."""
 
 
+class DeadlyMessage(Struct, frozen=True):
+    """A pending message on which its receiver keeps ending."""
+
+    id: str
+    peer: PeerId
+    name: str
+    """Its topic, or the name of its handler."""
+    crashes: int
+
+
 @dataclass(frozen=True, slots=True)
 class DeliveryStats:
     """A snapshot of an outbox's size: its pending messages, their receivers, its open links and its lost messages."""

@@ -18,6 +18,7 @@ from dep2p.errors import (
 )
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
+    IMPLIED_FEATURES,
     REALMS_PADDING,
     HandshakeBytes,
     HandshakeChannel,
@@ -90,8 +91,8 @@ def test_both_sides_prove_themselves_and_report_their_features(step: int) -> Non
     second = feed(i, sent(first), step=step)
     third = feed(r, sent(second), step=step)
     fourth = feed(i, sent(third), step=step)
-    assert third[-1] == PeerAuthenticated(KEYS.realm_id, ("zstd",))
-    assert fourth == [PeerAuthenticated(KEYS.realm_id, ("x",))]
+    assert third[-1] == PeerAuthenticated(KEYS.realm_id, ("zstd", *IMPLIED_FEATURES))
+    assert fourth == [PeerAuthenticated(KEYS.realm_id, ("x", *IMPLIED_FEATURES))]
     assert i.is_over and r.is_over and i.next_deadline() is None
 
 
@@ -344,7 +345,7 @@ def realms(count: int) -> tuple[RealmKeys, ...]:
 def test_a_responder_recognises_each_of_its_realms_and_no_other(count: int) -> None:
     known = realms(count)
     for keys in known:
-        assert transcript(keys, known)[1][-1] == PeerAuthenticated(keys.realm_id, ("x",))
+        assert transcript(keys, known)[1][-1] == PeerAuthenticated(keys.realm_id, ("x", *IMPLIED_FEATURES))
     assert isinstance(transcript(KEYS, known)[1][-1], HandshakeFailed)
 
 

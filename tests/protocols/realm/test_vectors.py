@@ -9,6 +9,7 @@ import cbor2
 from dep2p.calls.credentials import Realm
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
+    IMPLIED_FEATURES,
     HandshakeBytes,
     HandshakeChannel,
     HandshakeInitiator,
@@ -101,5 +102,5 @@ def _handshake() -> bytes:
         data = b"".join(effect.data for effect in effects if isinstance(effect, SendBytes))
         transcript += data
         effects = side.handle(HandshakeBytes(data), 0.0)
-    assert effects == [PeerAuthenticated(KEYS.realm_id, ("zstd",))]
+    assert effects == [PeerAuthenticated(KEYS.realm_id, ("zstd", *IMPLIED_FEATURES))]
     return transcript
