@@ -744,8 +744,8 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
 
         A failure is logged, and sent to an author who gathers answers or has published reliably. A ``durable``
         handler is retried for up to a minute. Its message is then set aside, and comes again until the handler returns
-        or raises HandlerError. It is overtaken only if it still fails when a later one succeeds. With
-        ``retry_delay_s``, later messages wait for it instead.
+        or raises HandlerError. With ``order_by``, its key waits for it. Otherwise it is overtaken only if it fails both
+        before and after a later one succeeds. With ``retry_delay_s``, all later messages wait for it instead.
 
         With ``replace`` it takes the place of the handlers that this client or `Node` has for the topic, apart from
         those with another ``durable`` name. A handler with the same topic and durable name is always replaced.

@@ -4,14 +4,16 @@ Any route of the HTTP API travels as a `RouteOp`. The calls that a program makes
 of their own, which carry bytes as bytes and need no routing. Pure.
 """
 
-from typing import Annotated, Final, get_args
+from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta, Struct
 
 from dep2p.control.calls import CRITICAL_PEERS_MAX, Fields
-from dep2p.topic_types import OnNoPeers, WaitFor
+from dep2p.topic_types import OnNoPeers, Setback, WaitFor
 from dep2p.types import PeerId
 
+RetryKind = Literal["alone", "line"]
+"""The key ``retry`` beside ``rows``: each is a `LoneRetry`, or a `LineStart`."""
 TopicRow = tuple[str, bytes, PeerId | None, int | None, bytes, PeerId | None, bytes, float]
 """A message in the line ``rows`` of a packed subscription: the fields of `TopicMessage`, with its headers in CBOR."""
 
@@ -152,6 +154,8 @@ class ConfirmOp(Op, tag="confirm"):
     handled: int
     error: str | None = None
     gaps: int = 0
+    setback: Setback | None = None
+    """With ``error``, and only after `ConfirmLine.lines`. Without it, a durable name takes the message for bad."""
 
 
 class HandledOp(Op, tag="handled"):

@@ -91,6 +91,16 @@ class Ranges:
         at = bisect_right(self._lows, number) - 1
         return (self._lows[at], self._highs[at]) if at >= 0 and number <= self._highs[at] else None
 
+    def first_from(self, number: int) -> tuple[int, int] | None:
+        """Return the first range of the numbers from ``number`` on."""
+        at = bisect_left(self._highs, number)
+        return (max(number, self._lows[at]), self._highs[at]) if at < len(self._highs) else None
+
+    def last_below(self, number: int) -> int:
+        """Return the highest number below ``number``; 0 when there is none."""
+        at = bisect_left(self._lows, number)
+        return min(number - 1, self._highs[at - 1]) if at else 0
+
     def inside(self, low: int, high: int) -> list[tuple[int, int]]:
         """Return the parts of a range that are in the set."""
         lows, highs = self._lows, self._highs

@@ -36,7 +36,8 @@ def list_durables(run: Invocation, queue: QueueArgument, *, at: QueueTarget) -> 
             if each.is_overtaken:
                 run.say(f"retention has removed messages that {each.name!r} had not handled; LAG leaves them out")
             if each.set_aside:
-                run.say(f"{each.name!r} has set aside {each.set_aside:,}: see `dep2p queue durable failed`")
+                held = f", for which keys wait ({each.held_keys:,})" if each.held_keys else ""
+                run.say(f"{each.name!r} has set aside {each.set_aside:,}{held}: see `dep2p queue durable failed`")
 
 
 def _row(each: "DurableInfo") -> list[str]:
@@ -89,24 +90,42 @@ def remove(
 
 
 @with_target
-def list_failed(run: Invocation, queue: QueueArgument, durable: DurableArgument, *, at: QueueTarget) -> None:
+def list_failed(
+    run: Invocation,
+    queue: QueueArgument,
+    durable: DurableArgument,
+    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number to list.", min=1)] = 1_000,
+    *,
+    at: QueueTarget,
+) -> None:
     """List the messages that a durable name has set aside, because its handler has failed on them."""
 
     async def body(client: "Client") -> "list[SetAsideInfo]":
-        return await (await at.queues(client)).set_aside(queue, durable)
+        return await (await at.queues(client)).set_aside(queue, durable, count=count + 1)
 
     found = run.with_calls(body)
+    found, has_more = found[:count], len(found) > count
     if run.json:
-        run.emit({"messages": found})
+        run.emit({"messages": found, "more": has_more})
     elif not found:
         run.say("no messages are set aside")
     else:
-        run.print(table(["ID", "TOPIC", "AGE", "BODY"], list(map(_failed_row, found))))
+        titles = ["ID", "TOPIC", "AGE", "ATTEMPTS", "ERROR", "HOLDS KEY", "BODY"]
+        run.print(table(titles, list(map(_failed_row, found)), right=[3]))
+        if has_more:
+            run.say(f"these are the oldest {count:,}: raise --count to see more")
 
 
 def _failed_row(each: "SetAsideInfo") -> list[str]:
-    age = duration(max(0.0, time.time() - each.stored_s)) if each.stored_s else ""
-    return [printable(each.id), printable(each.topic) or "(not in this copy)", age, printable(each.excerpt)]
+    return [
+        printable(each.id),
+        printable(each.topic) or "(not in this copy)",
+        duration(max(0.0, time.time() - each.stored_s)) if each.stored_s else "",
+        f"{each.attempts:,}" if each.attempts else "",
+        printable(each.error),
+        "yes" if each.holds_key else "no",
+        printable(each.excerpt),
+    ]
 
 
 @with_target
@@ -119,7 +138,7 @@ def drop(
     *,
     at: QueueTarget,
 ) -> None:
-    """Give up messages that a durable name has set aside. Its handler does not get them again."""
+    """Give up messages that a durable name has set aside. Those that wait behind them go on."""
     if not ids:
         ask(run, f"give up all messages that {printable(durable)} has set aside?", yes=yes)
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, Protocol
 import trio
 
 from dep2p.calls.topics import rejection_reason
-from dep2p.topic_types import Lagged, TopicMessage
+from dep2p.topic_types import Lagged, Setback, TopicMessage
 
 _ASK_EVERY: Final = 8_192
 _ITEMS_MAX: Final = 131_072
@@ -61,9 +61,15 @@ class MessageOutcomes(Protocol):
 class Unconfirmed:
     """The ids of those messages, in the order in which they were passed on."""
 
-    def __init__(self, outcomes: MessageOutcomes, buffer: Iterable[TopicMessage | Lagged] = ()) -> None:
+    def __init__(
+        self,
+        outcomes: MessageOutcomes,
+        on_failure: Callable[[bytes, str, Setback | None], None],
+        buffer: Iterable[TopicMessage | Lagged] = (),
+    ) -> None:
         """``buffer`` is the subscription's, with the items that are still to be passed on."""
         self.outcomes: MessageOutcomes = outcomes
+        self._on_failure = on_failure
         self._buffer = buffer
         self._ids: deque[bytes] = deque()
         self._passed = 0
@@ -167,7 +173,15 @@ class Unconfirmed:
             del self.awaited[next(iter(self.awaited))]
         self.awaited[message_id] = trio.current_time()
 
-    def confirm(self, handled: int, error: str | None = None, gaps: int = 0, *, is_final: bool = True) -> None:
+    def confirm(
+        self,
+        handled: int,
+        error: str | None = None,
+        gaps: int = 0,
+        setback: Setback | None = None,
+        *,
+        is_final: bool = True,
+    ) -> None:
         """Report the first ``handled`` messages as handled, or with ``error`` the last of them as failed.
         The gaps before them are read, and so are the first ``gaps``.
         An error that is not final leaves its message and all later ones unconfirmed, so that they come again in order.
@@ -187,7 +201,7 @@ class Unconfirmed:
             self._note_progress(finished)
         self.outcomes.message_handled(*(finished if error is None else finished[:-1]))
         if error is not None and finished:
-            self.outcomes.message_failed(finished[-1], rejection_reason(error))
+            self._on_failure(finished[-1], rejection_reason(error), setback)
 
     def _note_progress(self, finished: list[bytes]) -> None:
         now, in_hand = trio.current_time(), self._awaited_in_hand

@@ -44,7 +44,7 @@ from dep2p.node.pubsub.trace_sink import IndirectReader
 from dep2p.node.queues.access import Rights
 from dep2p.node.realm.membership import Membership
 from dep2p.node.realm.topology import PAGE_ROUND_TRIPS
-from dep2p.protocols.capture.condition import CaptureCondition, ChannelTrouble, DeniedCapture
+from dep2p.protocols.capture.condition import AsideCondition, CaptureCondition, ChannelTrouble, DeniedCapture
 from dep2p.protocols.capture.wire import (
     CAPTURE_KINDS,
     HISTORY_REQUEST,
@@ -306,6 +306,12 @@ class Captures:
     def durable_waits(self) -> list[tuple[str, float]]:
         """Return the name of each durable subscription here, and the seconds that it has waited for its program."""
         return [wait for reader in self._readers if (wait := reader.waiting())]
+
+    def aside_conditions(self) -> list[AsideCondition]:
+        """Describe the durable names that have set messages aside: those that are read here, then those of copies."""
+        own = self._own
+        of_copies = (name for each in self._running.values() for name in each.history.names.aside_conditions(own))
+        return [*filter(None, (reader.aside_condition() for reader in self._readers)), *of_copies]
 
     # This node's queues
 

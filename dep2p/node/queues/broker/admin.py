@@ -405,7 +405,7 @@ class BrokerAdmin:
 
     async def list_set_aside(self, request: durables.ListSetAside) -> durables.SetAsideList:
         """List what a durable name has set aside."""
-        return await self._durable_names(request.queue).set_aside(request.durable)
+        return await self._durable_names(request.queue).set_aside(request.durable, request.after)
 
     async def drop_set_aside(self, request: durables.DropSetAside) -> durables.SetAsideDropped:
         """Give up what a durable name has set aside."""

@@ -52,7 +52,6 @@ from dep2p.protocols.capture.key_set import PageNeededError
 from dep2p.protocols.capture.log_index import Floors, LogIndex, PruneStep, Removals, RepairedRun
 from dep2p.protocols.capture.wire import Place, S, decode, encode
 from dep2p.protocols.queues.aging.expiry import lifetime_s
-from dep2p.protocols.queues.aging.retention import HELD_NOTE, held_offsets
 from dep2p.protocols.queues.attributes import repaired_us
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.queue import Queue
@@ -265,20 +264,15 @@ class LogCopy:
     @property
     def held(self) -> Ranges:
         """The offsets that retention spares, because a durable name has set their messages aside."""
-        return held_offsets(self._queue.notes.get(HELD_NOTE, b""))
+        return self._queue.retention.spared(self._queue.notes).offsets
 
     def history_start(self) -> int:
         """Return the offset after which the history begins. Earlier messages are removed, or `held`."""
-        if not self.held:
-            return self._log.trimmed
-        start = self._log.trimmed
-        for low, high in self._log.stored(start + 1, self._log.visible):
-            start = max(start, low - 1)
-            if self.held.outside(low, high):
-                break
-        else:
-            start = self._log.visible if self._log.is_gone(self._log.visible) else start
-        return start
+        log, spared = self._log, self._queue.retention.spared(self._queue.notes)
+        if not spared.offsets:
+            return log.trimmed
+        first = min(spared.first_other(log), log.visible)
+        return first if log.is_gone(first) else max(log.trimmed, log.gaps.last_below(first))
 
     @property
     def end(self) -> int:

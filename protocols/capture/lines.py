@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from itertools import takewhile
 from typing import Final
 
-from dep2p.protocols.capture.aside import AsideRow, Standing
+from dep2p.protocols.capture.aside import AsideRow, LineOrder, Standing
 
 _BATCH_MAX: Final = 256
 _FIRST_PAUSE_S: Final = 30.0
@@ -24,22 +24,34 @@ _HEAD_PAUSE_S: Final = 1.0, 30.0
 _REST_FACTOR: Final = 9
 """Messages that fail again after their pauses take at most a tenth of the handler's time."""
 _QUICK_S: Final = 0.01
+"""A batch of overtaken messages grows only while each fails faster than this, since new messages wait behind it."""
 
-LineKey = tuple[str, str | bytes]
+LineKey = tuple[LineOrder, str | bytes | None]
+"""The handler's ``order_by``, and the topic or author whose messages the line has."""
 LOOSE: Final[LineKey] = "", ""
-OVERTAKEN: Final[LineKey] = "overtaken", ""
+"""The one line of a handler without ``order_by``."""
+OVERTAKEN: Final[LineKey] = "", None
 
 
-def key_of_line(order_by: str, topic: str, stream: bytes) -> LineKey:
+def key_of_line(order_by: LineOrder, topic: str, stream: bytes) -> LineKey:
     """Return the line in which a message waits."""
     return (order_by, topic if order_by == "topic" else stream[:-1]) if order_by else LOOSE
 
 
 class Line:
-    """The messages of one line, and the batch of them that the program has."""
+    """The messages of one line, and the batch of them that the program has.
 
-    def __init__(self, key: LineKey, on_done: Callable[[AsideRow], None], on_overtaken: Callable[[AsideRow], None]):
-        self.key = key
+    A row is *ready*, `in_hand`, *paused* until its ``due_s``, or the `_witness`. Without ``order_by``, a later row
+    passes the failed ones in three steps: the oldest of them fails once more, the later row succeeds, and each of them
+    fails again. If one succeeds instead, an outage has ended, and the later row is repeated so that it stays last.
+    """
+
+    def __init__(
+        self, key: LineKey, on_done: Callable[[AsideRow], None], on_overtaken: Callable[[AsideRow], None]
+    ) -> None:
+        """``on_done`` must `remove` a row that is handled for good. ``on_overtaken`` gets one that was passed."""
+        self.key: LineKey = key
+        self.order_by: LineOrder = key[0]
         self.rows: set[AsideRow] = set()
         self.in_hand: set[AsideRow] = set()
         self.expected: int = 0
@@ -57,6 +69,7 @@ class Line:
         """A row that has succeeded ahead of `_doubts`. It stays until they have failed once more."""
         self._doubts: deque[AsideRow] = deque()
         self._has_tried_earlier = False
+        """Whether the last batch was a failed row, as the first step of letting a later one pass."""
         self._batch = 1
         self._taken_s = 0.0
         self._rest_until_s = 0.0
@@ -102,6 +115,8 @@ class Line:
         self.rows.discard(row)
         self._is_ready.discard(row)
         self._unindex(row)
+        if (head := next(iter(self._failed), None)) is not None:  # it may have had the long pause of a later one
+            head.due_s = min(head.due_s, self._taken_s + _HEAD_PAUSE_S[1])
 
     def next_due_s(self) -> float:
         """Return when the next pause ends."""
@@ -114,11 +129,16 @@ class Line:
         return due_s if head is None else min(due_s, head.due_s)
 
     def _end_pauses(self, now_s: float) -> None:
-        """The oldest failed message shows when an outage ends. The others come only when nothing else is due."""
+        """The oldest failed message shows when an outage ends. The others come only when nothing else is due.
+
+        The oldest may be bad as well, so one of the others follows each of its retries, even before its own pause ends.
+        """
         self._is_retry = self.key == OVERTAKEN or not self._is_ready
+        until_s = now_s
         if (head := next(iter(self._failed), None)) is not None and head.due_s <= now_s:
             self._make_ready(head)
-        while self._is_retry and self._timers and max(self._timers[0][0], self._rest_until_s) <= now_s:
+            until_s = math.inf if len(self._failed) > 1 and head.due_s else now_s
+        while self._is_retry and self._timers and self._timers[0][0] <= until_s and self._rest_until_s <= now_s:
             due_s, _, row = heapq.heappop(self._timers)
             if row in self.rows and row.due_s == due_s:
                 self._make_ready(row)
