@@ -195,7 +195,7 @@ def test_an_operator_drops_what_is_set_aside_and_the_handler_goes_on(is_running)
             async with audit(stage, database.store):
                 await place(shop, range(3))
                 await trio.sleep(400)
-                assert "durable subscription is stuck" in (await stage.findings(1))[0].text
+                assert "has set aside 2 failed messages" in (await stage.findings(1))[0].text
                 if is_running:
                     await drop(shop)
                     await place(shop, [3], 40)

@@ -89,7 +89,7 @@ async def test_a_first_message_gets_five_minutes(autojump_clock, client, kind):
     is_free = await handling(client, kind, [FOREVER] * 9)
     await give(client, kind, 1)
     assert not await warnings_after(client, 290)
-    assert ("cut off" if kind == "send" else "stuck") in await warnings_after(client, 20)
+    assert "stuck" in await warnings_after(client, 20)
     assert "'work' in the node's own program" in await warnings_after(client, 400)
     is_free.set()
     assert not await warnings_after(client, 400)
@@ -120,7 +120,7 @@ async def test_a_hung_reader_of_plain_messages_is_named_once_a_reliable_one_wait
 
 
 async def test_nobody_waits_for_a_stored_value_whose_late_message_is_not_passed_on():
-    unconfirmed = Unconfirmed(outcomes=None)
+    unconfirmed = Unconfirmed(outcomes=None, on_failure=None)
     unconfirmed.add(b"value")
     unconfirmed.expect(b"value")  # the subscription then drops it as a repeat, and reports it as handled
     assert unconfirmed.wait_of("watcher", "state") is None

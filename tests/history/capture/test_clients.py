@@ -181,7 +181,7 @@ async def test_messages_on_which_a_durable_handler_keeps_failing_are_set_aside_a
         await trio.sleep(400)
         assert [each.excerpt for each in await client.queues.of("team").set_aside("readings", "x")] == ["1", "3", "5"]
         assert not (await client.status()).losses
-        assert any("durable subscription is stuck" in each.text for each in (await client.admin.monitor()).attention)
+        assert any("3 failed messages" in each.text for each in (await client.admin.monitor()).attention)
 
 
 @pytest.mark.parametrize("unread", [0, 3])
