@@ -327,6 +327,19 @@ async def test_a_backlog_is_listed_as_failed_after_an_hour_unless_it_names_the_m
 
 
 @at_a_site
+async def test_a_message_for_too_many_readers_to_list_does_not_count_as_named(site):
+    home, peer = await site.pair()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dep2p.node.delivery.log.record_entry._SENT_TO_MAX", 0)
+        async with peer.client() as author:
+            async with home.client() as script, script.subscribe("news", keep_seat=False):
+                published = await author.publish_reliably("news", b"left")
+                await trio.sleep(1)
+            with pytest.raises(DeliveryFailedError, match="a script has ended"):
+                await published.wait()
+
+
+@at_a_site
 async def test_the_oldest_of_too_many_resting_seats_end_early_and_keep_their_gaps(site):
     home = await site.daemon()
     with pytest.MonkeyPatch.context() as patch:

@@ -35,8 +35,9 @@ def with_a_newcomer(kind, readers, *earlier, size=0, senders=(), later=(), optio
 
 @pytest.fixture
 def both_ways(monkeypatch):
+    """Send both copies, as an author of release 0.15.0 does to a reader that it has never reached."""
     monkeypatch.setattr(ReaderLanes, "needs_gossip", lambda *_: True)
-    monkeypatch.setattr(ReaderLanes, "ignoring_gossip", lambda _, audience, _lanes: audience.workers)
+    monkeypatch.setattr(ReaderLanes, "ignoring_gossip", lambda _, audience: audience.workers)
 
 
 @pytest.fixture
