@@ -53,7 +53,7 @@ def _cannot_run(name: str, why: str, status: int) -> CliError:
 
 @contextlib.asynccontextmanager
 async def guarded_child(
-    command: Sequence[str], variables: Mapping[str, str]
+    command: Sequence[str], variables: Mapping[str, str], *, stdout: int | None = None, stderr: int | None = None
 ) -> AsyncGenerator[asyncio.subprocess.Process, None]:
     """Run a program in a process group of its own, with a pipe as its input, and further ``variables``.
 
@@ -71,6 +71,8 @@ async def guarded_child(
                 child = await asyncio.create_subprocess_exec(
                     *command,
                     stdin=subprocess.PIPE,
+                    stdout=stdout,
+                    stderr=stderr,
                     env=environment(os.environ, variables),
                     process_group=None if guard is None else guard.pid,
                 )

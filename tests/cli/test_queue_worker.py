@@ -111,6 +111,31 @@ def test_a_command_that_runs_out_of_time_is_reported_with_the_remedy(has_own_tim
     assert (message.reason, "raise --timeout" in warnings[0]) == ("exit status 124 (timed out)", has_own_timeout)
 
 
+def test_a_failure_has_the_end_of_standard_error_also_while_a_leftover_process_keeps_it_open(capfd, tmp_path):
+    message, release = EndlessMessage(), tmp_path / "release"
+    leftover = f"import os, time\nwhile not os.path.exists({str(release)!r}): time.sleep(0.05)"
+    script = (
+        f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {leftover!r}]); "
+        "sys.exit('é' * 100_000 + '\\nthe header is truncated')"
+    )
+    plan = WorkerPlan(
+        command=[sys.executable, "-X", "utf8", "-c", script],
+        jobs=1,
+        retry=Backoff(0, 0),
+        reject_status=None,
+        timeout_s=600,
+        drain_timeout_s=0,
+    )
+    run = SimpleNamespace(warn=lambda _text: None, json=False)
+    try:
+        anyio.run(lambda: CommandWorker(run, plan, Messages(message), Counter()).work())
+    finally:
+        release.touch()
+    assert message.reason.startswith("exit status 1: éé") and message.reason.endswith("é the header is truncated")
+    assert len(message.reason.encode()) <= 200
+    assert capfd.readouterr().err == "é" * 100_000 + "\nthe header is truncated\n"
+
+
 def test_a_command_that_fails_on_a_message_near_its_expiry_is_retried_soon():
     plan = WorkerPlan(
         command=(),
