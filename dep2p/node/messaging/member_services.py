@@ -323,7 +323,7 @@ class MemberServices:
             avoid_s = error.retry_after_ms / 1000 if isinstance(error, RateLimitedError) else 0.0
             choice.failed(name, peer, failure, trio.current_time(), avoid_s=avoid_s)
             self._counts[f"tries_failed_{failure}"] += 1
-            return _FailedTry(peer, failure, error)
+            return _FailedTry(peer, failure, error, sent in moves.may_wait and bool(moves.waiting.get(peer)))
         except BaseException:
             choice.given_up(name, peer)
             raise
@@ -401,6 +401,8 @@ class _FailedTry(Struct, frozen=True):
     peer: PeerId
     failure: Failure
     error: Dep2pError
+    was_in_line: bool = False
+    """Whether the member's last report had this node's requests waiting for a handler."""
 
 
 class _MovedTry(Struct, frozen=True):
@@ -496,8 +498,14 @@ class _AnyRequest:
         tried = "; ".join(f"{peer}: {error}" for peer, error in list(latest.items())[-_TRIED_SHOWN_MAX:])
         text = f"no member answered {self._call.described()}; tried {len(self._failed)}: {one_line(tried)}"
         match last.failure:
+            case "silent" if last.was_in_line:
+                return RequestTimeoutError(
+                    f"{text}. The member was busy, and this node's calls were still waiting for a handler when "
+                    f"timeout_s ({self._call.timeout_s:g} s) was over: raise timeout_s, start fewer calls at once, or "
+                    "use a queue"
+                )
             case "silent":
-                return RequestTimeoutError(text)
+                return RequestTimeoutError(f"{text}. A wait for a free handler counts towards timeout_s")
             case "lost":
                 return StreamClosedError(text)
             case _:

@@ -47,6 +47,8 @@ class RequestMoves:
         """The requests' header MOVABLE, which tells them from those that want another group or version."""
         self.may_wait: dict[SentRequest, None] = {}
         """The tries that no member has reported as running, the oldest first."""
+        self.waiting: dict[PeerId, int] = {}
+        """By member, how many of the requests were waiting for a handler at its last report."""
         self._targets: dict[PeerId, list[PeerId]] = {}
         """The members with a free handler, by the member that was asked to give requests back."""
         self._silent: set[PeerId] = set()
@@ -77,6 +79,7 @@ class RequestMoves:
         # The numbers are the members' claims, so this node's own count bounds them.
         sent = Counter(each.peer for each in self.may_wait)
         waiting = {peer: min(report.waiting, sent[peer]) for peer, report in reports.items()}
+        self.waiting |= waiting
         if not any(waiting.values()):
             return False
         others = [peer for peer in providers if peer not in reports and peer not in self._silent]
