@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, QueueNotFoundError
+from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.spark.connection import QueueConnection
 from dep2p.spark.copies import CaptureCopy, CaptureProgress
 from dep2p.spark.options import ConnectorOptions
@@ -32,7 +33,7 @@ def choose_copy(
         while True:
             errors: list[Dep2pError] = []
             try:
-                own = CaptureCopy(daemon)
+                own = _own_copy(daemon)
             except QueueNotFoundError as error:
                 errors.append(error)
             else:
@@ -44,8 +45,22 @@ def choose_copy(
             if ranks := _ranked(daemon, known, log, progress.topics if progress else "", errors):
                 return max(ranks, key=ranks.__getitem__)
             if progress is None and all(isinstance(each, QueueNotFoundError) for each in errors):
-                raise errors[0]
+                daemon.ask(DescribeQueue(queue=options.queue))  # raises, unless a member has a queue without copies
+                return None
             daemon.pause(started_s, errors[-1])
+
+
+def is_elsewhere(daemon: QueueConnection) -> bool:
+    """Whether the daemon passes calls about the queue on to another member, because it has none of that name."""
+    hosts = daemon.hosts()
+    return bool(hosts) and not any(each.is_here for each in hosts)
+
+
+def _own_copy(daemon: QueueConnection) -> CaptureCopy:
+    """Raises QueueNotFoundError also if the daemon would ask the name's owner, since another copy may be better."""
+    if is_elsewhere(daemon):
+        raise QueueNotFoundError(f"this node has no copy of the capture {daemon.options.queue!r}")
+    return CaptureCopy(daemon)
 
 
 def _ranked(

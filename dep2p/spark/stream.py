@@ -16,7 +16,7 @@ from dep2p.errors import ConfigError, Dep2pError, QueueMessageNotFoundError, Que
 from dep2p.protocols.queues.admin import DescribeQueue
 from dep2p.protocols.queues.operations.offsets import ReadMark
 from dep2p.spark.copies import CaptureCopy, CaptureProgress
-from dep2p.spark.copy_choice import choose_copy
+from dep2p.spark.copy_choice import choose_copy, is_elsewhere
 from dep2p.spark.options import EARLIEST, LATEST, StreamReadOptions
 from dep2p.spark.planning import LogSlice, ReadPlanner
 
@@ -119,7 +119,8 @@ class QueueStream:
             except (ConfigError, QueueMessageNotFoundError):
                 raise
             except Dep2pError as error:
-                if self._peer is None and not isinstance(error, QueueNotFoundError):
+                is_own = self._peer is None and not isinstance(error, QueueNotFoundError)
+                if is_own and not is_elsewhere(self._planner.connection):
                     raise
                 has_time = time.monotonic() - started_s < self.options.retry_timeout_ms / 1_000
                 if not self._choose(offset) and not (has_time and code_of(error) in NOT_NOW):

@@ -22,6 +22,49 @@ async def test_a_queue_is_found_right_after_its_creation_however_many_there_are(
             await other.queues.find("jobs-0")
 
 
+async def test_with_a_realm_a_name_means_the_own_queue_or_else_the_owners(autojump_clock):
+    async with open_nodes(2) as (host, other):
+        await host.queues.of().create("jobs")
+        jobs = other.queues.of().queue("jobs")
+        async with trio.open_nursery() as nursery:
+            for number in range(10):
+                nursery.start_soon(jobs.publish, b"%d" % number)
+                await trio.lowlevel.checkpoint()
+                await trio.lowlevel.checkpoint()
+        async with jobs.producer() as producer:
+            await producer.publish(b"10")
+        async with jobs.consume("workers", count=11, max_in_flight=11) as messages:
+            assert [int(each.body) async for each in messages] == list(range(11))
+        for call in (jobs.delete, jobs.empty_all, other.queues.at(other.peer_id).queue("jobs").info):
+            with pytest.raises(QueueNotFoundError):
+                await call()
+        await other.queues.of().create("jobs")
+        await jobs.publish(b"own")
+        assert [(await each.queues.of().info("jobs")).messages for each in (host, other)] == [11, 1]
+
+
+async def test_a_name_follows_its_queue_to_a_new_owner(autojump_clock):
+    async with open_nodes(3) as (first, second, user):
+        for host in (first, second):
+            await host.queues.of().create("jobs")
+            await trio.sleep(30)
+            await user.queues.of().publish("jobs", b"work")
+            assert (await host.queues.of().info("jobs")).messages == 1
+            await host.queues.of().delete("jobs")
+            await trio.sleep(30)
+        with pytest.raises(QueueNotFoundError):
+            await user.queues.of().publish("jobs", b"work")
+
+
+async def test_a_call_without_a_realm_names_the_owner_and_advises_no_second_queue(autojump_clock):
+    async with open_nodes(2) as (host, other):
+        await host.queues.of().create("jobs")
+        await trio.sleep(10)
+        with pytest.raises(QueueNotFoundError, match=rf"{host.peer_id}.*queues\.find") as raised:
+            await other.queues.publish("jobs", b"work")
+        assert "create" not in str(raised.value)
+
+
 async def test_a_queue_of_one_machine_is_not_announced(autojump_clock):
     async with open_nodes(2) as (host, other):
         await host.queues.create("private")

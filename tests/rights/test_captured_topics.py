@@ -59,6 +59,17 @@ async def test_the_check_of_a_far_queue_follows_changes_and_waits_for_no_absent_
                 await check(CONSUME, queue)
 
 
+async def test_a_name_that_means_another_members_capture_needs_the_right_for_its_topics(autojump_clock, tmp_path):
+    async with open_world(tmp_path) as world:
+        await world.broker().delete(CAPTURING)
+        await trio.sleep(30)
+        way, target = HttpWay(world), f"/v1/queues/{CAPTURING}/messages?realm={REALM}"
+        await way.become(RightSet.parse("queue-consume"))
+        assert (await way.exchange("GET", target, b"")).is_denied
+        await way.become(RightSet.parse(f"queue-consume,subscribe:{CAPTURED}"))
+        assert (await way.exchange("GET", target, b"")).shows(OF_TOPIC)
+
+
 async def test_a_token_that_follows_a_channel_is_checked_at_the_copy_that_serves_it(autojump_clock, tmp_path):
     async with open_world(tmp_path) as world:
         await world.broker().delete_channel(CAPTURING, "c")

@@ -32,6 +32,7 @@ async def require_captured_topics(
     lacked = lacked_topic_right(token.rights, kinds, queue)
     if lacked is None or (realm is None and peer is None):  # only the queues of a realm can capture
         return
+    peer = peer or await control.node.queues.of(realm or None).owner_of(queue)
     place, now = (lacked, realm, peer, queue), trio.current_time()
     until_s = token.plain_queues.get(place)
     # An old answer counts while its broker is down: the shards of a distributed queue work without their controller.
@@ -64,10 +65,13 @@ async def require_capture(
 
 
 async def captured_topics(control: Control, queue: str, realm: str | None, peer: str | None) -> str:
-    """Return the topic or pattern that a queue captures, or an empty text. Raises what `Queues.info` raises."""
+    """Return the topic or pattern that a queue of ``peer`` or of this node captures, or an empty text. Raises what
+    `Queues.info` raises."""
     engine = control.node.queues.ownership.engine_if_here
     if peer is None and engine is not None and not any(each.name == queue for each in engine.registry.capturing):
         return ""
+    if peer is None and realm is not None:
+        peer = control.node.peer_id
     return (await (await broker_queues(control, realm, peer)).info(queue)).options.capture
 
 

@@ -72,6 +72,7 @@ class QueueNames:
         self._counts: Counter[str] = Counter()
         queues.on_changed = self._note_change
         queues.find_rival = self._rival
+        queues.search = self.search
 
     def _note_change(self) -> None:
         self._changed.set()

@@ -232,6 +232,8 @@ class QueueServiceOnDemand:
         self._serving = ExitStack()
         self.find_rival: Callable[[str], Awaitable[PeerId | None]] | None = None
         """See `QueueService.find_rival`."""
+        self.search: Callable[[str], Awaitable[list[HostedQueue]]] | None = None
+        """See `NameOwners.search`."""
         self.on_changed: Callable[[], None] = lambda: None
         """Called when the service starts, and when a queue was created or deleted."""
         self._is_draining = False
@@ -247,6 +249,7 @@ class QueueServiceOnDemand:
                 self._host, self._gate, self._realm_id, self._limits, ownership, rights, rng=self._rng
             )
             self._service.find_rival = self.find_rival
+            self._service.name_owners.search = self.search
             self._service.on_changed = self.on_changed
             self.on_changed()
             if self._nursery is not None:

@@ -1,6 +1,7 @@
 """The durable queues of a node: those that it keeps for its own programs, for a realm, and those of other members."""
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol, Unpack
 
@@ -11,16 +12,21 @@ from dep2p.base.encoding.bodies import Payload, encode_with_options
 from dep2p.base.files.home_paths import home_path
 from dep2p.calls.credentials import RealmChoice
 from dep2p.control.queues import BackupSummary
+from dep2p.errors import QueueNotFoundError
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.queues.broker.backup import write_backup
 from dep2p.node.queues.broker.ownership import StoreOwnership
+from dep2p.node.queues.consumer import Consumer
 from dep2p.node.queues.following.follower import ChannelFollower
 from dep2p.node.queues.public.queues import Queues
+from dep2p.node.queues.service.named_queues import NamedQueues
 from dep2p.node.queues.service.realm_queues import LocalQueues, RealmQueues
+from dep2p.node.queues.types import SubscribeOptions
 from dep2p.node.realm.rights.roster import NodeRoster
 from dep2p.node.wiring.services import NodeServices, RealmServices
+from dep2p.protocols.queues.admin import AdminRequest, QueueRequest, R
 from dep2p.protocols.queues.attributes import encode_options
-from dep2p.protocols.queues.hosts import HostedQueue, chosen_host, found_second_warning
+from dep2p.protocols.queues.hosts import HostedQueue, chosen_host, found_second_warning, only_in_realm
 from dep2p.protocols.queues.names import check_name
 from dep2p.protocols.queues.options import MessageOptions
 from dep2p.protocols.queues.wire.frames import WireMessage
@@ -43,17 +49,56 @@ class HasRealms(Protocol):
 class NodeQueues(LocalQueues):
     """The queues that only programs of this node reach: ``node.queues.create("jobs")``.
 
-    ``node.queues.of("team")`` are the queues that this node serves for the members of a realm, and
-    ``node.queues.at(peer)`` those that another member keeps. All have the same calls.
+    ``node.queues.of("team")`` are the queues of a realm, and
+    ``node.queues.at(peer)`` those that one member keeps. All have the same calls.
     """
 
     def __init__(self, node: HasRealms, services: NodeServices) -> None:
         super().__init__(services.queue_store.ownership(), services.queue_store.rights, "")
         self._node = node
+        self._hosted = services.queue_store.hosted
 
-    def of(self, realm: RealmChoice = None) -> LocalQueues:
-        """The queues that this node serves for a realm. Raises NotInRealmError."""
-        return self._node.services(realm).queues.service().own()
+    async def ask(self, request: AdminRequest[R]) -> R:
+        try:
+            return await super().ask(request)
+        except QueueNotFoundError as error:
+            seen: object = request
+            raise self._explained(seen.queue if isinstance(seen, QueueRequest) else "", error) from None
+
+    async def publish_batch(
+        self, name: str, messages: Sequence[WireMessage], timeout_s: float | None
+    ) -> list[tuple[int, int]]:
+        try:
+            return await super().publish_batch(name, messages, timeout_s)
+        except QueueNotFoundError as error:
+            raise self._explained(name, error) from None
+
+    async def publish_sequenced(
+        self, name: str, messages: Sequence[WireMessage], publisher: tuple[bytes, int], destination: str = ""
+    ) -> list[tuple[int, int]]:
+        try:
+            return await super().publish_sequenced(name, messages, publisher, destination)
+        except QueueNotFoundError as error:
+            raise self._explained(name, error) from None
+
+    async def open_consumer(self, name: str, channel: str, options: SubscribeOptions) -> Consumer:
+        try:
+            return await super().open_consumer(name, channel, options)
+        except QueueNotFoundError as error:
+            raise self._explained(name, error) from None
+
+    def _explained(self, name: str, error: QueueNotFoundError) -> QueueNotFoundError:
+        """Point to a realm's queue of that name. The usual advice, to create it, would make a second one."""
+        found = next((each for each in self._hosted() if each.name == name), None)
+        return error if found is None else only_in_realm(found)
+
+    def of(self, realm: RealmChoice = None) -> NamedQueues:
+        """The queues of a realm. A name means this node's queue, or else that of the name's owner. Raises
+        NotInRealmError.
+
+        ``create``, ``listing``, and the calls that delete or empty queues, channels or dead letters stay on this node.
+        """
+        return self._node.services(realm).queues.service().named()
 
     def at(self, peer: str, *others: str, realm: RealmChoice = None) -> Queues:
         """The queues that a member of a realm keeps; for this node's own id its own. Raises NotInRealmError.
@@ -64,7 +109,7 @@ class NodeQueues(LocalQueues):
         """
         peer = self._node.roster.resolve(peer, realm)
         if peer == self._node.peer_id or peer in self._ownership.nodes:
-            return self.of(realm)
+            return self.of(realm).here
         return self._node.services(realm).queues.service().at(peer, *self._node.roster.resolve_all(others, realm))
 
     def select(self, realm: RealmChoice, *peers: str) -> Queues:
@@ -112,6 +157,7 @@ class NodeQueues(LocalQueues):
 
     def following(self, queues: Queues, name: str, channel: str | None, realm: RealmChoice) -> RealmQueues:
         """Make a new result of `of` or `at` behave as one of `find`. Called by the daemon."""
+        queues = queues.here if isinstance(queues, NamedQueues) else queues
         assert isinstance(queues, RealmQueues)
         assert queues is not self
         locator = self._node.services(realm).queue_names.locator()

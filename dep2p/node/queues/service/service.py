@@ -48,6 +48,7 @@ from dep2p.node.queues.remote.publisher import PeerPublisher
 from dep2p.node.queues.sealing import QueueSealing
 from dep2p.node.queues.service.member_names import with_peer_ids
 from dep2p.node.queues.service.member_quotas import QueueQuotas
+from dep2p.node.queues.service.named_queues import NamedQueues, NameOwners
 from dep2p.node.queues.service.realm_queues import LocalQueues, RealmQueues, RemoteQueues
 from dep2p.node.queues.service.shard_deletion import require_deletable
 from dep2p.node.queues.types import SubscribeOptions, check_messages, new_messages
@@ -130,6 +131,7 @@ class QueueService:
         self._is_draining = False
         self.find_rival: Callable[[str], Awaitable[PeerId | None]] | None = None
         """Returns another member that claims the name of one of this node's queues."""
+        self.name_owners: NameOwners = NameOwners(ownership)
         self.on_changed: Callable[[], None] = lambda: None
         """Called when a queue may have been created or deleted."""
         shards = ShardClient(self._queues_at, self._allowing_for, self._is_removed, self._is_up_at)
@@ -467,6 +469,10 @@ class QueueService:
     def own(self) -> LocalQueues:
         """The queues that this node serves for the realm."""
         return LocalQueues(self._ownership, self._rights, self._realm_id, self)
+
+    def named(self) -> NamedQueues:
+        """The same, and the queues of the members that own other names."""
+        return NamedQueues(self._ownership, self._rights, self._realm_id, self, self.name_owners)
 
     async def perform_own(self, request: AdminRequest[R]) -> R:
         """Carry out an administrative request of a program of this node."""
