@@ -15,7 +15,7 @@ from pathlib import Path
 from dep2p.errors.outside_text import printable
 from dep2p.spark_analytics.job import JobResult
 from dep2p.spark_analytics.launch import launch
-from dep2p.spark_analytics.request import AnalysisRequest, JobError
+from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest
 
 
 def parser() -> argparse.ArgumentParser:
@@ -55,7 +55,7 @@ def main(arguments: list[str]) -> int:
     try:
         request = AnalysisRequest.parsed(**given)
         request.check(launch(request, _say, show).figures)
-    except JobError as error:
+    except AnalysisError as error:
         _say(f"error: {error}")
         for line in [*([f"cause: {error.cause}"] if error.cause else []), *(f"try:   {one}" for one in error.tries)]:
             _say(f"  {line}")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:  # `dep2p --help` loads this module
 _Value = TypeVar("_Value")
 
 
-class JobError(Exception):
+class AnalysisError(Exception):
     """An analysis did not end with a report: the text, a D-``code``, the ``cause`` if known, and what to try."""
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -29,7 +29,7 @@ class JobError(Exception):
         self.cause: str = cause
 
 
-class InputError(JobError):
+class InputError(AnalysisError):
     """There is no input to analyse, or it cannot be found; the text says what to do."""
 
     def __init__(self, text: str) -> None:
@@ -65,7 +65,7 @@ def _option(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnalysisRequest:
-    """The options of ``dep2p trace analyze`` under their names there. Raises `JobError` when they contradict."""
+    """The options of ``dep2p trace analyze`` under their names there. Raises `AnalysisError` when they contradict."""
 
     places: Sequence[str]
     out: Path = _option(Path("report"), "The directory to write the report to.", "DIR", short="-o")  # noqa: RUF009  a field
@@ -126,7 +126,7 @@ class AnalysisRequest:
         try:
             return msgspec.convert({name: value for name, value in given.items() if value is not None}, cls)
         except msgspec.ValidationError as error:
-            raise JobError(str(error), "D1001", "dep2p trace analyze --help") from None
+            raise AnalysisError(str(error), "D1001", "dep2p trace analyze --help") from None
 
     def __post_init__(self) -> None:
         settings = self.spark_settings()
@@ -179,12 +179,12 @@ class AnalysisRequest:
             ),
         ):
             if is_wrong:
-                raise JobError(text, "D1001", advice)
+                raise AnalysisError(text, "D1001", advice)
         try:
             self.selection()
             self.rules()
         except ValueError as error:
-            raise JobError(str(error), "D1001") from None
+            raise AnalysisError(str(error), "D1001") from None
 
     def _overlaps_out(self, path: Path) -> bool:
         out = self.out.resolve()
@@ -212,26 +212,26 @@ class AnalysisRequest:
         return [FailRule.parse(text, may_be_relative=False) for text in self.fail_on]
 
     def queries(self) -> list["NamedQuery"]:
-        """Return the queries of ``query``, read from their files. Raises `JobError`."""
+        """Return the queries of ``query``, read from their files. Raises `AnalysisError`."""
         from dep2p.spark_analytics.queries import parse_queries
 
         try:
             return parse_queries(self.query)
         except ValueError as error:
-            raise JobError(str(error), "D1001") from None
+            raise AnalysisError(str(error), "D1001") from None
 
     def check(self, figures: object) -> None:
-        """Raise `JobError` when a rule of ``fail_on`` holds for these figures, or names none of them."""
+        """Raise `AnalysisError` when a rule of ``fail_on`` holds for these figures, or names none of them."""
         check_rules(self.rules(), [], [figures])
 
 
 def check_rules(rules: Sequence["FailRule"], before: Sequence[object], after: Sequence[object]) -> None:
-    """Raise `JobError` when a rule holds for the summaries ``after``, or names no figure of them."""
+    """Raise `AnalysisError` when a rule holds for the summaries ``after``, or names no figure of them."""
     from dep2p.spark_analytics.compare import failures
 
     try:
         failed = failures(rules, before, after)
     except ValueError as error:
-        raise JobError(str(error), "D1001") from None
+        raise AnalysisError(str(error), "D1001") from None
     if failed:
-        raise JobError("; ".join(failed[:10]) + (f"; {len(failed) - 10} more" if failed[10:] else ""), "D7013")
+        raise AnalysisError("; ".join(failed[:10]) + (f"; {len(failed) - 10} more" if failed[10:] else ""), "D7013")

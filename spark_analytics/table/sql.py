@@ -14,7 +14,7 @@ from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.engines.spark import SparkEngine
 from dep2p.spark_analytics.metrics.analysis import Analysis, AnalysisOptions, RunningSurvey
 from dep2p.spark_analytics.queries import CARD_ROWS_MAX, NamedQuery, QueryAnswer
-from dep2p.spark_analytics.request import JobError
+from dep2p.spark_analytics.request import AnalysisError
 from dep2p.spark_analytics.table.scan import TraceTable
 from dep2p.spark_analytics.table.views import VIEWS, view
 
@@ -23,9 +23,9 @@ _CAUSE_CHARS_MAX: Final = 600
 
 
 def session_of(engine: AnalysisEngine) -> SparkSession:
-    """Return the session of an engine. Raises `JobError` for the local one."""
+    """Return the session of an engine. Raises `AnalysisError` for the local one."""
     if not isinstance(engine, SparkEngine):
-        raise JobError("queries need Spark", "D1001", "--engine spark")
+        raise AnalysisError("queries need Spark", "D1001", "--engine spark")
     return engine.session
 
 
@@ -47,7 +47,7 @@ def answers(
 ) -> list[QueryAnswer]:
     """Register the views that the queries name, limited to ``window_us``, and run the queries.
 
-    Raises `JobError` for a wrong query, and what Spark raises.
+    Raises `AnalysisError` for a wrong query, and what Spark raises.
     """
     for name in VIEWS:
         if any(name in query.sql.lower() for query in queries):
@@ -61,7 +61,7 @@ def _answer(spark: SparkSession, query: NamedQuery, rows_max: int) -> QueryAnswe
         fields = result.schema.fields
     except AnalysisException as error:  # also errors of syntax
         cause = re.split(r"\n== SQL|;\n|JVM stacktrace", str(error).strip())[0][:_CAUSE_CHARS_MAX]
-        raise JobError(
+        raise AnalysisError(
             f"Spark cannot run the query {query.name}".strip(),
             "D1001",
             f"the views are {', '.join(VIEWS)}; this lists the columns of one: dep2p trace sql 'DESCRIBE events' DIR",
@@ -73,7 +73,9 @@ def _answer(spark: SparkSession, query: NamedQuery, rows_max: int) -> QueryAnswe
     try:
         rows = [json.loads(text) for (text,) in texts[:rows_max]]
     except RecursionError:
-        raise JobError("the result of the query is nested too deeply: select its fields instead", "D1001") from None
+        raise AnalysisError(
+            "the result of the query is nested too deeply: select its fields instead", "D1001"
+        ) from None
     return QueryAnswer(
         query,
         [field.name for field in fields],

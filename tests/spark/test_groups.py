@@ -5,7 +5,7 @@ import pytest
 from dep2p.spark_analytics.follow import FollowOptions, follow
 from dep2p.spark_analytics.job import ReportOptions
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions
-from dep2p.spark_analytics.request import AnalysisRequest, JobError
+from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from tests.spark.app_trace import START_US, write_node
@@ -26,5 +26,5 @@ def test_a_group_adds_up_its_topics_also_in_stored_hours(local_engine, tmp_path)
 
     assert len(counts()) == 4
     assert counts("sensors.>", "*.*.temp") == {"sensors.>": (3, 2, 1), "alarm": (1, 1, 0)}
-    with pytest.raises(JobError, match="expects a pattern"):
+    with pytest.raises(AnalysisError, match="expects a pattern"):
         AnalysisRequest(places=["in"], group=["sensors/#"])

@@ -18,7 +18,7 @@ from dep2p.spark_analytics.__main__ import main, parser
 from dep2p.spark_analytics.ingest.sample import write_sample
 from dep2p.spark_analytics.launch import engine_name, launch
 from dep2p.spark_analytics.output import claimed
-from dep2p.spark_analytics.request import AnalysisRequest, EngineName, JobError
+from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest, EngineName
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_small_traces_need_no_spark_and_a_full_disk_keeps_the_earlier_report(ask
 @pytest.mark.parametrize("step", ["compacting", "finding", "writing"])
 def test_sigterm_leaves_nothing_behind_and_is_named(asked: AnalysisRequest, step: str) -> None:
     handler = signal.getsignal(signal.SIGTERM)
-    with pytest.raises(JobError, match="SIGTERM"):
+    with pytest.raises(AnalysisError, match="SIGTERM"):
         launch(asked, lambda text: signal.raise_signal(signal.SIGTERM) if text.startswith(step) else None, print)
     assert not asked.out.exists() and signal.getsignal(signal.SIGTERM) == handler
 
@@ -67,7 +67,7 @@ def test_a_signal_during_a_call_of_spark_prints_no_traceback(asked: AnalysisRequ
 import os, signal, sys, threading, time
 from pathlib import Path
 from dep2p.spark_analytics.launch import as_job, open_engine
-from dep2p.spark_analytics.request import AnalysisRequest, JobError
+from dep2p.spark_analytics.request import AnalysisRequest, AnalysisError
 
 def interrupt():
     while not os.path.exists({str(asked.out)!r}):
@@ -81,7 +81,7 @@ try:
     with as_job(request), open_engine(request, print) as engine:
         rows = engine.session.sparkContext.parallelize([1], 1)
         rows.map(lambda _: Path({str(asked.out)!r}).touch() or time.sleep(300)).collect()
-except (JobError, KeyboardInterrupt):
+except (AnalysisError, KeyboardInterrupt):
     sys.exit(7)
 """
     environ = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_GATEWAY")}
@@ -97,7 +97,7 @@ def test_a_pipeline_names_a_missing_directory_before_it_starts_spark(asked: Anal
 @pytest.mark.parametrize("field", ["places", "out", "silver", "title"])
 def test_a_name_that_is_not_utf_8_is_refused(asked: AnalysisRequest, field: str) -> None:
     name = os.fsdecode(b"caf\xe9")
-    with pytest.raises(JobError, match=r"caf\\udce9' is not valid UTF-8"):
+    with pytest.raises(AnalysisError, match=r"caf\\udce9' is not valid UTF-8"):
         replace(asked, **{field: [name] if field == "places" else name})
 
 
@@ -105,7 +105,7 @@ def test_a_second_job_on_one_directory_is_refused_and_touches_nothing(asked: Ana
     with claimed(asked.out):
         (asked.out / ".compacted-new-1").mkdir()
         before = contents(asked.out)
-        with pytest.raises(JobError, match=f"process {os.getpid()}"):
+        with pytest.raises(AnalysisError, match=f"process {os.getpid()}"):
             launch(asked, print, print)
         assert contents(asked.out) == before
     assert main([*asked.places, "--out", str(asked.out), "--engine", "local"]) == 0

@@ -11,7 +11,7 @@ from bench.spark.month_trace import DAY_S
 from bench.spark.waking_fleet import WakingFleet, run_round
 from dep2p.spark_analytics.api import analyze, why
 from dep2p.spark_analytics.launch import as_job
-from dep2p.spark_analytics.request import AnalysisRequest, JobError
+from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
 from tests.spark.app_trace import START_US, write_node
@@ -214,6 +214,6 @@ def test_where_no_retention_fits_the_advice_is_an_option_of_the_pipeline(tmp_pat
 )
 def test_workers_that_do_not_share_the_directory_are_the_cause(text, tmp_path):
     request = AnalysisRequest(places=["traces"], out=tmp_path)
-    with pytest.raises(JobError, match="do not share") as raised, as_job(request):
+    with pytest.raises(AnalysisError, match="do not share") as raised, as_job(request):
         raise RuntimeError(f"Traceback (most recent call last):\n  File x\n{text}\n\tat org.apache.spark")
     assert "put --out on a file system" in raised.value.tries[0] and "Traceback" not in raised.value.cause

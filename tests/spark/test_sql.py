@@ -9,7 +9,7 @@ from dep2p.cli import tree
 from dep2p.spark_analytics.compare import readings
 from dep2p.spark_analytics.launch import engine_name
 from dep2p.spark_analytics.queries import NamedQuery, QueryAnswer, parse_queries
-from dep2p.spark_analytics.request import AnalysisRequest, EngineName, JobError
+from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest, EngineName
 from dep2p.traces.places import open_place
 from tests.spark.days_trace import write_days
 
@@ -58,7 +58,7 @@ def test_a_query_is_a_card_and_a_gate(trace, tmp_path):
 def test_queries_need_spark(tmp_path):
     request = AnalysisRequest(places=[str(tmp_path)], query=["one=SELECT 1"])
     assert engine_name(request) == "spark"
-    with pytest.raises(JobError, match="--query needs Spark"):
+    with pytest.raises(AnalysisError, match="--query needs Spark"):
         replace(request, engine=EngineName.LOCAL)
 
 

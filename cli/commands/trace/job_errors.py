@@ -10,11 +10,11 @@ from dep2p.cli.framework.errors import CliError
 @contextlib.contextmanager
 def job_errors() -> Generator[None]:
     """Raise `CliError` for the error of a job, and for a missing extra."""
-    from dep2p.spark_analytics.request import JobError
+    from dep2p.spark_analytics.request import AnalysisError
 
     try:
         yield
-    except JobError as error:
+    except AnalysisError as error:
         raise CliError(str(error), error.code, cause=error.cause, tries=error.tries) from None
     except ImportError as error:
         tries = (extra_advice("analysis"), "for large traces and clusters, install the extra spark in its place")
