@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
 
+from bench.apps.batches import batches
 from bench.apps.readings import readings
 from bench.apps.servers import DAEMON_OPTIONS, started_nats
 from bench.harness.compare import Pair, Run, alternate
@@ -49,7 +50,7 @@ async def apps(run: Run) -> list[Result]:
                 results.append(
                     Result(f"apps/{way}/{work}", "1/s", peer, samples, other, target=_TARGETS[way].get(work))
                 )
-    return sorted(results, key=lambda result: result.name.split("/")[1]) + await readings(run)
+    return sorted(results, key=lambda result: result.name.split("/")[1]) + await batches(run) + await readings(run)
 
 
 async def _measure(pair: Pair, work: str, seconds: float) -> Sample:

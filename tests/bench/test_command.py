@@ -31,6 +31,7 @@ NAMES = {
         for way in ("daemon", "embedded", "sync")
         for work in ("request/1", "request/64", "publish", "queue")
     }
+    | {"apps/daemon/batch"}
     | {f"apps/readings/{work}" for work in ("burst", "typed", "gateway", "awaited", "devices", "readers", "nodes")},
     "log": {f"log/{work}/{tasks}" for work in ("captured", "accepted") for tasks in (1, 64)}
     | {f"log/captured/{tasks}/synced" for tasks in (1, 64)}
