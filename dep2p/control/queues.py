@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from dep2p.base.limits import PRIORITY_MAX
+from dep2p.protocols.queues.batches.jobs import ValueForm
 
 TAGS_MAX: Final = 32
 DELAY_MAX_S: Final = 10 * 365 * 86_400.0
@@ -238,6 +239,8 @@ class DeliveredMessage(Struct, frozen=True, kw_only=True, omit_defaults=True):
     priority: int = 0
     headers: dict[str, object] = {}
     """The headers in their JSON form."""
+    result_bytes_max: int | None = None
+    """Only for a job of a batch: the size of the largest ``value`` that its finish may carry."""
 
 
 class ConsumerLoss(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -261,6 +264,10 @@ class MessageResult(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The delay of a requeue. By default it is 1, 10, 100 and 900 s, or none if the attempts or a back-off are
     set, or if the message expires within an hour."""
     reason: str = ""
+    """For a finished job of a batch, why it has no ``value``. For a touched one, a failure that its worker retries."""
+    value: bytes | None = None
+    """The result of a finished job of a batch."""
+    form: ValueForm = "bytes"
 
 
 class SettleMessages(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

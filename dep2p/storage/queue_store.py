@@ -62,7 +62,7 @@ class QueueStore(Protocol):
         ...
 
     def scan_dead_letters(self, channel: int, after_id: int, *, items_max: int) -> list[DeadLetterRow]:
-        """Return dead letters in the order of id."""
+        """Return the dead letters of a channel, or the outcomes of a batch of jobs, in the order of id."""
         ...
 
     def count_dead_letters(self, channel: int) -> int:

@@ -39,9 +39,13 @@ class StateRow(NamedTuple):
 
 
 class DeadLetterRow(NamedTuple):
-    """A dead letter: a copy, so that the log may be trimmed."""
+    """The record of a message that has ended: a channel's dead letter, or the outcome of a batch's job.
+
+    A dead letter is a copy, so that the log may be trimmed. A store treats both alike, also in all that it calls dead.
+    """
 
     channel: int
+    """The id of the channel, or the id of the batch's outcomes, which no channel has."""
     id: int
     """Given by the core, rising and never reused per channel."""
     partition: int
@@ -143,7 +147,7 @@ class StoreBatch:
     partitions_removed: list[int] = field(default_factory=list[int])
     """Partitions that are removed with everything in them."""
     channels_removed: list[int] = field(default_factory=list[int])
-    """Channels whose cursors, ranges, states and dead letters are removed."""
+    """Channels whose cursors, ranges, states and dead letters are removed, and batches whose outcomes are."""
 
     def part(self, positions: Sequence[int]) -> "StoreBatch":
         """Return a batch with the appends of the publishes at these positions, and nothing else."""

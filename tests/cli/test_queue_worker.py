@@ -19,6 +19,7 @@ from dep2p.errors import StoreUnknownError
 @pytest.fixture(autouse=True)
 def connection_lasts(monkeypatch):
     monkeypatch.setattr(worker, "watch_connection_of", lambda _message: anyio.sleep_forever())
+    monkeypatch.setattr(worker, "result_bytes_max", lambda _message: None)
 
 
 class UnansweredMessage:

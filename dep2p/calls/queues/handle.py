@@ -1,13 +1,18 @@
 """The methods of a queue's handle that node and client share."""
 
-from collections.abc import Sequence
-from typing import Unpack
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Unpack, overload
 
 from dep2p.base.arguments import checks_arguments, unchecked
-from dep2p.base.encoding.bodies import Payload
+from dep2p.base.encoding.bodies import Payload, T
 from dep2p.calls.app_outbox.app_outbox import DEFAULT_TABLE, publish_in
+from dep2p.calls.queues.job_batch import BatchBroker, JobBatch, plan_batch, running_batch
+from dep2p.calls.unentered import MustBeEntered
+from dep2p.errors import QueueMessageNotFoundError
 from dep2p.protocols.queues.admin import PendingDeletion, QueueInfo
 from dep2p.protocols.queues.clients.operations import BaseQueues
+from dep2p.protocols.queues.operations.batches import ForgetBatch
 from dep2p.protocols.queues.options import MessageOptions
 
 
@@ -15,8 +20,9 @@ from dep2p.protocols.queues.options import MessageOptions
 class BaseQueueHandle:
     """The calls of a broker with the name of one queue."""
 
-    def __init__(self, queues: BaseQueues, name: str) -> None:
+    def __init__(self, queues: BaseQueues, name: str, batch_broker: BatchBroker) -> None:
         self._broker = queues
+        self._batch_broker = batch_broker
         self.name = name
 
     @unchecked
@@ -32,6 +38,124 @@ class BaseQueueHandle:
     ) -> list[str]:
         """As :meth:`Queues.publish_many`."""
         return await self._broker.publish_many(self.name, bodies, timeout_s=timeout_s, **options)
+
+    @overload
+    def submit_many(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> AbstractAsyncContextManager[JobBatch[bytes]]: ...
+
+    @overload
+    def submit_many(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        result_type: type[T],
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> AbstractAsyncContextManager[JobBatch[T]]: ...
+
+    @overload
+    def submit_many(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        result_type: object,
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> AbstractAsyncContextManager[JobBatch[Any]]: ...
+
+    def submit_many(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        result_type: object = bytes,
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> AbstractAsyncContextManager[JobBatch[Any]]:
+        """Submit up to 1,000,000 jobs as a batch, and get the outcome of each as it ends::
+
+            async with jobs.submit_many(files, name="scan", result_type=int) as batch:
+                async for job in batch:
+                    print(files[job.index], job.exception() or job.result())
+
+        A result is what the handler of a ``consumer`` returns. ``channel`` names the workers' channel if the queue has
+        several, and ``options`` are those of ``publish``. The call waits through outages of the broker.
+
+        The broker keeps the outcomes until a block has yielded them all and ends without an error. Until then, the same
+        member can repeat the call with the ``name``: it gets every outcome, and no job runs again. Raises
+        QueueExistsError for other bodies under that name, QueueNotFoundError, MessageTooLargeError, and
+        QueueMessageNotFoundError if the batch is deleted meanwhile.
+        """
+        plan = plan_batch(self.name, bodies, name, channel, result_type, options)
+        return MustBeEntered(running_batch(self._batch_broker, plan), f"submit_many on {self.name!r}")
+
+    @overload
+    async def map(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> list[bytes]: ...
+
+    @overload
+    async def map(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        result_type: type[T],
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> list[T]: ...
+
+    @overload
+    async def map(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        result_type: object,
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> list[Any]: ...
+
+    async def map(
+        self,
+        bodies: Iterable[Payload],
+        *,
+        result_type: object = bytes,
+        name: str | None = None,
+        channel: str | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> list[Any]:
+        """Do as :meth:`submit_many`, wait for all jobs, and return their results in the order of the bodies.
+
+        If a job has none, raises the first JobError, whose ``jobs`` has the outcomes of all.
+        """
+        plan = plan_batch(self.name, bodies, name, channel, result_type, options)
+        async with running_batch(self._batch_broker, plan) as batch:
+            jobs = sorted([job async for job in batch], key=lambda job: job.index)
+            error = next(filter(None, (job.exception() for job in jobs)), None)
+            if error is None:
+                return [job.result() for job in jobs]  # inside the block, so that a wrong type loses no result
+        error.jobs = jobs
+        raise error
+
+    async def delete_batch(self, name: str) -> None:
+        """Delete one of this member's batches with its outcomes; its open jobs still run. Raises
+        QueueMessageNotFoundError."""
+        if not (await self._batch_broker.operate(ForgetBatch(queue=self.name, batch=name))).was_known:
+            raise QueueMessageNotFoundError(f"this member has no batch {name!r} in the queue {self.name!r}")
 
     def publish_in(
         self, connection: object, body: Payload, *, table: str = DEFAULT_TABLE, **options: Unpack[MessageOptions]

@@ -42,7 +42,7 @@ class BasePushConsumer:
         library: AsyncLibrary,
         queue: str,
         channel: str,
-        handler: Callable[[Any], Awaitable[None]],
+        handler: Callable[[Any], Awaitable[object]],
         settings: ConsumerSettings,
     ) -> None:
         self.queue = queue

@@ -56,5 +56,5 @@ Query = dict[str, object]
 REALM_QUERY: Final[Query] = {"realm": str}
 NETWORK_QUERY: Final[Query] = {"realm": str, "public": Flag}
 BROKER_QUERY: Final[Query] = {"realm": str, "peer": str, "follow": str}
-BETWEEN_NODES: Final = ("op", "only_again", "of_placed", "brief")
+BETWEEN_NODES: Final = ("op", "only_again", "of_placed", "brief", "submitter")
 """Fields of administrative requests that nodes send each other, and the control API does not take."""

@@ -123,6 +123,14 @@ QUEUE_ROWS: Final = (
         EXIT_FAILED,
     ),
     ErrorInfo(
+        "D5214",
+        "a job has no result",
+        "A job of a batch became a dead letter, was dropped, or was finished without a value. The other jobs have run.",
+        "Read the job's error, fix its cause, and submit that job in a new batch.",
+        502,
+        EXIT_FAILED,
+    ),
+    ErrorInfo(
         "D5230",
         "a consumer stalled",
         "A message timed out before the consumer read it: its program was stopped or blocked, or it prefetches more "

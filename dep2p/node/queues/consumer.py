@@ -91,6 +91,12 @@ class Consumer(ABC):
             self.settle(results)
         return opened
 
+    def sealed(self, result: DeliveryResult) -> DeliveryResult:
+        """Return a result with its value, if it has one, as it may go to the broker."""
+        if result.value is None or self.sealing is None:
+            return result
+        return self.sealing.outgoing_result(self.queue, result)
+
     @abstractmethod
     def settle(self, results: Sequence[DeliveryResult]) -> list[tuple[int, int, int]]:
         """Report the results of held messages. Returns at once, with those that it does not hold.

@@ -19,7 +19,7 @@ from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues.clients.liveness import LivenessTimer
 from dep2p.protocols.queues.ordering.consumer_group import Lease
 from dep2p.protocols.queues.ordering.group_member import Beat, Heartbeat, Lost, MemberCore, MemberState, Revoked
-from dep2p.protocols.queues.wire.frames import BATCH_ITEMS_MAX, DeliveryResult, QueueCode, Settle, Settled
+from dep2p.protocols.queues.wire.frames import DeliveryResult, QueueCode, Settle, Settled, settle_count
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
 
@@ -535,8 +535,10 @@ class ExclusiveConsumer(Consumer):
             results = self._results[group]
             calls = self._confirming.pop(group, [])
             on_settled = None if not calls else _all(calls)
-            while len(results) > BATCH_ITEMS_MAX and self._port.send_results(group[1], results[:BATCH_ITEMS_MAX], None):
-                del results[:BATCH_ITEMS_MAX]
+            while (count := settle_count(results)) < len(results):
+                if not self._port.send_results(group[1], results[:count], None):
+                    break
+                del results[:count]
             if self._port.send_results(group[1], results, on_settled):
                 del self._results[group]
             elif on_settled is not None:

@@ -23,8 +23,9 @@ from dep2p.protocols.queues.admin import (
     ReceivedMessage,
     ReceivedMessages,
 )
-from dep2p.protocols.queues.attributes import CAPTURED_HEADER, NO_ATTRIBUTES, Attributes, readable_attributes
+from dep2p.protocols.queues.attributes import CAPTURED_HEADER, JOB_MARK, NO_ATTRIBUTES, Attributes, readable_attributes
 from dep2p.protocols.queues.columns import opened_columns
+from dep2p.protocols.queues.operations.batches import BatchPage, EndedJob
 from dep2p.protocols.queues.operations.offsets import MessageColumns
 from dep2p.protocols.queues.operations.schedules import ScheduleInfo, ScheduleList, SetSchedule
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, WireMessage
@@ -48,6 +49,8 @@ class QueueSealing:
         self._sealer = sealer
         self._counters = counters
         self._lines = TokenBucket(_LINES_PER_S, burst=8)
+        self._with_sealed_jobs: set[str] = set()
+        """The queues from which this node has opened a job."""
 
     def outgoing(self, queue: str, messages: Sequence[WireMessage]) -> Sequence[WireMessage]:
         """Return messages as they go to the broker. Raises SealedContentError."""
@@ -66,6 +69,19 @@ class QueueSealing:
         if isinstance(seen, SetSchedule):
             return replace(request, body=self._sealer.outgoing("queue", seen.queue, seen.body))
         return request
+
+    def outgoing_result(self, queue: str, result: DeliveryResult) -> DeliveryResult:
+        """Return a job's result as it goes to the broker: sealed like a body, or else without its value."""
+        if result.value is None:
+            return result
+        try:
+            body = self._sealer.outgoing("queue", queue, result.value.body)
+        except SealedContentError as error:
+            return replace(result, value=None, reason=f"its result cannot be sealed: {error}")
+        if queue in self._with_sealed_jobs and not is_sealed(body):
+            reason = "its result was withheld, since the job was sealed: add the queue to [sealed] at the worker's node"
+            return replace(result, value=None, reason=reason)
+        return replace(result, value=replace(result.value, body=body))
 
     def require_sealed(self, queue: str, messages: Sequence[WireMessage]) -> None:
         """Raises QueueAccessError for a member's plain payload in a queue that this broker's rules call sealed."""
@@ -86,6 +102,8 @@ class QueueSealing:
             if each.body[:MARK_BYTES] != MARK:
                 opened.append(each)
                 continue
+            if JOB_MARK in each.attributes:
+                self._with_sealed_jobs.add(queue)
             try:
                 opened.append(replace(each, body=self._open(queue, readable_attributes(each.attributes), each.body)))
             except SealedContentError as error:
@@ -108,11 +126,23 @@ class QueueSealing:
             return replace(reply, bodies=page.bodies, body_bounds=page.body_bounds, sealed=page.sealed)
         if isinstance(seen, DeadLetterPage):
             return replace(reply, dead_letters=tuple(self._browsed(queue, each) for each in seen.dead_letters))
+        if isinstance(seen, BatchPage):
+            outcomes = [self._outcome(queue, each) if is_sealed(each.value) else each for each in seen.outcomes]
+            return replace(reply, outcomes=tuple(outcomes))
         if isinstance(seen, ScheduleList):
             return replace(reply, schedules=tuple(self._browsed(queue, each) for each in seen.schedules))
         if isinstance(seen, ScheduleInfo):
             return replace(reply, body=self._browsed(queue, seen).body)
         return reply
+
+    def _outcome(self, queue: str, job: EndedJob) -> EndedJob:
+        """Open a result. Raises SealedContentError while its key is missing, so that the result is not given up."""
+        try:
+            return replace(job, value=self._sealer.open("queue", queue, job.value))
+        except SealedContentError as error:
+            if self._sealer.lacks_key(job.value):
+                raise
+            return EndedJob(job.index, "no_result", error=f"its result cannot be opened: {error}")
 
     def _received(self, queue: str, messages: Sequence[ReceivedMessage]) -> tuple[ReceivedMessage, ...]:
         """Skip messages that this node cannot decrypt. The broker redelivers them after their timeout."""

@@ -9,7 +9,8 @@ from msgspec import Struct
 
 from dep2p.base.arguments import WrongTypeError
 from dep2p.errors import HeadersTooLargeError, NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError
-from dep2p.protocols.queues.attributes import decode_attributes, encode_attributes
+from dep2p.protocols.queues.attributes import decode_attributes, encode_attributes, jobs_of, with_jobs
+from dep2p.protocols.queues.batches.jobs import JobsHeader
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX, Delivered, WireMessage
 
@@ -99,11 +100,10 @@ def new_messages(messages: Sequence[WireMessage]) -> list[NewMessage]:
 
 
 @lru_cache(maxsize=64)
-def _for_core(raw: bytes) -> tuple[bytes, str, int, float, str]:
-    attributes = decode_attributes(raw)
-    kept = (
-        encode_attributes(replace(attributes, delay_ms=0, dedup_id=""))
-        if attributes.delay_ms or attributes.dedup_id
-        else raw
-    )
-    return kept, attributes.key, attributes.priority, attributes.delay_ms / 1000, attributes.dedup_id
+def _for_core(raw: bytes) -> tuple[bytes, str, int, float, str, int, JobsHeader | None]:
+    attributes, jobs, kept = decode_attributes(raw), jobs_of(raw), raw
+    if jobs is not None:
+        kept = with_jobs(replace(attributes, delay_ms=0, dedup_id=""), None)
+    elif attributes.delay_ms or attributes.dedup_id:
+        kept = encode_attributes(replace(attributes, delay_ms=0, dedup_id=""))
+    return kept, attributes.key, attributes.priority, attributes.delay_ms / 1000, attributes.dedup_id, 0, jobs

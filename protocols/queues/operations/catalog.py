@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from dep2p.protocols.queues import admin
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.operations import (
+    batches,
     consumers,
     copies,
     deferred,
@@ -53,6 +54,7 @@ class Operation(NamedTuple):
 
 QUEUE: Final = "/v1/queues/{queue}"
 CHANNEL: Final = QUEUE + "/channels/{channel}"
+_BATCH: Final = QUEUE + "/job-batches/{batch}"
 _SCHEDULE: Final = QUEUE + "/schedules/{schedule}"
 
 OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
@@ -71,6 +73,9 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     offsets.FindOffsets: Operation(f"POST {QUEUE}/offsets", Right.CONSUME, Pacing.FREE),
     offsets.ReadColumns: Operation(f"POST {QUEUE}/columns", Right.CONSUME, Pacing.FREE),
     offsets.DescribeProducer: Operation(f"POST {QUEUE}/producer", Right.PUBLISH, Pacing.FREE),
+    batches.SubmitJobs: Operation(f"POST {_BATCH}", Right.PUBLISH, Pacing.FREE),
+    batches.ReadOutcomes: Operation(f"GET {_BATCH}", Right.PUBLISH, Pacing.FREE),
+    batches.ForgetBatch: Operation(f"DELETE {_BATCH}", Right.PUBLISH, Pacing.FREE),
     admin.SeekChannel: Operation(f"POST {CHANNEL}/seek", Right.ADMINISTER, Pacing.SERIAL),
     admin.SetRetention: Operation(f"POST {QUEUE}/retention", Right.ADMINISTER, Pacing.SERIAL, 600),
     admin.ListDeadLetters: Operation(f"GET {CHANNEL}/dead-letters", Right.CONSUME, Pacing.FREE),
@@ -122,6 +127,8 @@ _PAGED: Final = (
     admin.ReceiveMessages,
     deferred.ListDeferred,
     offsets.ReadColumns,
+    batches.SubmitJobs,
+    batches.ReadOutcomes,
 )
 
 

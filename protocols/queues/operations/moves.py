@@ -97,9 +97,11 @@ class ReadShard(QueueRequest[ShardPart], frozen=True, kw_only=True, tag="read_sh
     """Read a moving shard behind a message's number, a dead letter's id, or a byte of its state."""
 
     secret: Secret
-    part: Literal["messages", "dead", "state"]
+    part: Literal["messages", "dead", "outcomes", "state"]
     after: Whole
     channel: str = ""
+    batch: str = ""
+    """The stored name of the batch whose outcomes are read, as `ShardPart.dead`."""
 
 
 class ShardChannelState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -2,7 +2,10 @@
 
 from collections.abc import Mapping
 
+import msgspec
+
 from dep2p.errors import ProtocolError
+from dep2p.protocols.queues.batches.stored import KIND, BatchRecord, decode_record, is_batch_name
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.flow.moves import NO_MOVES, ShardMove
 from dep2p.protocols.queues.operations.moves import ShardChannelState, ShardState
@@ -49,7 +52,21 @@ def state_of(queue: Queue, record: PartitionRecord, definitions: Mapping[str, by
 
 
 def _remembered_keys(queue: Queue) -> dict[str, None]:
-    return dict.fromkeys([*queue.producers.keys(), *queue.dedup_window.keys(), *queue.note_keys()])
+    return dict.fromkeys(
+        [*queue.producers.keys(), *queue.dedup_window.keys(), *queue.note_keys(), *queue.batches.keys()]
+    )
+
+
+def batches_of(state: ShardState) -> dict[str, BatchRecord]:
+    """Return the records of a shard's batches. In `ShardMove.channels`, their ids follow those of the channels.
+
+    Raises ProtocolError.
+    """
+    stored = [(name, raw) for kind, name, raw in state.remembered if kind == KIND and is_batch_name(name)]
+    try:
+        return {name: decode_record(raw, BatchRecord) for name, raw in stored}
+    except ValueError as error:
+        raise ProtocolError(f"the other node sent a malformed batch: {error}") from None
 
 
 def definitions_of_arrived(arriving: Queue, state: ShardState) -> dict[str, bytes]:
@@ -66,12 +83,15 @@ def definitions_of_arrived(arriving: Queue, state: ShardState) -> dict[str, byte
     shard.partition_ids, shard.made_by, shard.moves = (move.partition,), arriving.made_by, NO_MOVES
     shard.move = ShardMove(number=move.number, stage="arrived", secret=move.secret)
     groups: dict[str, bytes] = {}
-    for (name, each), channel_id in zip(state.channels.items(), move.channels, strict=True):
+    for (name, each), channel_id in zip(state.channels.items(), move.channels, strict=False):
         channel = shard.channels[name]
         channel.id = channel_id
         if isinstance(channel, ExclusiveChannel):  # apps fence with the epoch: it must go on rising
             groups[channel.store_key] = encode_canonical([0, [], [], [[move.partition, each.epoch]]])
     remembered = {f"{kind}/{move.partition}/{name}": value for kind, name, value in state.remembered}
+    for (name, record), rows in zip(batches_of(state).items(), move.channels[len(state.channels) :], strict=True):
+        record.rows = rows
+        remembered[f"{KIND}/{move.partition}/{name}"] = msgspec.msgpack.encode(record)
     own = {key: encode_canonical(queue_value(shard)), **groups}
     known = _remembered_keys(_restored({**own, **remembered}))
     return own | {name: value for name, value in remembered.items() if name in known}
@@ -88,7 +108,7 @@ def _restored(definitions: Mapping[str, bytes]) -> Queue:
 def write_positions(batch: StoreBatch, move: ShardMove, state: ShardState) -> None:
     """Write the cursors and the ends of the log, whose messages up to ``state.last_seq`` are in the store."""
     partition, last_seq = move.partition, state.last_seq
-    for each, channel in zip(state.channels.values(), move.channels, strict=True):
+    for each, channel in zip(state.channels.values(), move.channels, strict=False):
         ack_floor = min(each.ack_floor, last_seq)
         batch.cursors[channel, partition] = CursorChange(
             Cursor(ack_floor, min(each.delivered_up_to, last_seq)),

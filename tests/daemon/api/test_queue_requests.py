@@ -35,6 +35,13 @@ CALLS: Final[dict[str, Call]] = {
     "offsets": Call("POST", f"{QUEUE}/offsets", body=("partition", "start", "items_max")),
     "columns": Call("POST", f"{QUEUE}/columns", body=("after", "until")),
     "producer": Call("POST", f"{QUEUE}/producer", body=("publisher",)),
+    "submit": Call(
+        "POST",
+        f"{QUEUE}/job-batches/scan",
+        body=("bodies", "first", "total", "digest", "channel", "key", "tags", "priority", "delay_s", "headers"),
+    ),
+    "outcomes": Call("GET", f"{QUEUE}/job-batches/scan", query=("after",)),
+    "forget_batch": Call("DELETE", f"{QUEUE}/job-batches/scan"),
     "browse": Call("POST", f"{QUEUE}/browse", body=("key", "tag", "id", "start", "after", "count")),
     "seek": Call("POST", f"{CHANNEL}/seek", body=("to", "keep_unfinished", "dry_run")),
     "message_size": Call("POST", f"{QUEUE}/message-size", body=("message_bytes_max",)),

@@ -34,6 +34,7 @@ EXTRAS = {
     "standby": "the controller of a distributed queue has a standby and some of the shards, and fails over",
     "default-order": "nobody chooses the queue's order, and a loop has an exclusive channel",
     "patient": "nobody chooses the attempts or their delays, so a failing job takes 17 minutes",
+    "batch": "a submitter reads the outcomes of a batch, is stopped half-way, and reads them all again",
 }
 _CHANCES = {
     "default-order": 0.5,

@@ -1,5 +1,6 @@
 """The extras that publish jobs of their own: urgent ones behind a backlog, a long one, and some that are cancelled."""
 
+import contextlib
 import math
 from random import Random
 
@@ -9,7 +10,11 @@ from dep2p import Dep2pError
 from dep2p.errors import QueueMessageNotFoundError
 from tests.simulation.queues.history import Job
 from tests.simulation.queues.plan import BUSY_S, FIRST_LIMIT_S, RAISED_LIMIT_S
-from tests.simulation.queues.programs import QUEUE
+from tests.simulation.queues.programs import CHANNEL, QUEUE
+
+
+class _Stopped(Exception):
+    pass
 
 
 class SpecialJobs:
@@ -19,6 +24,8 @@ class SpecialJobs:
     def start(self, nursery):
         if "priorities" in self._plan.extras:
             nursery.start_soon(self._rush, Random(f"rush {self._plan.seed}"))
+        if "batch" in self._plan.extras and not self._plan.old_machines:
+            nursery.start_soon(self._submit, Random(f"batch {self._plan.seed}"))
         if self._plan.has_long_job:
             nursery.start_soon(self._run_long, Random(f"long job {self._plan.seed}"))
         if self._plan.has_cancellations:
@@ -41,6 +48,31 @@ class SpecialJobs:
         await trio.sleep(rng.uniform(0, BUSY_S / 3))
         for priority in [rng.choice([0, 1])] * 10 * self._history.workers[0].slots + [9, 255, 9, 255]:
             await self._publish("rush", work_s=12, priority=priority)
+
+    async def _submit(self, rng):
+        history = self._history
+        await trio.sleep(rng.uniform(0, BUSY_S / 3))
+        for number in range(6):
+            failures = rng.choices([0, 1, math.inf], [6, 1, 1])[0]
+            history.batch.append(Job(f"batch-{number}", tried_s=trio.current_time(), failures=failures))
+            history.jobs[history.batch[-1].name] = history.batch[-1]
+        bodies = [each.name.encode() for each in history.batch]
+
+        async def read(queues, most):
+            """It leaves with an error, so that the batch stays."""
+            history.batch_reads.append(outcomes := [])
+            with contextlib.suppress(_Stopped):
+                async with queues.queue(QUEUE).submit_many(bodies, name="scan", channel=CHANNEL) as batch:
+                    async for job in batch:
+                        error, ended = job.exception(), history.batch[job.index]
+                        outcomes.append((job.index, error.status, None) if error else (job.index, "ok", job.result()))
+                        ended.accepted_s = min([ended.accepted_s, *(run.began_s for run in ended.runs)])
+                        if len(outcomes) == most:
+                            break
+                    raise _Stopped
+
+        for most in (3, None, None):
+            await self._operate(lambda queues, most=most: read(queues, most))
 
     async def _run_long(self, rng):
         await self._publish("long", work_s=FIRST_LIMIT_S + 30, is_long=True)

@@ -1,5 +1,6 @@
 """A worker's program in each of the ways that the manual shows, restarted after a crash or a deploy."""
 
+import os
 import signal
 from collections import Counter
 from types import SimpleNamespace
@@ -43,6 +44,7 @@ class WorkerProgram:
             history.jobs.setdefault(name, Job(name, accepted_s=trio.current_time()))
         job, run = history.jobs[name], Run(self.worker, message.attempts, trio.current_time())
         job.ids.add(message.id)
+        run.result = f"{name} run {len(job.runs)}".encode()
         job.runs.append(run)
         history.note(self.worker.name, "begins", name, job.key, message.id, "attempt", run.attempts)
         try:
@@ -73,8 +75,9 @@ class WorkerProgram:
 
     async def _with_handlers(self, queues):
         async def handle(message):
-            if (await self.work(message)).outcome is Outcome.FAILED:
+            if (run := await self.work(message)).outcome is Outcome.FAILED:
                 raise RetryMessage("closed", delay_s=self.plan.named_retry_s)
+            return run.result
 
         mode = "fifo" if self.plan.is_fifo else "normal"
         async with queues.consumer(QUEUE, CHANNEL, handle, mode=mode, concurrency=self.worker.slots):
@@ -127,5 +130,9 @@ class _Commands(CommandWorker):
 
         await super()._watch(signals())
 
-    async def _run_command(self, message):
-        return 0 if (await self._program.work(message)).is_done else 1
+    async def _run_command(self, message, output):
+        run = await self._program.work(message)
+        with output.captured() as stdout:
+            if stdout is not None:
+                os.write(stdout, run.result)
+        return 0 if run.is_done else 1, ""

@@ -15,6 +15,7 @@ from dep2p.node.queues.broker.inspector import StoredMessage
 from dep2p.node.queues.broker.interfaces import DurableNameAdmin
 from dep2p.node.queues.broker.log_reader import LogReader
 from dep2p.node.queues.broker.offset_reader import find_offsets, read_columns
+from dep2p.node.queues.broker.operations.batches import forget_batch, read_outcomes
 from dep2p.node.queues.broker.operations.deferred import DeferredMessages
 from dep2p.node.queues.broker.operations.limits import set_limits
 from dep2p.node.queues.broker.receive import ReceivedDelivery, parse_handle
@@ -24,6 +25,7 @@ from dep2p.protocols.queues.aging.retention import with_retention
 from dep2p.protocols.queues.attributes import readable_attributes
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
 from dep2p.protocols.queues.operations import (
+    batches,
     copies,
     deferred,
     durables,
@@ -217,6 +219,20 @@ class BrokerAdmin:
         """Return a publisher's last number."""
         queue = await self._engine.loaded(self._namespace, request.queue)
         return offsets.ProducerProgress(number=queue.producers.last_committed(bytes.fromhex(request.publisher)))
+
+    async def submit(self, _request: batches.SubmitJobs) -> batches.JobsSubmitted:
+        """Refuse: the submitter's own node turns that request into a publish."""
+        raise ValueError("between nodes, the jobs of a batch travel as a publish")
+
+    async def outcomes(self, request: batches.ReadOutcomes) -> batches.BatchPage:
+        """Read a batch of the requester."""
+        queue = await self._engine.loaded(self._namespace, request.queue)
+        return await read_outcomes(self._engine, queue, self._member or request.submitter, request)
+
+    async def forget_batch(self, request: batches.ForgetBatch) -> batches.BatchForgotten:
+        """Delete a batch of the requester."""
+        queue = await self._engine.loaded(self._namespace, request.queue)
+        return await forget_batch(self._engine, queue, self._member or request.submitter, request)
 
     async def seek(self, request: admin.SeekChannel) -> admin.SeekOutcome:
         """Move a channel."""
@@ -499,6 +515,9 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     offsets.FindOffsets: BrokerAdmin.find_offsets,
     offsets.ReadColumns: BrokerAdmin.read_columns,
     offsets.DescribeProducer: BrokerAdmin.describe_producer,
+    batches.SubmitJobs: BrokerAdmin.submit,
+    batches.ReadOutcomes: BrokerAdmin.outcomes,
+    batches.ForgetBatch: BrokerAdmin.forget_batch,
     admin.SeekChannel: BrokerAdmin.seek,
     admin.SetRetention: BrokerAdmin.retain,
     admin.ListDeadLetters: BrokerAdmin.dead_letters,

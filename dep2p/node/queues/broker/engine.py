@@ -179,7 +179,9 @@ class QueueEngine:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Commit, deliver and read until cancelled."""
         # Retained messages must expire even in a queue that no program uses.
-        aging = [key for key, queue in self.registry.queues.items() if queue.options.retention_s]
+        aging = [
+            key for key, queue in self.registry.queues.items() if queue.options.retention_s or queue.batches.by_name
+        ]
         if aging:
             self.when_durable(partial(self.load_soon, aging))
         if any(queue.schedules for queue in self.registry.queues.values()):

@@ -107,6 +107,7 @@ class QueueInspector:
             unindexed=0 if captures is None else captures.unindexed(name),
             unconfirmed=0 if captures is None else captures.unconfirmed(name),
             readers=reader_lags(queue, self._engine.wall_us()),
+            batches=queue.batches.infos(),
         )
 
     async def _numbers(self, namespace: str, name: str) -> "_Numbers":

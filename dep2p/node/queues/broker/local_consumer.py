@@ -142,6 +142,7 @@ class LocalConsumer(Consumer):
         """Settle messages that ``consumer`` holds."""
         channel = self._channel
         finished: list[tuple[int, int]] = []
+        of_jobs: dict[tuple[int, int], DeliveryResult] = {}
         refused: list[tuple[int, int, int]] = []
         touched: list[tuple[int, int, int]] = []
         now = self._engine.now()
@@ -150,6 +151,8 @@ class LocalConsumer(Consumer):
             kind, key = result.kind, (result.partition, result.seq)
             if kind == _FINISH:
                 finished.append(key)
+                if result.value is not None or result.reason:
+                    of_jobs[key] = result
                 continue
             try:
                 if kind == _REQUEUE:
@@ -157,7 +160,7 @@ class LocalConsumer(Consumer):
                     delay_s = channel.usual_delay_s(consumer, key) if is_usual else result.delay_ms / 1000
                     channel.requeue(consumer, key, delay_s, result.reason, now)
                 elif kind == _TOUCH:
-                    deadline = channel.touch(consumer, key, now)
+                    deadline = channel.touch(consumer, key, now, result.reason)
                     touched.append((*key, max(0, round((deadline - now) * 1000))))
                 elif kind == _RELEASE:
                     channel.release(consumer, key, has_run=result.reason == BEGUN, has_failed=result.reason == FAILED)
@@ -166,7 +169,7 @@ class LocalConsumer(Consumer):
             except NotInFlightError:
                 refused.append((*key, QueueCode.NOT_IN_FLIGHT))
         if finished:
-            refused += [(*key, int(QueueCode.NOT_IN_FLIGHT)) for key in channel.finish(consumer, finished)]
+            refused += [(*key, int(QueueCode.NOT_IN_FLIGHT)) for key in channel.finish(consumer, finished, of_jobs)]
         self._engine.changed()
         return Settled(0, refused, touched)
 

@@ -22,6 +22,7 @@ from dep2p.protocols.queues.admin import (
     QueueSummary,
     ReadAckFloors,
 )
+from dep2p.protocols.queues.batches.jobs import summed_batches
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags
@@ -98,6 +99,7 @@ class ControllerInspector:
         changed: dict[str, object] = {"away": tuple(sorted(each for each in locations if each not in found))}
         if isinstance(local, QueueInfo):
             changed["readers"] = summed_lags(each for shard in found.values() for each in shard.readers)
+            changed["batches"] = summed_batches(each for shard in found.values() for each in shard.batches)
             parts = [channel for shard in found.values() for channel in shard.channels]
             changed["channels"] = tuple(
                 _added(own, [each for each in parts if each.name == own.name], _CHANNEL_SUMS) for own in local.channels

@@ -26,6 +26,7 @@ from dep2p.errors import (
     RequestTimeoutError,
 )
 from dep2p.node.queues.consumer import Consumer
+from dep2p.node.queues.distributed.batches import DistributedBatches
 from dep2p.node.queues.distributed.consumer import DistributedConsumer, ShardAccess
 from dep2p.node.queues.distributed.interfaces import MemberQueues
 from dep2p.node.queues.distributed.key_order import OrderedPublish
@@ -107,6 +108,7 @@ class DistributedQueue:
     ) -> None:
         self.name = name
         self.simple: DistributedSimpleConsumer = DistributedSimpleConsumer(self, nodes.at, receivings, start)
+        self.batches: DistributedBatches = DistributedBatches(self, nodes.at, nodes.is_up)
         self.waiting: int = 0
         """Messages in key queues for nodes that are away."""
         self._controllers = nodes.controllers

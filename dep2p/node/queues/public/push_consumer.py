@@ -14,6 +14,7 @@ import trio
 
 from dep2p.base.encoding.bodies import BodyT
 from dep2p.base.system.clocks import asleep_s
+from dep2p.calls.queues.job_values import encode_value
 from dep2p.calls.queues.push_consumer import BasePushConsumer
 from dep2p.calls.queues.result_lanes import ResultLanes
 from dep2p.errors import Dep2pError
@@ -22,7 +23,8 @@ from dep2p.node.queues.public.broker import QueueBroker
 from dep2p.node.queues.public.trio_library import TRIO
 from dep2p.node.queues.types import MessageDelivery, SubscribeOptions
 from dep2p.protocols.queues.admin import DescribeQueue, QueueInfo
-from dep2p.protocols.queues.attributes import readable_attributes
+from dep2p.protocols.queues.attributes import JOB_MARK, readable_attributes
+from dep2p.protocols.queues.batches.jobs import RESULT_BYTES_MAX
 from dep2p.protocols.queues.clients.process_queue import Phase, ProcessQueueEntry
 from dep2p.protocols.queues.clients.push_consumer import (
     SETTLE_RETRY_S,
@@ -47,7 +49,7 @@ _CONFIRMERS: Final = 4
 """The most batches of results in flight to the queue at once."""
 _CONFIRM_ITEMS: Final = 1_024
 
-Handler = Callable[[Any], Awaitable[None]]
+Handler = Callable[[Any], Awaitable[object]]
 """Takes a `PushedMessage`, or what its annotation asks for (docs/howto/typed-payloads.md)."""
 
 
@@ -243,7 +245,7 @@ class PushConsumer(BasePushConsumer):
             else:
                 self._renew_soon(effect.entries)
         if given_back and self._consumer is not None:
-            self._consumer.settle(given_back)
+            self._consumer.settle(list(map(self._consumer.sealed, given_back)))
         if core.room_items:
             self._room.unpark()
         if core.is_idle:
@@ -295,6 +297,8 @@ class PushConsumer(BasePushConsumer):
             if outcome is Outcome.CANCELLED or entry.phase is Phase.GONE:  # this delivery has no result
                 consumer.drop(_item(entry).delivery)
             self._do(core.handled(entry, outcome, trio.current_time(), reason=reason, delay_s=delay_s))
+            if entry.phase is Phase.RETRYING and JOB_MARK in _item(entry).delivery.attributes:
+                consumer.settle([DeliveryResult(Settle.TOUCH, entry.partition, entry.seq, 0, reason)])
 
     async def _handle(self, entry: ProcessQueueEntry) -> tuple[Outcome, str, float | None]:
         await trio.lowlevel.checkpoint()  # a handler may have none
@@ -308,8 +312,10 @@ class PushConsumer(BasePushConsumer):
         message.move_deadline(entry.deadline)  # it may have been renewed since it was delivered
         try:
             with item.scope:
-                await self._handler(message)
-                return Outcome.DONE, "", None
+                returned, reason = await self._handler(message), ""
+                if JOB_MARK in item.delivery.attributes:
+                    entry.value, reason = encode_value(returned, RESULT_BYTES_MAX)
+                return Outcome.DONE, reason, None
         except Exception as error:
             return self._failure_of(error, message.id, entry.attempts, message.published_s)[:3]
         finally:
@@ -324,7 +330,7 @@ class PushConsumer(BasePushConsumer):
         if not open_:
             return
         try:
-            settled = await consumer.confirm([_result(send) for send in open_])
+            settled = await consumer.confirm([consumer.sealed(_result(send)) for send in open_])
             refused = {(partition, seq): None for partition, seq, _code in settled.refused}
         except Dep2pError as error:
             # The connection is gone: a result that is still owed is sent when the message comes again.
@@ -397,4 +403,4 @@ def _arrived(delivery: MessageDelivery, needs_key: bool, slept_s: float) -> Arri
 
 def _result(send: SendResult) -> DeliveryResult:
     entry = send.entry
-    return DeliveryResult(send.fate, entry.partition, entry.seq, delay_ms_of(entry.delay_s), entry.reason)
+    return DeliveryResult(send.fate, entry.partition, entry.seq, delay_ms_of(entry.delay_s), entry.reason, entry.value)

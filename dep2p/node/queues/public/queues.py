@@ -13,6 +13,7 @@ from dep2p.calls.app_outbox.app_outbox import DEFAULT_TABLE
 from dep2p.calls.mqtt_hint import warn_of_mqtt_filter
 from dep2p.calls.queues.batch_room import BatchRoom, import_in_parts
 from dep2p.calls.queues.handle import BaseQueueHandle
+from dep2p.calls.queues.job_batch import BatchBroker
 from dep2p.calls.unentered import MustBeEntered
 from dep2p.control.queues import PublishedMessage
 from dep2p.node.queues.consumer import Messages
@@ -21,6 +22,7 @@ from dep2p.node.queues.public.outbox import OutboxRelay
 from dep2p.node.queues.public.producer import Producer
 from dep2p.node.queues.public.push_consumer import Handler, PushConsumer
 from dep2p.node.queues.public.simple_consumer import SimpleConsumer
+from dep2p.node.queues.public.trio_library import TRIO
 from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.admin import AdminRequest, ExportMessages, MessageInfo, OptionValue, R
 from dep2p.protocols.queues.attributes import encode_options, with_dedup_id
@@ -183,7 +185,8 @@ class Queues(QueueBroker, BaseQueues):
             async with queues.consumer("orders", "billing", handle, mode="fifo", concurrency=8):
                 await trio.sleep_forever()
 
-        ``settings`` are those of :class:`ConsumerOptions`. If the handler returns, the message is finished. If it
+        ``settings`` are those of :class:`ConsumerOptions`. If the handler returns, the message is finished, and a
+        job of a batch has the returned value as its result. If it
         raises, the message is retried, and becomes a dead letter after the last attempt. A message's timeout is
         extended while its handler runs; if the consumer loses the message anyway, the handler is cancelled. In ``fifo``
         mode, messages with the same order key are handled one at a time, in the order in which they were published.
@@ -273,7 +276,7 @@ class QueueHandle(BaseQueueHandle):
     """A handle for one queue."""
 
     def __init__(self, queues: Queues, name: str) -> None:
-        super().__init__(queues, name)
+        super().__init__(queues, name, BatchBroker(TRIO, queues.ask, lambda _error, _away_s: False))
         self._queues = queues
 
     def producer(

@@ -15,6 +15,7 @@ from dep2p.base.concurrency.exception_groups import open_nursery_unwrapped
 from dep2p.base.concurrency.latch import Latch
 from dep2p.base.limits import Limits
 from dep2p.errors import (
+    ChannelNotFoundError,
     Dep2pError,
     MessageTooLargeError,
     NotMemberError,
@@ -22,6 +23,7 @@ from dep2p.errors import (
     OverloadedError,
     ProtocolError,
     ProtocolNotSupportedError,
+    QueueExistsError,
     QueueFullError,
     RequestTimeoutError,
     StoreUnknownError,
@@ -456,4 +458,4 @@ def _may_be_about_one_part(error: Dep2pError, retry_after_ms: int) -> bool:
     """Whether a broker that refused a batch may take some of its parts: one is invalid, or they never fit together."""
     if isinstance(error, QueueFullError):
         return not retry_after_ms
-    return isinstance(error, ProtocolError | MessageTooLargeError)
+    return isinstance(error, ProtocolError | MessageTooLargeError | QueueExistsError | ChannelNotFoundError)

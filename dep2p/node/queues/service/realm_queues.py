@@ -4,12 +4,12 @@ import math
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, TypeVar, cast
 
 import trio
 from msgspec.structs import replace
 
-from dep2p.errors import Dep2pError, MessageTooLargeError, QueueIsDistributedError, QueueNotFoundError
+from dep2p.errors import Dep2pError, MessageTooLargeError, QueueExistsError, QueueIsDistributedError, QueueNotFoundError
 from dep2p.node.queues.access import Rights
 from dep2p.node.queues.broker.admin import BrokerAdmin
 from dep2p.node.queues.broker.engine import QueueEngine
@@ -26,6 +26,7 @@ from dep2p.node.queues.public.queues import Queues
 from dep2p.node.queues.remote.abandoned_receives import Receivings
 from dep2p.node.queues.sealing import QueueSealing
 from dep2p.node.queues.service.shard_deletion import require_deletable_there
+from dep2p.node.queues.service.submitted_jobs import messages_of
 from dep2p.node.queues.types import SubscribeOptions, check_messages, new_messages
 from dep2p.protocols.queues.admin import (
     AdminReply,
@@ -38,6 +39,7 @@ from dep2p.protocols.queues.admin import (
     operation_of,
 )
 from dep2p.protocols.queues.names import check_name, parse_message_id
+from dep2p.protocols.queues.operations.batches import ForgetBatch, JobsSubmitted, ReadOutcomes, SubmitJobs
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
 from dep2p.protocols.queues.operations.consumers import CheckConsumers
 from dep2p.protocols.queues.rights import Right
@@ -45,6 +47,11 @@ from dep2p.protocols.queues.wire.admin import checked
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.types import PeerId, RealmId
 
+_T = TypeVar("_T")
+
+_SUBMIT_S: Final = 10.0
+_SLOWEST_BYTES_PER_S: Final = 10_000
+"""Jobs wait that long for room or an answer, and longer by their size. Their submitter then asks what has arrived."""
 _TO_BROKER: Final = "broker"
 """The route of a publish to a queue that is not known to be distributed. Other routes are versions of its table."""
 
@@ -52,6 +59,7 @@ _TO_BROKER: Final = "broker"
 class MemberQueueService(Protocol):
     """The node's queue service in a realm, as the queues of its members use it."""
 
+    peer_id: PeerId
     receivings: Receivings
     sealing: QueueSealing
 
@@ -148,23 +156,62 @@ class RealmQueues(Queues):
             self._service.sealing.outgoing(name, [WireMessage(b"", b"")])
 
     async def _ask_stored(self, request: AdminRequest[R]) -> R:
-        if self._service is None or not isinstance(request, SIMPLE_REQUESTS):
-            return await self.ask_broker(request)
-        return cast(R, await self._ask_partitions(self._service, request))
+        seen: object = request
+        if isinstance(seen, SubmitJobs | ReadOutcomes | ForgetBatch):
+            return cast(R, await self._ask_about_batch(seen))
+        if isinstance(seen, SIMPLE_REQUESTS):
+            return cast(R, await self._ask_to_consume(seen))
+        return await self.ask_broker(request)
 
-    async def _ask_partitions(self, service: MemberQueueService, request: SimpleRequest) -> AdminReply:
-        """Ask the nodes of the partitions, when the queue is on several."""
-        distributed = service.known_distributed(self.peer, request.queue)
-        if distributed is not None:
-            try:
-                return await distributed.simple.ask(request)
-            except QueueNotFoundError:
-                service.forget_distributed(self.peer, request.queue)  # it was deleted, and may be there anew
+    async def _ask_to_consume(self, request: SimpleRequest) -> AdminReply:
+        return await self._at_partitions(
+            request.queue, lambda queue: queue.simple.ask(request), lambda: self.ask_broker(request)
+        )
+
+    async def _ask_about_batch(self, given: SubmitJobs | ReadOutcomes | ForgetBatch) -> AdminReply:
+        request = replace(given, submitter="" if self._service is None else self._service.peer_id)
+        if isinstance(request, SubmitJobs):
+            return await self._submit(request)
+        if isinstance(read := request, ReadOutcomes):
+            return await self._at_partitions(
+                read.queue, lambda queue: queue.batches.read(read), lambda: self.ask_broker(read)
+            )
+        forget = read
+        return await self._at_partitions(
+            forget.queue, lambda queue: queue.batches.forget(forget), lambda: self.ask_broker(forget)
+        )
+
+    async def _submit(self, request: SubmitJobs) -> JobsSubmitted:
+        name, messages = request.queue, messages_of(request)
+        check_name(name)
+        sealed = messages if self._service is None else self._service.sealing.outgoing(name, messages)
+        timeout_s = _SUBMIT_S + sum([len(each.body) for each in sealed]) / _SLOWEST_BYTES_PER_S
         try:
-            return await self.ask_broker(request)
+            await self._at_partitions(
+                name,
+                lambda queue: queue.batches.submit(request, sealed, timeout_s),
+                lambda: self.publish_to_broker(name, sealed, timeout_s),
+            )
+        except QueueExistsError:
+            return JobsSubmitted(already=True)
+        return JobsSubmitted()
+
+    async def _at_partitions(
+        self, name: str, at_shards: Callable[[DistributedQueue], Awaitable[_T]], at_broker: Callable[[], Awaitable[_T]]
+    ) -> _T:
+        """Make a call at the nodes of a queue's partitions if it is on several, and otherwise at its broker."""
+        if (service := self._service) is None:
+            return await at_broker()
+        if (distributed := service.known_distributed(self.peer, name)) is not None:
+            try:
+                return await at_shards(distributed)
+            except QueueNotFoundError:
+                service.forget_distributed(self.peer, name)  # it was deleted, and may be there anew
+        try:
+            return await at_broker()
         except QueueIsDistributedError:
-            distributed = service.distributed(self.peer, request.queue)
-        return await distributed.simple.ask(request)
+            distributed = service.distributed(self.peer, name)
+        return await at_shards(distributed)
 
     async def publish_batch(
         self, name: str, messages: Sequence[WireMessage], timeout_s: float | None

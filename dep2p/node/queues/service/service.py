@@ -111,6 +111,7 @@ class QueueService:
         rng: Rng,
     ) -> None:
         self.protocol: str = queue_protocol(realm_id)
+        self.peer_id: PeerId = host.peer_id
         self._host = host
         self._gate = gate
         self._realm_id = realm_id

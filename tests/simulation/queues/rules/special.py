@@ -47,4 +47,22 @@ def not_called_off(history):
             yield from (f"{job.name} at {run.began_s:.0f}" for run in job.runs if run.ended_s > job.cancelled_s)
 
 
-RULES = (passed_over, cut_short, not_called_off)
+def wrong_outcome(history):
+    """Each job of a batch has exactly one outcome, which no later read replaces, and which a run of it has caused."""
+    first = {}
+    for outcomes in history.batch_reads:
+        if len({index for index, _, _ in outcomes}) < len(outcomes):
+            yield f"one block had a job twice: {outcomes}"
+        for index, *outcome in outcomes:
+            if first.setdefault(index, outcome) != outcome:
+                yield f"{first[index]} became {outcome}"
+    finished = "no_result" if history.plan.kind in ("loop", "poll") else "ok"
+    for index, job in enumerate(history.batch):
+        status, result = first.get(index, ("no outcome", None))
+        is_dead = status == "dead" and history.dead_letters[job.name]
+        is_done = status == finished and any(run.is_done and result in (None, run.result) for run in job.runs)
+        if not (is_dead or is_done):
+            yield f"{job.name}: {status} {result}"
+
+
+RULES = (passed_over, cut_short, not_called_off, wrong_outcome)

@@ -19,8 +19,10 @@ from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, ProtocolError, QueueAccessError, StreamClosedError
 from dep2p.node.queues.broker.interfaces import OperatingEngine, RealmReach
+from dep2p.node.queues.broker.operations.batches import page_items
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import ANSWER_BYTES
+from dep2p.protocols.queues.batches.queue_batches import BATCHES_MAX
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.flow.moves import ShardMove
 from dep2p.protocols.queues.operations.moves import (
@@ -37,6 +39,7 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.records import DeadLetterRow, MessageRow, StoreBatch
 from dep2p.protocols.queues.registry.changes import QueueChanges
 from dep2p.protocols.queues.registry.shard_state import (
+    batches_of,
     definitions_of_arrived,
     is_at_rest,
     state_of,
@@ -124,9 +127,14 @@ class MovingShards:
             return ShardPart(end=end, messages=tuple((row.seq, row.meta, row.body) for row in rows))
         if queue.move.stage != "frozen" or not is_at_rest(queue) or not _is_written(queue):
             raise ValueError(f"{queue.name!r} is not frozen yet")
-        if request.part == "dead":
-            channel = queue.channel(request.channel).id
-            dead = await engine.call(partial(engine.store.scan_dead_letters, channel, after, items_max=_DEAD_ITEMS))
+        if request.part in ("dead", "outcomes"):
+            if request.part == "dead":
+                rows_id, items_max = queue.channel(request.channel).id, _DEAD_ITEMS
+            elif (batch := queue.batches.by_name.get(request.batch)) is not None:
+                rows_id, items_max = batch.record.rows, page_items(batch.record)
+            else:
+                raise ValueError(f"{queue.name!r} has no such batch")
+            dead = await engine.call(partial(engine.store.scan_dead_letters, rows_id, after, items_max=items_max))
             dead = dead[: _fitting([len(row.meta) + len(row.body) + len(row.history) for row in dead])]
             return ShardPart(dead=tuple((row.id, *row[3:]) for row in dead))
         if not after:
@@ -191,8 +199,8 @@ class _CopyProgress:
     """Whether the store has just what these numbers say."""
     seq: int = 0
     size_bytes: int = 0
-    dead_ids: dict[str, int] = field(default_factory=dict[str, int])
-    """The last dead letter that was copied, by channel."""
+    dead_ids: dict[int, int] = field(default_factory=dict[int, int])
+    """The last dead letter or outcome that was copied, by the new id of its channel or batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,15 +223,16 @@ class _ShardCopy:
         if not self.request.is_frozen:
             return ShardProgress(is_ready=True)
         state = await self._read_state()
-        if len(self.queue.move.channels) != len(state.channels):
-            ids = tuple(self.engine.registry.new_channel_id() for _ in state.channels)
+        reads = _row_reads(state)
+        if len(self.queue.move.channels) != len(reads):
+            ids = tuple(self.engine.registry.new_channel_id() for _ in reads)
             await self._change(lambda changes: changes.set_move(replace(self.queue.move, channels=ids)))
         until_s = trio.current_time() + _COPY_S
-        for (name, each), channel in zip(state.channels.items(), self.queue.move.channels, strict=True):
-            while self.progress.dead_ids.get(name, 0) < each.last_dead_id:
+        for (read, last_id), channel in zip(reads, self.queue.move.channels, strict=True):
+            while self.progress.dead_ids.get(channel, 0) < last_id:
                 if trio.current_time() >= until_s:
                     return ShardProgress(is_ready=False)
-                await self._copy_dead_letters(name, channel, each.last_dead_id)
+                await self._copy_rows(read, channel, last_id)
         await self._arrive(state)
         return ShardProgress(is_ready=True)
 
@@ -243,16 +252,16 @@ class _ShardCopy:
         self.progress.seq = rows[-1].seq
         return max(0, part.end - rows[-1].seq)
 
-    async def _copy_dead_letters(self, name: str, channel: int, last_id: int) -> None:
-        after, partition = self.progress.dead_ids.get(name, 0), self.queue.move.partition
-        part = await self._read(ReadShard(queue="", secret="", part="dead", after=after, channel=name))
+    async def _copy_rows(self, read: ReadShard, channel: int, last_id: int) -> None:
+        after, partition = self.progress.dead_ids.get(channel, 0), self.queue.move.partition
+        part = await self._read(replace(read, after=after))
         rows = [DeadLetterRow(channel, row[0], partition, *row[1:]) for row in part.dead]
         if rows:
             self._admit([after, *(row.id for row in rows)], sum(len(row.body) for row in rows))
             await self._write(lambda batch: batch.dead_added.extend(rows))
         else:
             await self._write(lambda batch: write_last_dead_id(batch, partition, channel, last_id))
-        self.progress.dead_ids[name] = rows[-1].id if rows else last_id
+        self.progress.dead_ids[channel] = rows[-1].id if rows else last_id
 
     def _admit(self, numbers: list[int], size: int) -> None:
         if any(before >= after for before, after in pairwise(numbers)):
@@ -273,8 +282,11 @@ class _ShardCopy:
             state = msgspec.msgpack.decode(raw, type=ShardState)
         except (msgspec.DecodeError, RecursionError) as error:
             raise ProtocolError(f"the node {self.request.source} sent a malformed state: {error}") from None
-        channels = len(self.queue.move.channels) or min(len(state.channels), _CHANNELS_MAX)
-        if len(state.channels) != channels or state.last_seq < self.progress.seq:
+        ids = len(_row_reads(state))
+        if (
+            ids != (len(self.queue.move.channels) or min(ids, _CHANNELS_MAX + BATCHES_MAX))
+            or state.last_seq < self.progress.seq
+        ):
             self.progress.is_sound = False
             raise ProtocolError(f"the state of the node {self.request.source} does not fit its earlier answers")
         return state
@@ -317,6 +329,14 @@ class _ShardCopy:
         self.progress.is_sound = False
         await self.engine.change(self.queue.namespace, self.queue.name, checked)
         self.progress.is_sound = True
+
+
+def _row_reads(state: ShardState) -> list[tuple[ReadShard, int]]:
+    """Return the request for each channel's dead letters and for each batch's outcomes, with their last id."""
+    read = ReadShard(queue="", secret="", part="dead", after=0)
+    dead = [(replace(read, channel=name), each.last_dead_id) for name, each in state.channels.items()]
+    batches = batches_of(state).items()
+    return dead + [(replace(read, part="outcomes", batch=name), each.last_row) for name, each in batches]
 
 
 def _append(rows: list[MessageRow], batch: StoreBatch, compression: str = "auto") -> None:

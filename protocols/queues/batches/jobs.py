@@ -1,0 +1,88 @@
+"""What submitters, brokers and workers know of a batch: its limits, the header of its jobs, and its progress. Pure."""
+
+import hashlib
+from collections.abc import Iterable
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+JOBS_MAX: Final = 1_000_000
+"""The jobs of one batch."""
+PART_JOBS_MAX: Final = 1_024
+"""The jobs of one publish."""
+RESULT_BYTES_MAX: Final = 1_048_576
+"""A result of this size fits into a frame at every node, whatever its limits."""
+NAME_PATTERN: Final = "^[a-zA-Z0-9][.a-zA-Z0-9_-]{0,63}$"
+
+BatchName = Annotated[str, Meta(pattern=NAME_PATTERN)]
+BatchDigest = Annotated[str, Meta(pattern="^[0-9a-f]{0,64}$")]
+JobCount = Annotated[int, Meta(ge=0, le=JOBS_MAX)]
+Submitter = Annotated[str, Meta(pattern="^[0-9A-Za-z]{0,128}$")]
+"""A peer id; empty for a queue outside the realms."""
+ValueForm = Literal["bytes", "text", "json"]
+JobStatus = Literal["finished", "no_result", "dead", "dropped"]
+
+
+class JobValue(Struct, frozen=True, gc=False):
+    """The encoded result of a job."""
+
+    form: ValueForm
+    body: bytes
+
+
+class JobsHeader(Struct, frozen=True, array_like=True):
+    """The jobs of one publish: ``count`` of them, from the index ``first`` on."""
+
+    submitter: Submitter
+    batch: BatchName
+    digest: BatchDigest
+    channel: Annotated[str, Meta(max_length=80)]
+    total: JobCount
+    first: JobCount
+    count: Annotated[int, Meta(ge=1, le=PART_JOBS_MAX)]
+
+
+class BatchInfo(Struct, frozen=True, kw_only=True):
+    """The progress of a batch."""
+
+    name: str
+    submitter: str
+    """The member whose batch it is; empty for a queue outside the realms."""
+    total: int
+    submitted: int
+    """The jobs that the queue has taken so far."""
+    finished: int
+    """The jobs with a result."""
+    failed: int
+    """The jobs that have ended without one."""
+    failing: int
+    """The jobs that have failed at least once, and are being retried."""
+
+
+def digest_of(bodies: Iterable[bytes]) -> str:
+    """Return what tells a batch's bodies from others."""
+    digest = hashlib.sha256()
+    for body in bodies:
+        digest.update(len(body).to_bytes(8) + body)
+    return digest.hexdigest()[:32]
+
+
+def summed_batches(parts: Iterable[BatchInfo]) -> tuple[BatchInfo, ...]:
+    """Add up what the shards of a queue have of each batch."""
+    found: dict[tuple[str, str], BatchInfo] = {}
+    for part in parts:
+        key = part.submitter, part.name
+        if (before := found.get(key)) is not None:
+            counts = ("submitted", "finished", "failed", "failing")
+            part = replace(part, **{name: getattr(before, name) + getattr(part, name) for name in counts})
+        found[key] = part
+    return tuple(found.values())
+
+
+def other_jobs_text(name: str) -> str:
+    """Return the refusal of other jobs under a batch's name."""
+    return (
+        f"the batch {name!r} exists with other jobs or another channel: choose another name, or delete that batch with "
+        "`dep2p queue batch rm`"
+    )
