@@ -135,7 +135,8 @@ def run(
     *,
     silver: str | None = None,
 ) -> JobResult:
-    """Check the input, lock ``out``, and `make_report`. Raises ``AnalysisError``, ``OSError``, and the engine's errors."""
+    """Check the input, lock ``out``, and `make_report`. Raises ``AnalysisError``, ``OSError``, and the engine's
+    errors."""
     faults = check_places(places)
     with claimed(out):
         return make_report(engine, places, out, options, silver, faults)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from dep2p.sync import Client
 from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other, wait_for
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
@@ -231,3 +232,16 @@ def test_each_member_can_create_its_own_inbox(people: Two) -> None:
     wait_for("the mark on Bob's own row", lambda: "second" in bob.run("queue", "ls", *team).stdout.split("HOST")[0])
     bob.run("queue", "put", "inbox", "mine", *team)
     assert [each.json("queue", "info", "inbox", *team)["messages"] for each in (ann, bob)] == [0, 1]
+
+
+def test_a_script_waits_for_its_jobs_and_resumes_by_name(people: Two) -> None:
+    ann, _ = people
+    ann.run("queue", "create", "scans")
+    with Client(data_dir=ann.directory) as client, client.queues.queue("scans").submit_many([b"a", b"bad"], name="n"):
+        pass
+    work = "sh -c 'job=$(cat); echo truncated >&2; test $job != bad || exit 3; echo size-$job'"
+    ann.run("queue", "consume", "scans", "c", "--exec", work, "--reject-status", "3", "--count", "2", expect=1)
+    assert [(each["finished"], each["failed"]) for each in ann.json("queue", "info", "scans")["batches"]] == [(1, 1)]
+    ended = ann.run("queue", "put", "scans", "a", "bad", "--wait", "--name", "n", expect=1)
+    assert ended.stdout == "size-a\n" and "exit status 3: truncated" in ended.stderr
+    assert "no batch" in ann.run("queue", "batch", "rm", "scans", "n", "--yes", expect=5).stderr

@@ -126,6 +126,25 @@ async def test_a_seek_replaces_no_result_and_an_unread_batch_expires(autojump_cl
         assert (await jobs.info()).batches == ()
 
 
+async def test_a_batch_outlasts_restarts_of_its_broker(autojump_clock):
+    async with cluster(2) as nodes:
+        await nodes.sides[0].queues.create("jobs")
+        jobs = nodes.sides[1].service.at(nodes.sides[0].peer).queue("jobs")
+
+        async def slow(number: int) -> int:
+            await trio.sleep(1)
+            return number
+
+        async with jobs.consumer("c", slow, concurrency=1), jobs.submit_many(range(20), result_type=int) as batch:
+            results = []
+            async for job in batch:
+                results.append(job.result())
+                if len(results) in (5, 10):
+                    await nodes.kill(0)
+                    await nodes.start(0)
+        assert sorted(results) == list(range(20))
+
+
 async def test_outcomes_and_open_jobs_move_with_their_shard(autojump_clock):
     async with cluster(3) as nodes:
         sides = nodes.sides

@@ -132,6 +132,20 @@ async def test_a_payload_that_imitates_the_mark_arrives_unchanged(autojump_clock
         assert await bodies(topic) == notes == [each.body for each in await queues.peek("x")] == [MARK]
 
 
+async def test_a_result_is_sealed_like_a_body(autojump_clock: MockClock) -> None:
+    async def handle(_message: PushedMessage) -> bytes:
+        return SECRET
+
+    async with admin_and(Role.QUEUE_HOST) as (ann, host):
+        hr = await ann.queues.at(host.peer_id).create("hr")
+        async with hr.consumer("workers", handle), hr.submit_many([PLAIN]) as batch:
+            assert [job.result() async for job in batch] == [SECRET]
+            engine = host.queues.ownership.engine
+            (rows,) = (each for queue in engine.registry.queues.values() for each in queue.batches.rows_ids())
+            (stored,) = engine.store.scan_dead_letters(rows, 0, items_max=2)
+            assert stored.body and SECRET not in stored.body
+
+
 @pytest.mark.parametrize("distributed", [False, True])
 async def test_every_way_into_a_queue_seals_and_every_way_out_opens(
     autojump_clock: MockClock, distributed: bool

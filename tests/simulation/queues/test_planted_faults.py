@@ -86,6 +86,7 @@ PLANTED = {
     "early_retry": (f"{CORE}._retry_at", lambda core, real, entry, _at: real(core, entry, 0.0), "kind=fifo"),
     "passed_over": ("protocols.queues.priorities.PriorityIndex.add", nothing, "extras=priorities items_max=1000"),
     "cut_short": ("protocols.queues.consumer.ChannelConsumer.touch", with_first_limit, "extras=long"),
+    "wrong_outcome": ("protocols.queues.batches.queue_batches.QueueBatches.finished", nothing, "extras=batch"),
     "not_called_off": ("node.queues.broker.operations.deferred._may_be_held", nothing, "extras=cancellations"),
 }
 
