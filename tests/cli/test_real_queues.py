@@ -244,4 +244,4 @@ def test_a_script_waits_for_its_jobs_and_resumes_by_name(people: Two) -> None:
     assert [(each["finished"], each["failed"]) for each in ann.json("queue", "info", "scans")["batches"]] == [(1, 1)]
     ended = ann.run("queue", "put", "scans", "a", "bad", "--wait", "--name", "n", expect=1)
     assert ended.stdout == "size-a\n" and "exit status 3: truncated" in ended.stderr
-    assert "no batch" in ann.run("queue", "batch", "rm", "scans", "n", "--yes", expect=5).stderr
+    assert "no batch" in ann.run("queue", "batch", "rm", "scans", "n", "--yes", expect=4).stderr

@@ -141,7 +141,7 @@ async def test_a_batch_outlasts_restarts_of_its_broker(autojump_clock):
                 results.append(job.result())
                 if len(results) in (5, 10):
                     await nodes.kill(0)
-                    await nodes.start(0)
+                    await nodes.restart(0)
         assert sorted(results) == list(range(20))
 
 
