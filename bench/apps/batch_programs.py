@@ -16,18 +16,18 @@ def empty(number: int) -> int:
     return number
 
 
-async def _work(socket: str) -> None:
+async def _work(directory: str) -> None:
     async def handle(number: int) -> int:
         return empty(number)
 
-    async with Client.open(socket=socket) as client:
+    async with Client.open(data_dir=directory) as client:
         jobs = await client.queues.of().create("batch")
         async with jobs.consumer("workers", handle):
             await client.serve()
 
 
-async def _submit(socket: str, count: int) -> float:
-    async with Client.open(socket=socket, startup_wait_s=60) as client:
+async def _submit(directory: str, count: int) -> float:
+    async with Client.open(data_dir=directory, startup_wait_s=60) as client:
         jobs = (await client.queues.find("batch")).queue("batch")
         await jobs.map([0])
         began_s = time.perf_counter()

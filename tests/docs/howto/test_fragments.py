@@ -1,6 +1,7 @@
 """The Python fragments of the how-tos run as written. A test adds what its page takes for granted."""
 
 import asyncio
+import os
 import re
 import signal
 import sqlite3
@@ -70,6 +71,19 @@ async def test_topics_are_published_and_read(ann, bob):
     async with running("pubsub", "group=", client=ann):
         await subscribed(bob, "uploads")
         assert (await bob.publish("uploads", b"one")).sent_to == (ann_id,)
+
+
+@with_clients
+async def test_a_batch_counts_the_files_of_a_folder(ann, bob):
+    await ann.queues.of().create("jobs")
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        for place in (anyio.Path("scans"), anyio.Path("inbox/scans")):
+            await place.mkdir(parents=True)
+            await (place / "a.png").write_bytes(b"abc")
+        printed = []
+        async with running("migrating", "inbox/scans", client=ann, anyio=anyio):
+            await run("migrating", "submit_many", client=bob, os=os, print=lambda *values: printed.append(values))
+    assert printed == [("a.png", 3)]
 
 
 @with_clients
