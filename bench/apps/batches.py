@@ -29,6 +29,7 @@ async def batches(run: Run) -> list[Result]:
         realm = Realm.generate("bench")
         broker, other = [await stack.enter_async_context(ready_daemon(realm, *DAEMON_OPTIONS)) for _ in range(2)]
         redis = servers.redis()
+        redis.start()
         stack.callback(redis.stop)
         for role, place in (("worker", broker[1]), ("celery-worker", redis.url)):
             worker = await trio.lowlevel.open_process([*_PROGRAM, role, place], stdout=subprocess.DEVNULL)
