@@ -17,6 +17,7 @@ from bench.harness.compare import TINY, Run, alternate
 from bench.harness.report import Result, Sample
 from bench.messaging.daemon import ready_daemon
 from dep2p import Realm
+from dep2p.client import Client
 
 _PROGRAM: Final = (sys.executable, "-m", "bench.apps.batch_programs")
 _JOBS: Final = 10_000
@@ -28,6 +29,7 @@ async def batches(run: Run) -> list[Result]:
     async with AsyncExitStack() as stack:
         realm = Realm.generate("bench")
         broker, other = [await stack.enter_async_context(ready_daemon(realm, *DAEMON_OPTIONS)) for _ in range(2)]
+        await _connect(other[1], broker[1])
         redis = servers.redis()
         redis.start()
         stack.callback(redis.stop)
@@ -37,6 +39,11 @@ async def batches(run: Run) -> list[Result]:
         sides = (("submitter", other[1]), ("celery-submitter", redis.url))
         ours, theirs = await alternate(run, [partial(_measure, *side, jobs) for side in sides])
     return [Result("apps/daemon/batch", "1/s", "Celery", ours, theirs, target=2.0)]
+
+
+async def _connect(directory: str, broker_directory: str) -> None:
+    async with Client.open(data_dir=directory) as client, Client.open(data_dir=broker_directory) as broker:
+        await client.connect((await broker.listen_addrs())[0])
 
 
 async def _end(worker: trio.Process) -> None:

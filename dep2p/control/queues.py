@@ -9,7 +9,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from dep2p.base.limits import PRIORITY_MAX
-from dep2p.protocols.queues.batches.jobs import ValueForm
+from dep2p.protocols.queues.jobs import ValueForm
 
 TAGS_MAX: Final = 32
 DELAY_MAX_S: Final = 10 * 365 * 86_400.0

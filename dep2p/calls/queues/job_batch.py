@@ -37,7 +37,7 @@ from dep2p.errors import (
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.queues.admin import AdminRequest, R
 from dep2p.protocols.queues.attributes import encode_options
-from dep2p.protocols.queues.batches.jobs import JOBS_MAX, NAME_PATTERN, PART_JOBS_MAX, digest_of, other_jobs_text
+from dep2p.protocols.queues.jobs import JOBS_MAX, NAME_PATTERN, PART_JOBS_MAX, digest_of, other_jobs_text
 from dep2p.protocols.queues.operations.batches import (
     OUTCOMES_MAX,
     BatchPage,
@@ -101,8 +101,8 @@ def plan_batch(
     options: MessageOptions,
 ) -> BatchPlan:
     """Check the arguments of ``submit_many``. Raises ``ValueError`` and ``TypeError``."""
-    if isinstance(bodies, str | bytes | bytearray | dict):
-        raise WrongTypeError(f"bodies must be a list with one body for each job, not {type(bodies).__name__}")
+    if issubclass(kind := type(bodies), str | bytes | bytearray | dict):
+        raise WrongTypeError(f"bodies must be a list with one body for each job, not {kind.__name__}")
     if name is not None and not re.fullmatch(NAME_PATTERN, name):
         raise ValueError(
             f"the batch name {name[:80]!r} is not allowed: begin with a letter or digit, and use up to 64 letters, "

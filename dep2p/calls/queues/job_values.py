@@ -4,7 +4,7 @@ from typing import Any, Final, NamedTuple
 
 from dep2p.base.encoding.bodies import CONTENT_TYPE, JSON, TEXT, BodyDecoder, encode_typed
 from dep2p.errors.outside_text import cut_utf8
-from dep2p.protocols.queues.batches.jobs import JobValue, ValueForm
+from dep2p.protocols.queues.jobs import JobValue, ValueForm
 from dep2p.protocols.queues.wire.frames import REASON_BYTES_MAX
 from dep2p.types import Headers
 

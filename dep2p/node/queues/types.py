@@ -10,7 +10,7 @@ from msgspec import Struct
 from dep2p.base.arguments import WrongTypeError
 from dep2p.errors import HeadersTooLargeError, NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError
 from dep2p.protocols.queues.attributes import decode_attributes, encode_attributes, jobs_of, with_jobs
-from dep2p.protocols.queues.batches.jobs import JobsHeader
+from dep2p.protocols.queues.jobs import JobsHeader
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX, Delivered, WireMessage
 

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 import msgspec
 
 from dep2p.errors import ChannelNotFoundError, QueueExistsError, QueueFullError
-from dep2p.protocols.queues.batches.jobs import (
+from dep2p.protocols.queues.jobs import (
     RESULT_BYTES_MAX,
     BatchInfo,
     JobsHeader,

@@ -10,7 +10,7 @@ from typing import Annotated, Final, TypeVar, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from dep2p.protocols.queues.batches.jobs import PART_JOBS_MAX, BatchInfo, JobCount, JobStatus, ValueForm
+from dep2p.protocols.queues.jobs import PART_JOBS_MAX, BatchInfo, JobCount, JobStatus, ValueForm
 from dep2p.protocols.queues.operations.batches import EndedJob
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import DeadLetterRow
@@ -155,7 +155,7 @@ def outcome_row(run: JobRun, offset: int, status: JobStatus, form: ValueForm, bo
 def ended_job(row: DeadLetterRow) -> EndedJob | None:
     """Return the outcome in a row; None for a damaged one."""
     try:
-        index, status, form = _OUTCOME.unpack(row.meta)
+        index, status, form = map(int, _OUTCOME.unpack(row.meta))
         if _STATUSES[status] == "finished":
             return EndedJob(index, "finished", row.body, _FORMS[form])
         return EndedJob(index, _STATUSES[status], error=row.body.decode(errors="replace"))

@@ -6,7 +6,7 @@ from msgspec import Meta, Struct, field
 
 from dep2p.base.limits import PRIORITY_MAX
 from dep2p.protocols.queues.admin import AdminReply, QueueRequest, Whole
-from dep2p.protocols.queues.batches.jobs import (
+from dep2p.protocols.queues.jobs import (
     PART_JOBS_MAX,
     BatchDigest,
     BatchName,

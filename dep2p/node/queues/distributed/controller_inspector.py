@@ -22,7 +22,7 @@ from dep2p.protocols.queues.admin import (
     QueueSummary,
     ReadAckFloors,
 )
-from dep2p.protocols.queues.batches.jobs import summed_batches
+from dep2p.protocols.queues.jobs import summed_batches
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags

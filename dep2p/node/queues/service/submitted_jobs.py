@@ -2,7 +2,7 @@
 
 from dep2p.base.encoding.json_values import decode_headers
 from dep2p.protocols.queues.attributes import decode_attributes, encode_options, with_jobs
-from dep2p.protocols.queues.batches.jobs import JobsHeader, digest_of
+from dep2p.protocols.queues.jobs import JobsHeader, digest_of
 from dep2p.protocols.queues.operations.batches import SubmitJobs
 from dep2p.protocols.queues.wire.frames import WireMessage
 
