@@ -16,14 +16,6 @@ from typing import Final, Protocol
 import msgspec
 
 from dep2p.errors import ChannelNotFoundError, QueueExistsError, QueueFullError
-from dep2p.protocols.queues.jobs import (
-    RESULT_BYTES_MAX,
-    BatchInfo,
-    JobsHeader,
-    JobStatus,
-    ValueForm,
-    other_jobs_text,
-)
 from dep2p.protocols.queues.batches.stored import (
     KIND,
     BatchRecord,
@@ -37,6 +29,14 @@ from dep2p.protocols.queues.batches.stored import (
 )
 from dep2p.protocols.queues.cursor import PartitionCursor
 from dep2p.protocols.queues.failure_history import failures_of
+from dep2p.protocols.queues.jobs import (
+    RESULT_BYTES_MAX,
+    BatchInfo,
+    JobsHeader,
+    JobStatus,
+    ValueForm,
+    other_jobs_text,
+)
 from dep2p.protocols.queues.message import NewMessage, author_mark
 from dep2p.protocols.queues.names import check_name, is_ephemeral, queue_of_shard
 from dep2p.protocols.queues.options import QueueOptions

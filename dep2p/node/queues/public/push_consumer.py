@@ -24,7 +24,6 @@ from dep2p.node.queues.public.trio_library import TRIO
 from dep2p.node.queues.types import MessageDelivery, SubscribeOptions
 from dep2p.protocols.queues.admin import DescribeQueue, QueueInfo
 from dep2p.protocols.queues.attributes import JOB_MARK, readable_attributes
-from dep2p.protocols.queues.jobs import RESULT_BYTES_MAX
 from dep2p.protocols.queues.clients.process_queue import Phase, ProcessQueueEntry
 from dep2p.protocols.queues.clients.push_consumer import (
     SETTLE_RETRY_S,
@@ -40,6 +39,7 @@ from dep2p.protocols.queues.clients.push_consumer import (
 )
 from dep2p.protocols.queues.clients.settings import ConsumerSettings
 from dep2p.protocols.queues.flow.retries import delay_ms_of
+from dep2p.protocols.queues.jobs import RESULT_BYTES_MAX
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")

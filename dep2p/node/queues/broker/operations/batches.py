@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from dep2p.errors import OverloadedError, QueueExistsError
 from dep2p.node.queues.broker.interfaces import EngineCore
 from dep2p.protocols.queues.admin import ANSWER_BYTES
-from dep2p.protocols.queues.jobs import other_jobs_text
 from dep2p.protocols.queues.batches.stored import BatchRecord, StoredBatch, batch_name, ended_job
+from dep2p.protocols.queues.jobs import other_jobs_text
 from dep2p.protocols.queues.operations.batches import (
     FAILING_MAX,
     OUTCOMES_MAX,
