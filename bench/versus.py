@@ -97,7 +97,7 @@ def side_by_side(base: str, now: list[Result], before: list[Result]) -> list[Res
 
 
 @contextmanager
-def _other_tree(base: str) -> Generator[Path, None, None]:
+def _other_tree(base: str) -> Generator[Path]:
     """Export a commit with this tree's benchmarks, and compile both trees, so that no measured process does."""
     (_ROOT / ".run").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="dep2p-versus-", dir=_ROOT / ".run") as folder:

@@ -26,7 +26,7 @@ def daemon_config(args: Sequence[str]) -> Config | None:
     try:
         data_dir, file, flags = parse_daemon_options([*args[:at], *args[at + 1 :]])
         return find_daemon(TargetArguments(data_dir=data_dir), os.environ, flags=flags, config_file=file).config
-    except (ValueError, ConfigError, OSError):
+    except ValueError, ConfigError, OSError:
         return None
 
 

@@ -203,7 +203,7 @@ def run(args: list[str]) -> int:
     except BrokenPipeError:
         silence_stdout()
         return EXIT_OK
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         return EXIT_INTERRUPTED
     except OSError as error:  # a closed output, a full disk
         failure = describe(error)

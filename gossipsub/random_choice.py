@@ -1,13 +1,9 @@
 """Random choice from nothing but a `Rng`."""
 
-from typing import TypeVar
-
 from dep2p.types import Rng
 
-T = TypeVar("T")
 
-
-def shuffle(items: list[T], rng: Rng) -> None:
+def shuffle[T](items: list[T], rng: Rng) -> None:
     """Put the items into random order."""
     random = rng.random
     for last in range(len(items) - 1, 0, -1):
@@ -15,7 +11,7 @@ def shuffle(items: list[T], rng: Rng) -> None:
         items[last], items[other] = items[other], items[last]
 
 
-def sample(items: list[T], count: int, rng: Rng) -> list[T]:
+def sample[T](items: list[T], count: int, rng: Rng) -> list[T]:
     """Return ``count`` of the items at random, all when there are fewer. The given list is reordered."""
     size = len(items)
     if count >= size:

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs a release in each way that pip offers, outside this checkout, and uses each: `make release-check`.
-# Needs the package index. The node and the client are tried on each Python of PYTHONS, such as "python3.11 python3.15".
+# Needs the package index. The node and the client are tried on each Python of PYTHONS, such as "python3.15 python3.16".
 set -euo pipefail
 checkout=$(realpath "$(dirname "$0")/..")
 dist=$(realpath "${1:-dist}")
@@ -34,9 +34,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1
 python3 -m venv venv
 pythons=$(for python in ${PYTHONS:-python3}; do command -v "$python" || exit; done)
 export PATH=$work/venv/bin:$PATH
-as_documented 'pip install --find-links'
-pip check
-use venv/bin "the wheel, with the newest versions"
+as_documented 'pip install --no-deps'
 
 for python in $pythons; do
     "$python" -m venv --clear locked
@@ -58,9 +56,7 @@ for source in "$dist"/*.tar.gz source.zip "git+file://$checkout@$(git -C "$check
     use venv/bin "${source##*/}"
 done
 
-# These two take the newest versions that pyproject.toml allows.
-pip install -q pipx uv
-PIPX_HOME=$work/pipx PIPX_BIN_DIR=$work/pipx/bin PIPX_MAN_DIR=$work/pipx/man as_documented 'pipx install'
-use pipx/bin pipx
+# uv takes the newest versions that pyproject.toml allows.
+pip install -q uv
 UV_TOOL_DIR=$work/uv/tools UV_TOOL_BIN_DIR=$work/uv/bin as_documented 'uv tool install'
 use uv/bin "uv tool"

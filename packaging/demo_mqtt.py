@@ -36,7 +36,7 @@ class DemoDevice:
         self.mqtt.on_message = lambda _client, _data, got: self._events.put(f"gets {got.topic} {got.payload.decode()}")
 
     @contextmanager
-    def online(self, topic_filter: str | None = None) -> Generator[None, None, None]:
+    def online(self, topic_filter: str | None = None) -> Generator[None]:
         """Stay connected during the block, and then vanish without DISCONNECT."""
         self.mqtt.connect("127.0.0.1", self._port)
         self.mqtt.loop_start()
@@ -79,7 +79,7 @@ def issue(site: Person, name: str, rights: str) -> str:
 
 
 @contextmanager
-def worker_on(member: Person) -> Generator[None, None, None]:
+def worker_on(member: Person) -> Generator[None]:
     """Run the example's worker during the block."""
     print(f"\n{member.name}$ python examples/greenhouse/worker.py &")
     with subprocess.Popen([sys.executable, WORKER], env=member.environment, stdout=subprocess.PIPE, text=True) as child:

@@ -4,8 +4,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 case ${1-} in
-    lowest) resolution=lowest-direct pydantic='pydantic==2.5.3' ;;
-    newest) resolution=highest pydantic='pydantic<3' ;;
+    lowest) resolution=lowest-direct ;;
+    newest) resolution=highest ;;
     *) echo "usage: $0 lowest|newest" >&2; exit 2 ;;
 esac
 venv=build/dependencies/$1
@@ -13,9 +13,8 @@ venv=build/dependencies/$1
 .venv/bin/python -m pip install -q uv
 rm -rf "$venv"
 .venv/bin/uv venv -q --python .venv/bin/python "$venv"
-# dep2p does not require pydantic, but decodes its models. The lowest is the oldest that typer accepts.
-echo "$pydantic" | .venv/bin/uv pip compile -q pyproject.toml - --python "$venv" --resolution "$resolution" --no-header --no-annotate \
+.venv/bin/uv pip compile -q pyproject.toml --excludes packaging/excludes.txt --python "$venv" --resolution "$resolution" --no-header --no-annotate \
     --extra analysis --extra postgres --extra mysql --extra redis --extra otel >"$venv/versions.txt"
-.venv/bin/uv pip install -q --python "$venv" -r "$venv/versions.txt" -e . \
-    pytest pytest-trio pytest-timeout pytest-xdist hypothesis opentelemetry-sdk
+.venv/bin/uv pip install -q --python "$venv" --excludes packaging/excludes.txt -r "$venv/versions.txt" -e . \
+    pytest pytest-trio pytest-timeout pytest-xdist hypothesis opentelemetry-sdk pydantic
 echo "the $1 versions: $(tr '\n' ' ' <"$venv/versions.txt")"

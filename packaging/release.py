@@ -60,7 +60,7 @@ def missing_wheels(out: Path) -> list[Path]:
     published = {digest for _, digests in sbom.locked().values() for digest in digests}
     with tempfile.TemporaryDirectory() as folder:
         pins = Path(folder, "requirements.txt")
-        pins.write_text(sbom.runtime_requirements(with_excluded=True))
+        pins.write_text(sbom.runtime_requirements())
         subprocess.run([sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-r", pins, "-w", folder], check=True)
         built = [path for path in sorted(Path(folder).glob("*.whl")) if sha256(path) not in published]
         return [Path(shutil.copyfile(path, out / path.name)) for path in built]

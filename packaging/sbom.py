@@ -46,9 +46,9 @@ def requirements(name: str, extras: frozenset[str]) -> list[tuple[str, frozenset
     ]
 
 
-def dependencies(*, with_excluded: bool = False) -> dict[str, dict[str, None]]:
+def dependencies() -> dict[str, dict[str, None]]:
     """dep2p and each package that it needs, with their direct requirements. pip would add the excluded ones."""
-    excluded = [] if with_excluded else EXCLUDES.read_text().splitlines()
+    excluded = EXCLUDES.read_text().splitlines()
     depends: dict[str, dict[str, None]] = {}
     waiting = [("dep2p", frozenset[str]())]
     while waiting:
@@ -61,9 +61,9 @@ def dependencies(*, with_excluded: bool = False) -> dict[str, dict[str, None]]:
     return depends
 
 
-def runtime_requirements(built: dict[str, str] | None = None, *, with_excluded: bool = False) -> str:
+def runtime_requirements(built: dict[str, str] | None = None) -> str:
     """The part of requirements.lock that an installation needs, for pip. ``built``: the hashes of our own wheels."""
-    needed, pins = dependencies(with_excluded=with_excluded), locked()
+    needed, pins = dependencies(), locked()
     for name, digest in (built or {}).items():
         pins[name][1].append(digest)
     return "".join(

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from dep2p.errors.pickling import reduce_error
 from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, parse_time, pattern_regex
@@ -12,8 +12,6 @@ from dep2p.spark_analytics.metrics.selection import ROWS_MAX, TraceSelection, pa
 if TYPE_CHECKING:  # `dep2p --help` loads this module
     from dep2p.spark_analytics.compare import FailRule
     from dep2p.spark_analytics.queries import NamedQuery
-
-_Value = TypeVar("_Value")
 
 
 class AnalysisError(Exception):
@@ -57,9 +55,9 @@ class RequestOption(NamedTuple):
         return ["--" + name.replace("_", "-"), *filter(None, [self.short])]
 
 
-def _option(
-    default: _Value, text: str, metavar: str | None = None, *, short: str | None = None, lowest: int | None = None
-) -> _Value:
+def _option[Value](
+    default: Value, text: str, metavar: str | None = None, *, short: str | None = None, lowest: int | None = None
+) -> Value:
     return field(default=default, metadata={"option": RequestOption(text, metavar, short, lowest)})
 
 

@@ -145,20 +145,6 @@ def test_deep_nesting_is_an_error_like_others_wherever_json_or_toml_is_read() ->
                 assert node in guarded, f"{path}:{node.lineno}: catch RecursionError, too"
 
 
-def test_nothing_is_raised_in_a_handler_of_exception_groups() -> None:
-    """Before 3.11.4, as on Debian 12, Python wraps what an `except*` block raises in a group, even `SystemExit`."""
-    found = [
-        f"{path.relative_to(ROOT)}:{node.lineno}"
-        for path in python_files("dep2p", *CORES, "cli", "spark_analytics", "bench", "examples")
-        for block in ast.walk(tree_of(path, r"except\*"))
-        if isinstance(block, ast.TryStar)
-        for node in ast.walk(ast.Module(block.handlers, []))
-        if (isinstance(node, ast.Raise) and node.exc)
-        or (isinstance(node, ast.Call) and ast.unparse(node.func) == "sys.exit")
-    ]
-    assert not found, "use unwrap_single, or raise after the block"
-
-
 _FROM = re.compile(r"from (?:dep2p|tests|bench)")
 _IMPORT = re.compile(r"from ((?:dep2p|tests|bench)[\w.]*) import (\w[\w, ]*)")
 
@@ -223,7 +209,7 @@ def test_checkers_answer_alike_with_and_without_what_the_spark_extra_brings() ->
             assert any(place in ignored for place in inside), (
                 f"{path} imports {packages & optional}: pyright's `exclude`"
             )
-        for package in packages - optional - sys.stdlib_module_names - {"annotationlib"}:  # since Python 3.14
+        for package in packages - optional - sys.stdlib_module_names:
             brought = {re.sub("[._]", "-", name).lower() for name in distributions.get(package, [])}
             here = package == "generators" or (ROOT / package).exists()
             here = here or any((folder / f"{package}.py").exists() for folder in (*path.parents, ROOT / "packaging"))

@@ -13,14 +13,17 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: debian:12
+      image: python:3.15-bookworm
       options: --privileged --init  # the tests make network namespaces
     steps:
-      - run: apt-get update && apt-get install -y ca-certificates git make procps python3
+      - run: apt-get update && apt-get install -y ca-certificates git make procps
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # the tests run earlier releases
           persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory "$PWD"
       # It installs kubo. A test whose tool is missing fails, since CI=true.
       - uses: mamba-org/setup-micromamba@v2
@@ -35,7 +38,6 @@ jobs:
       fail-fast: false
       matrix:
         system: [macos-latest, windows-latest]
-        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 30
     defaults:
@@ -47,7 +49,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: python packaging/bootstrap.py
       - name: Use the node
         env:

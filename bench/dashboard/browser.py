@@ -31,7 +31,7 @@ _FLAGS: Final = (
 
 
 @contextmanager
-def chromium() -> Generator[Browser, None, None]:
+def chromium() -> Generator[Browser]:
     """Run a headless browser for the block."""
     with (
         sync_playwright() as playwright,

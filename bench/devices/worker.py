@@ -219,7 +219,7 @@ class MqttClients(Commands):
         return {}
 
     def _on_message(self, _client: Client, _data: object, message: MQTTMessage) -> None:
-        self._received.add((message.topic, message.payload))
+        self._received.add((message.topic, bytes(message.payload)))
 
     async def _publish(self, client: Client, topic: str, body: bytes) -> None:
         client.publish(topic, body)

@@ -69,7 +69,7 @@ class PlainClient:
                 answered.set()
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """Bytes that are counted."""
         yield self._counted.send_all
 
@@ -86,7 +86,7 @@ class PlainSide:
         self._host = host
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[PlainServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[PlainServer]:
         """Listen on a free port."""
         listeners = await trio.open_tcp_listeners(0, host=self._host)
         port: int = listeners[0].socket.getsockname()[1]
@@ -97,7 +97,7 @@ class PlainSide:
             nursery.cancel_scope.cancel()
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[PlainClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[PlainClient]:
         """Connect to ``address``, a host and a port."""
         host, port = address.split()
         async with (

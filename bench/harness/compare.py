@@ -4,14 +4,11 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
 from bench.harness.environment import LoadMeter, process_cpu_s
 from bench.harness.processes import Crew, Worker
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +90,7 @@ async def start_pairs(run: Run, crew: Crew, sides: Sequence[str]) -> list[Pair]:
     return [pairs[side] for side in sides]
 
 
-async def alternate(run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) -> list[list[T]]:
+async def alternate[T](run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) -> list[list[T]]:
     """Run each measure once in each round, with another first one each time, after a round that is thrown away."""
     samples: list[list[T]] = [[] for _ in measures]
     for measure in measures:
@@ -107,7 +104,7 @@ async def alternate(run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) ->
     return samples
 
 
-async def ours_and_theirs(run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) -> tuple[list[T], list[T]]:
+async def ours_and_theirs[T](run: Run, measures: Sequence[Callable[[], Awaitable[T]]]) -> tuple[list[T], list[T]]:
     """Alternate our measure with the peer's. Without a second measure, the peer has no samples."""
     ours, *others = await alternate(run, measures)
     return ours, others[0] if others else []

@@ -38,7 +38,7 @@ def _commit() -> str:
     try:
         head = _git("rev-parse", "--short", "HEAD").strip()
         return head + ("+" if _git("status", "--porcelain", "--untracked-files=no").strip() else "")
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

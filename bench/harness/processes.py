@@ -179,7 +179,7 @@ class Crew:
 
 
 @asynccontextmanager
-async def other_process(command: list[str], env: Mapping[str, str]) -> AsyncGenerator[trio.Process, None]:
+async def other_process(command: list[str], env: Mapping[str, str]) -> AsyncGenerator[trio.Process]:
     """Run another program, and terminate it (or, when it does not end, kill it) when the block is left."""
     process = await trio.lowlevel.open_process(
         command, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL, env=dict(env), cwd=_ROOT

@@ -182,7 +182,7 @@ class Scenario:
     # The faults
 
     @contextlib.asynccontextmanager
-    async def _with_backlog(self, node: int, fault: Fault) -> AsyncGenerator[None, None]:
+    async def _with_backlog(self, node: int, fault: Fault) -> AsyncGenerator[None]:
         """Usually kill the reader of a node's messages first, so that its stores and its next backup hold some."""
         if self._rng.random() < 0.25:
             yield

@@ -52,7 +52,7 @@ async def _costs(count: int, folder: str) -> dict[str, float]:
     found, handler, realm, network = dict[str, float](), _Handler(), Realm.generate("fleet"), MemoryNetwork()
 
     @contextmanager
-    def timed(name: str, per: float) -> Generator[None, None, None]:
+    def timed(name: str, per: float) -> Generator[None]:
         began_s = time.process_time()
         yield
         found[name] = (time.process_time() - began_s) / per

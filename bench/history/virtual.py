@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 import trio
 
@@ -26,8 +25,6 @@ from dep2p.embedded.node_task import NodeTask
 from dep2p.embedded.pipe import Pipe
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks, machine, on_machine
-
-T = TypeVar("T")
 
 
 class _Network(MemoryNetwork):
@@ -203,7 +200,7 @@ async def start_with_key(driver: VirtualDriver, node: int, rng: Random) -> None:
         raise WorkerError(f"node {node} does not start: {refusal}")
 
 
-def simulate(seed: int, body: Callable[[VirtualDriver], Awaitable[T]]) -> T:
+def simulate[T](seed: int, body: Callable[[VirtualDriver], Awaitable[T]]) -> T:
     """Run ``body`` in virtual time. No other thread may use trio or the clocks meanwhile."""
     clocks = VirtualClocks()
 

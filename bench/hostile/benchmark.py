@@ -124,7 +124,7 @@ class _Play:
         """Resident memory of the watched process; 0 when it has ended."""
         try:
             return self.watched.rss_kb() / 1_000
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.counts["node_ended"] = 1
             return 0.0
 

@@ -83,7 +83,7 @@ class BystanderCommands:
                 with trio.fail_after(give_up_s):
                     await node.request(peer, REQUEST, _BODY, timeout_s=give_up_s)
                 latencies_s.append(trio.current_time() - due_s)
-            except (Dep2pError, trio.TooSlowError):
+            except Dep2pError, trio.TooSlowError:
                 failed += 1
                 latencies_s.append(give_up_s)
 

@@ -300,7 +300,7 @@ class RawConnection:
                 if not data:
                     return
                 self._open(data)
-        except (RefusedError, Dep2pError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except RefusedError, Dep2pError, trio.BrokenResourceError, trio.ClosedResourceError:
             return
         finally:
             self._closed.set()

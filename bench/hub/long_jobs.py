@@ -64,7 +64,7 @@ async def job_costs(run: Run, root: Path, readings: int) -> list[Result]:
 
 
 @asynccontextmanager
-async def _prepared_farm(run: Run, root: Path, readings: int) -> AsyncGenerator["_Farm", None]:
+async def _prepared_farm(run: Run, root: Path, readings: int) -> AsyncGenerator["_Farm"]:
     farm = _Farm(run, root, readings)
     async with AsyncExitStack() as stack:
         for hub in (farm.first, farm.second, farm.lone):
@@ -217,7 +217,7 @@ class _Farm:
 
 
 @asynccontextmanager
-async def _leaf(invite: str, name: str, identity: Identity | None = None) -> AsyncGenerator[Node, None]:
+async def _leaf(invite: str, name: str, identity: Identity | None = None) -> AsyncGenerator[Node]:
     parsed = Realm.from_invite(invite)
     async with Node.open(listen=[], port_mapping="off", identity=identity, outbox="memory") as node:
         await node.join_realm(parsed.realm.with_bootstrap(parsed.addrs).with_member_name(name))

@@ -31,7 +31,7 @@ class _WatchedDaemon:
         self.peak_kb = 0.0
 
     @asynccontextmanager
-    async def until_killed(self) -> AsyncGenerator[None, None]:
+    async def until_killed(self) -> AsyncGenerator[None]:
         began_s = trio.current_time()
         async with daemon_in(self.directory, *self._options) as process, trio.open_nursery() as nursery:
             self.start_s = trio.current_time() - began_s

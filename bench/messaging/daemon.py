@@ -36,7 +36,7 @@ async def idle_daemon_kb(bootstrap: str) -> float:
 
 
 @contextmanager
-def directory_in(realm: Realm) -> Generator[str, None, None]:
+def directory_in(realm: Realm) -> Generator[str]:
     """Give a new data directory whose node joins the realm."""
     with tempfile.TemporaryDirectory(prefix="dep2p-bench-") as directory:
         realms = Path(directory) / "realms"
@@ -46,7 +46,7 @@ def directory_in(realm: Realm) -> Generator[str, None, None]:
 
 
 @asynccontextmanager
-async def ready_daemon(realm: Realm, *options: str) -> AsyncGenerator[tuple[int, str], None]:
+async def ready_daemon(realm: Realm, *options: str) -> AsyncGenerator[tuple[int, str]]:
     """Run a daemon, and give its process id and data directory when it is ready. Raises WorkerError."""
     with directory_in(realm) as directory:
         async with daemon_in(directory, *options) as process:
@@ -54,7 +54,7 @@ async def ready_daemon(realm: Realm, *options: str) -> AsyncGenerator[tuple[int,
 
 
 @asynccontextmanager
-async def daemon_in(directory: str, *options: str) -> AsyncGenerator[trio.Process, None]:
+async def daemon_in(directory: str, *options: str) -> AsyncGenerator[trio.Process]:
     """Run a daemon on a data directory, and give its process when it is ready. Raises WorkerError."""
     said = str(Path(directory) / "said")
     await trio.Path(said).unlink(missing_ok=True)

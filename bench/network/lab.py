@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from bench.network.translation import Kind, Translator
 from bench.network.weather import Weather
@@ -20,10 +20,9 @@ from bench.network.wire import Wire
 
 _numbers = itertools.count(1)
 _CLONE_NEWNET: Final = 0x40000000
-T = TypeVar("T")
 
 
-def run_in(namespace: str, make: Callable[[], T]) -> T:
+def run_in[T](namespace: str, make: Callable[[], T]) -> T:
     """Return what ``make`` returns in a thread that is in the namespace: sockets that it makes belong there."""
     made: list[T] = []
     errors: list[BaseException] = []

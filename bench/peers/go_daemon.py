@@ -74,7 +74,7 @@ class GoStreams(Library):
         while True:
             try:
                 return _field(await self._ask_daemon(_typed(_IDENTIFY)), 4)
-            except (FileNotFoundError, ConnectionRefusedError):
+            except FileNotFoundError, ConnectionRefusedError:
                 await asyncio.sleep(0.05)
 
     async def _reply(self, request: bytes) -> bytes:

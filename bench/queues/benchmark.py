@@ -40,7 +40,7 @@ async def queue(run: Run) -> list[Result]:
 
 
 @contextmanager
-def _servers() -> Generator[dict[str, str], None, None]:
+def _servers() -> Generator[dict[str, str]]:
     """Addresses of the servers: those named in the environment, or servers of this run where installed."""
     addresses: dict[str, str] = {}
     with ExitStack() as stack:

@@ -142,7 +142,7 @@ async def _live(
 
 
 @contextmanager
-def store_address(name: str) -> Generator[str, None, None]:
+def store_address(name: str) -> Generator[str]:
     """Make a fresh store of a kind of `STORES`, on a real disk. Raises NotInstalledError."""
     if name == "sqlite":
         (_ROOT / ".run").mkdir(exist_ok=True)

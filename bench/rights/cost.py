@@ -63,7 +63,7 @@ class _Ends:
 
 
 @asynccontextmanager
-async def _open_ends(*, has_rights: bool, sealed: SealedNames | None = None) -> AsyncGenerator[_Ends, None]:
+async def _open_ends(*, has_rights: bool, sealed: SealedNames | None = None) -> AsyncGenerator[_Ends]:
     realm = Realm.generate("bench")
     async with AsyncExitStack() as stack:
         receiver = await stack.enter_async_context(Node.open(realm, limits=_LIMITS))

@@ -54,7 +54,7 @@ async def _until(what: str, condition: Callable[[], Awaitable[object]]) -> None:
 
 
 @asynccontextmanager
-async def _daemon(data_dir: Path) -> AsyncGenerator[_Member, None]:
+async def _daemon(data_dir: Path) -> AsyncGenerator[_Member]:
     command = [sys.executable, "-m", "dep2p.daemon", "--data-dir", str(data_dir), "--listen", "/ip4/127.0.0.1/tcp/0"]
     settings = {name: value for name, value in os.environ.items() if not name.startswith("DEP2P_")}
     control_addr = f"127.0.0.1:{free_port()}"

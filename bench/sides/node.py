@@ -42,7 +42,7 @@ class NodeClient:
         return await self.node.request(self.peer, _REQUEST, data, timeout_s=_TIMEOUT_S)
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """One ``notify`` for a message."""
         node, peer = self.node, self.peer
 
@@ -52,7 +52,7 @@ class NodeClient:
         yield send
 
     @asynccontextmanager
-    async def open_bulk(self) -> AsyncGenerator[Send, None]:
+    async def open_bulk(self) -> AsyncGenerator[Send]:
         """One message stream, one item for a piece."""
         async with self.node.stream(self.peer, _BULK) as stream:
             yield stream.send
@@ -69,13 +69,13 @@ class NodeSide:
         self._open = partial(Node.open, limits=self.limits, lossy_paths=lossy_paths)
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[NodeServer]:
         """A node that answers, counts notifies in an async handler, and counts the items of streams."""
         async with self._serve(secret) as server:
             yield server
 
     @asynccontextmanager
-    async def _serve(self, secret: str, *, data_dir: Path | None = None) -> AsyncGenerator[NodeServer, None]:
+    async def _serve(self, secret: str, *, data_dir: Path | None = None) -> AsyncGenerator[NodeServer]:
         arrivals = Arrivals()
         async with self._open(realm_of(secret), listen=self._listen, data_dir=data_dir) as node:
 
@@ -97,7 +97,7 @@ class NodeSide:
             yield NodeServer(node.listen_addrs()[0], arrivals, node)
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient]:
         """A new node, connected and verified."""
         async with self._open(realm_of(secret), listen=self._listen if listen else ()) as node:
             peer = await dial(node, address)

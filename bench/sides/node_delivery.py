@@ -22,7 +22,7 @@ class ReliableClient(NodeClient):
     """Sends reliably what the benchmark means to notify."""
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """One ``send`` for a message, as fast as there is room; all are acknowledged when the block ends."""
         node, peer = self.node, self.peer
 
@@ -38,7 +38,7 @@ class ReliableClient(NodeClient):
 
 
 @asynccontextmanager
-async def _side_by_side(send: Send) -> AsyncGenerator[Send, None]:
+async def _side_by_side(send: Send) -> AsyncGenerator[Send]:
     """So many callers at once: each waits until its message is on disk."""
     feed, work = trio.open_memory_channel[bytes](IN_FLIGHT)
 
@@ -57,7 +57,7 @@ class DirectClient(ReliableClient):
     """Its callers take their messages from a list. A channel costs two steps of the scheduler for each message."""
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """As that of `ReliableClient`."""
         work: list[bytes] = []
 
@@ -87,13 +87,13 @@ class ReliableSide(NodeSide):
     client: type[ReliableClient] = ReliableClient
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[NodeServer]:
         """As the plain side; durable, it also remembers on disk what was handled."""
         async with self._directory() as directory, self._serve(secret, data_dir=directory) as server:
             yield server
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient]:
         """A new node, connected and verified."""
         limits = Limits(delivery_queue_items_max=IN_FLIGHT)
         async with (
@@ -109,7 +109,7 @@ class ReliableSide(NodeSide):
             yield self.client(node, await dial(node, address))
 
     @asynccontextmanager
-    async def _directory(self) -> AsyncGenerator[Path | None, None]:
+    async def _directory(self) -> AsyncGenerator[Path | None]:
         if not self.is_durable:
             yield None
             return

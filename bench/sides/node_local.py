@@ -22,14 +22,14 @@ class LocalSide(NodeSide):
         self._server: NodeServer | None = None
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[NodeServer]:
         """A node that answers itself."""
         async with super().serve(secret) as server:
             self._server = server
             yield server
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient]:
         """A second program of the node that serves in this process."""
         del secret, address, listen
         assert self._server is not None
@@ -41,7 +41,7 @@ class TopicClient(NodeClient):
     """A program that publishes in place of notifies."""
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """One ``publish`` for a message, when another program or node is subscribed."""
         async with await self.node.join(_TOPIC) as topic:
             if self.peer != self.node.peer_id:
@@ -59,7 +59,7 @@ class TopicSide(NodeSide):
     limits = _LIMITS
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[NodeServer]:
         """A node with a subscription that counts."""
         async with super().serve(secret) as server, trio.open_nursery() as nursery:
             await nursery.start(_count, server.node, server.arrivals)
@@ -67,7 +67,7 @@ class TopicSide(NodeSide):
             nursery.cancel_scope.cancel()
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient]:
         """A program that publishes."""
         async with super().connect(secret, address, listen=listen) as client:
             yield TopicClient(client.node, client.peer)

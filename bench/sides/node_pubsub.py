@@ -55,7 +55,7 @@ class NodePubSubSide:
         self._settings = TraceSettings(rpcs=rpcs)
 
     @asynccontextmanager
-    async def subscribe(self, secret: str) -> AsyncGenerator[NodeSubscriber, None]:
+    async def subscribe(self, secret: str) -> AsyncGenerator[NodeSubscriber]:
         """A node, joined, with one subscription that is read all the time."""
         limits = Limits(pubsub_publish_per_s=0.0)  # the gate also runs this on 0.2.0, which has a limit by default
         realm = None if self._is_public else Realm.from_psk(bytes.fromhex(secret), "bench")
@@ -67,7 +67,7 @@ class NodePubSubSide:
     @asynccontextmanager
     async def _open(
         self, realm: Realm | None, limits: Limits, trace_dir: Path | None
-    ) -> AsyncGenerator[NodeSubscriber, None]:
+    ) -> AsyncGenerator[NodeSubscriber]:
         async with (
             Node.open(
                 realm,

@@ -24,7 +24,7 @@ class SessionClient(NodeClient):
         self._session: Session | None = None
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """One ``push`` for a message, all of them into one session."""
         if self._session is None:
             await self.node.request(self.peer, _OPEN, b"")
@@ -41,7 +41,7 @@ class SessionSide(NodeSide):
     """Two nodes; the one that connects pushes, the one that listens takes the pushes and counts them."""
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[NodeServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[NodeServer]:
         """A node that opens a session back to each peer that asks for one."""
         async with super().serve(secret) as server, trio.open_nursery() as nursery:
             node, arrivals = server.node, server.arrivals
@@ -56,7 +56,7 @@ class SessionSide(NodeSide):
             nursery.cancel_scope.cancel()
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[NodeClient]:
         """A new node that serves sessions."""
         async with super().connect(secret, address, listen=listen) as client:
             send, receive = trio.open_memory_channel[Session](8)

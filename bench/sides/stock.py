@@ -46,26 +46,26 @@ class StockClient:
         return await self._requests.send_request(self._peer, [_REQUEST], data, _CODEC)
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """One long-lived stream, one write for a message."""
         async with self._stream(_NOTIFY) as send:
             yield send
 
     @asynccontextmanager
-    async def open_bulk(self) -> AsyncGenerator[Send, None]:
+    async def open_bulk(self) -> AsyncGenerator[Send]:
         """One long-lived stream, one write for a piece."""
         async with self._stream(_BULK) as send:
             yield send
 
     @asynccontextmanager
-    async def _stream(self, protocol: TProtocol) -> AsyncGenerator[Send, None]:
+    async def _stream(self, protocol: TProtocol) -> AsyncGenerator[Send]:
         stream = await self._host.new_stream(self._peer, [protocol])
         yield stream.write
         await stream.close()
 
 
 @asynccontextmanager
-async def _running_host(*listen: str) -> AsyncGenerator[IHost, None]:
+async def _running_host(*listen: str) -> AsyncGenerator[IHost]:
     host = new_host()
     async with host.run(listen_addrs=[Multiaddr(text) for text in listen]):
         try:
@@ -78,7 +78,7 @@ class StockSide:
     """Two default hosts."""
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[StockServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[StockServer]:
         """Listen on a free loopback port."""
         arrivals = Arrivals()
 
@@ -106,7 +106,7 @@ class StockSide:
             yield StockServer(address, arrivals)
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[StockClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[StockClient]:
         """A new host, connected."""
         info = info_from_p2p_addr(Multiaddr(address))
         async with _running_host(*_LISTEN if listen else ()) as host:

@@ -44,7 +44,7 @@ class StockPubSubSide:
     """Signed messages and this project's degrees; a heartbeat of one second, and no limit of 10 messages a second."""
 
     @asynccontextmanager
-    async def subscribe(self, secret: str) -> AsyncGenerator[StockSubscriber, None]:
+    async def subscribe(self, secret: str) -> AsyncGenerator[StockSubscriber]:
         """A host with both services running and one subscription that is read all the time."""
         host = new_host()
         router = GossipSub(

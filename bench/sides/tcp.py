@@ -67,12 +67,12 @@ class TCPClient:
         return answer
 
     @asynccontextmanager
-    async def open_notify(self) -> AsyncGenerator[Send, None]:
+    async def open_notify(self) -> AsyncGenerator[Send]:
         """The same frames, not counted."""
         yield self._frames.send
 
     @asynccontextmanager
-    async def open_bulk(self) -> AsyncGenerator[Send, None]:
+    async def open_bulk(self) -> AsyncGenerator[Send]:
         """The same frames, not counted."""
         yield self._frames.send
 
@@ -81,7 +81,7 @@ class TCPSide:
     """Sockets and nothing else: no identity, no encryption, no multiplexing."""
 
     @asynccontextmanager
-    async def serve(self, secret: str) -> AsyncGenerator[TCPServer, None]:
+    async def serve(self, secret: str) -> AsyncGenerator[TCPServer]:
         """Listen on a free loopback port."""
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         port: int = listeners[0].socket.getsockname()[1]
@@ -92,7 +92,7 @@ class TCPSide:
             nursery.cancel_scope.cancel()
 
     @asynccontextmanager
-    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[TCPClient, None]:
+    async def connect(self, secret: str, address: str, *, listen: bool = True) -> AsyncGenerator[TCPClient]:
         """Connect to ``address``, a port."""
         async with await trio.open_tcp_stream("127.0.0.1", int(address)) as stream:
             yield TCPClient(stream)

@@ -166,9 +166,7 @@ def bench_delivery(
 
 
 @asynccontextmanager
-async def _one_call(
-    client: "Client", kind: str, peer: PeerId, data: bytes, realm: str | None
-) -> AsyncGenerator[_Call, None]:
+async def _one_call(client: "Client", kind: str, peer: PeerId, data: bytes, realm: str | None) -> AsyncGenerator[_Call]:
     """Yield the call that a benchmark repeats."""
     import anyio
 

@@ -140,13 +140,13 @@ def _reply_to_topic(
 @asynccontextmanager
 async def _questions(
     run: Invocation, client: "Client", topic: str, group: str | None, realm: str | None
-) -> "AsyncGenerator[AsyncIterator[IncomingRequest], None]":
+) -> "AsyncGenerator[AsyncIterator[IncomingRequest]]":
     """Yield, as requests, the messages of a topic whose authors wait for answers."""
     from dep2p.topic_types import TopicMessage
 
     async with client.subscribe(topic, group=group, realm=realm) as messages:
 
-        async def questions() -> "AsyncGenerator[IncomingRequest, None]":
+        async def questions() -> "AsyncGenerator[IncomingRequest]":
             async for message in messages:
                 if isinstance(message, TopicMessage):
                     if message.wants_answer:
@@ -312,7 +312,7 @@ async def _talk(process: "Process", data: bytes) -> tuple[bytes, bytes]:
         try:
             async with stdin:
                 await stdin.send(data)
-        except (anyio.BrokenResourceError, anyio.ClosedResourceError, OSError):
+        except anyio.BrokenResourceError, anyio.ClosedResourceError, OSError:
             return  # the command need not read its input
 
     async def read(pipe: "ByteReceiveStream", into: str, most: int) -> None:

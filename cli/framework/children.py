@@ -54,7 +54,7 @@ def _cannot_run(name: str, why: str, status: int) -> CliError:
 @contextlib.asynccontextmanager
 async def guarded_child(
     command: Sequence[str], variables: Mapping[str, str], *, stdout: int | None = None, stderr: int | None = None
-) -> AsyncGenerator[asyncio.subprocess.Process, None]:
+) -> AsyncGenerator[asyncio.subprocess.Process]:
     """Run a program in a process group of its own, with a pipe as its input, and further ``variables``.
 
     A program that still runs when the block ends gets SIGTERM, and SIGKILL after `KILL_AFTER_S`, with its group.

@@ -20,13 +20,13 @@ def is_output_closed() -> bool:
     poll = select.poll()
     try:
         poll.register(sys.stdout, select.POLLOUT)
-    except (OSError, TypeError, ValueError):  # it has no descriptor
+    except OSError, TypeError, ValueError:  # it has no descriptor
         return False
     return any(events & (select.POLLERR | select.POLLHUP) for _descriptor, events in poll.poll(0))
 
 
 @contextmanager
-def until_output_closes() -> Generator[None, None, None]:
+def until_output_closes() -> Generator[None]:
     """Leave the block, without an error, when stdout has lost its reader."""
     import asyncio
 

@@ -16,7 +16,7 @@ class InputRefusal:
     def __init__(self) -> None:
         self._error: CliError | None = None
 
-    async def until_refused(self, items: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+    async def until_refused(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yield the items before the bad one."""
         try:
             async with aclosing(items):

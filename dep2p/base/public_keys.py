@@ -83,7 +83,7 @@ def parse_public_key(encoded: bytes) -> PublicKey:
     kind, data = _split(encoded)
     try:
         verify = _verifier(kind, data)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         verify = None
     if verify is None:
         raise ProtocolError("a public key that libp2p does not know, or that is malformed")

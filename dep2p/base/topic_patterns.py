@@ -7,12 +7,10 @@ or more. A name with neither as a whole token is a plain name: ``a*`` and ``->``
 import re
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 TOKENS_MAX: Final = 16
 """Tokens of a pattern. Topics may have more: ``>`` matches them."""
-
-V = TypeVar("V")
 
 
 def has_wildcard(name: str) -> bool:
@@ -62,7 +60,7 @@ def includes(subscribed: str, other: str) -> bool:
     return matches(subscribed, other) and (other.rpartition(".")[2] != ">" or subscribed.rpartition(".")[2] == ">")
 
 
-class _Branch(Generic[V]):
+class _Branch[V]:
     """A place in the tree of tokens."""
 
     __slots__ = ("branches", "ends", "rests")
@@ -79,7 +77,7 @@ class _Branch(Generic[V]):
         return not (self.branches or self.ends or self.rests)
 
 
-class PatternSet(Generic[V]):
+class PatternSet[V]:
     """Patterns with a value each, as a tree of tokens: a name is compared with all of them at once."""
 
     __slots__ = ("_root", "count")

@@ -208,7 +208,7 @@ class Realm(BaseRealm):
             document: object = json.loads(checked_text(data))
         except ChecksumError as error:
             raise RealmFileError(f"{source}: {error}. {advice}") from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise RealmFileError(f"{source} is not JSON, so it is not a realm file. {advice}") from None
         if not is_map(document):
             raise RealmFileError(f"{source} is not a JSON object, so it is not a realm file. {advice}")
@@ -235,7 +235,7 @@ class Realm(BaseRealm):
         try:
             realm = cls(name, base64.b64decode(psk, validate=True), tuple(bootstrap))
             realm = replace(realm, member_name=str(fields.get("member_name", "")), is_leaf=is_leaf)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             # RealmSecretError, too. No detail: it could show a part of the secret.
             raise RealmFileError(f"{source} has a malformed name or psk. {advice}") from None
         if fields["format"] == _FILE_FORMAT:
@@ -244,7 +244,7 @@ class Realm(BaseRealm):
             founding = tuple(decode_entry(_from_hex(each)) for each in list_of(fields.get("founding")))
             charter_id, ticket = _from_hex(fields.get("charter")), _ticket_of(_from_hex(fields.get("ticket")))
             return replace(realm, charter_id=charter_id or None, ticket=ticket, founding=founding)
-        except (TypeError, ValueError, ProtocolError):
+        except TypeError, ValueError, ProtocolError:
             raise RealmFileError(f"{source} has a malformed charter, ticket or founding. {advice}") from None
 
     @classmethod
@@ -299,7 +299,7 @@ class Realm(BaseRealm):
             if Realm.from_psk_file(path) != self:
                 return None
             present: dict[str, object] = json.loads(read_bytes(path, _FILE_BYTES_MAX))
-        except (RealmFileError, OSError, ValueError, RecursionError):
+        except RealmFileError, OSError, ValueError, RecursionError:
             return None
         if present["format"] not in (_FILE_FORMAT, _FILE_FORMAT_2):
             return present | self._file_fields() | {"format": present["format"]}

@@ -1,11 +1,9 @@
 """What a handler is registered for, and which earlier handlers of its program it replaces. Pure."""
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dep2p.base.handler_path import HandlerKind
 from dep2p.topic_types import CatchUp
-
-T = TypeVar("T")
 
 
 def durable_name(catch_up: CatchUp | None) -> str | None:
@@ -37,7 +35,7 @@ class HandlerName(NamedTuple):
         return self._replace(realm=earlier.realm) == earlier and self.shares_realm_with(earlier)
 
 
-class HandlerIndex(Generic[T]):
+class HandlerIndex[T]:
     """A program's handlers by their name or topic, so that a new handler need not be compared with all others."""
 
     def __init__(self) -> None:

@@ -6,12 +6,10 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import finalize
 
 from dep2p.base.callbacks import ignore
-
-T = TypeVar("T")
 
 _logger = logging.getLogger("dep2p")
 _PATIENCE_S: Final = 10.0
@@ -34,7 +32,7 @@ def _warn_of_wait(when_dropped: "finalize[..., object]", what: str) -> None:
         )
 
 
-class MustBeEntered(Generic[T]):
+class MustBeEntered[T]:
     """Warns once if the program drops the block without entering it, or keeps it for long and does not enter it.
 
     ``may_wait``: keeping it is no mistake. A program may prepare a loop long before it reads it.

@@ -39,7 +39,7 @@ class Batches:
             self._ended = True
             self._wake.set()
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield the body. Raises the error of the messages after those before it."""
         while True:
             if self._parts:

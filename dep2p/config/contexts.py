@@ -238,7 +238,7 @@ class ContextsFile:
             if not IS_WINDOWS and is_open_to_everyone(self.path):
                 raise ConfigError(f"{self.path}: other users can read it, and it holds tokens: chmod 600 it.")
             content = read_bytes(self.path, FILE_BYTES_MAX)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return _Stored(), {}
         except OSError as error:
             raise ConfigError(f"{self.path}: cannot read the contexts: {error.strerror or error}", "D1004") from None
@@ -256,7 +256,7 @@ class ContextsFile:
         return stored, document
 
     @contextlib.contextmanager
-    def _changed(self) -> Generator[_Stored, None, None]:
+    def _changed(self) -> Generator[_Stored]:
         from dep2p.base.files.private_file import replace_private_file  # most commands only read
 
         try:

@@ -22,5 +22,5 @@ def read_certificate_dates(file: Path) -> CertificateDates | None:
     try:
         found = x509.load_pem_x509_certificate(read_bytes(file))
         return CertificateDates(file, found.not_valid_before_utc.timestamp(), found.not_valid_after_utc.timestamp())
-    except (OSError, ValueError, x509.InvalidVersion):
+    except OSError, ValueError, x509.InvalidVersion:
         return None

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 from difflib import get_close_matches
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -150,7 +150,6 @@ class StreamReadOptions(SourceOptions, frozen=True, kw_only=True):
 
 Boundary = int | float | dict[int, int]
 """`EARLIEST` or `LATEST`, Unix seconds as a float, or an offset for each partition."""
-_Options = TypeVar("_Options", bound=ConnectorOptions)
 _USES: Final[dict[type[ConnectorOptions], str]] = {
     WriteOptions: "a write",
     BatchReadOptions: "a batch read",
@@ -158,7 +157,7 @@ _USES: Final[dict[type[ConnectorOptions], str]] = {
 }
 
 
-def parse_options(kind: type[_Options], given: Mapping[str, object]) -> _Options:
+def parse_options[Options: ConnectorOptions](kind: type[Options], given: Mapping[str, object]) -> Options:
     """Check the options of one use. Raises ConfigError, which never shows a token."""
     fields = {each.encode_name.lower(): each for each in msgspec.structs.fields(kind)}
     values: dict[str, object] = {}
@@ -203,7 +202,7 @@ def _boundary(side: str, queue: str, offsets: str | None, time_ms: int | None, d
         return named
     try:
         return msgspec.json.decode(offsets, type=dict[str, dict[int, _Offset]])[queue]
-    except (msgspec.DecodeError, KeyError, RecursionError):
+    except msgspec.DecodeError, KeyError, RecursionError:
         raise ConfigError(
             f"the option {side}Offsets is {offsets!r:.80}: give earliest, latest, or an offset for each partition, "
             f'as JSON text like {{"{queue}": {{"0": 23}}}}'

@@ -81,7 +81,7 @@ class QueueStream:
         """Options that no longer fit the queue are no error if a checkpoint overrides them. `slices` knows that."""
         try:
             return self._origin
-        except (ConfigError, QueueMessageNotFoundError):
+        except ConfigError, QueueMessageNotFoundError:
             return []
 
     def _copy(self) -> CaptureCopy:
@@ -116,7 +116,7 @@ class QueueStream:
                 if copy.topics and offset.marks and copy.log != offset.marks[0].log and self._choose(offset):
                     copy = self._copy()
                 return plan(copy)
-            except (ConfigError, QueueMessageNotFoundError):
+            except ConfigError, QueueMessageNotFoundError:
                 raise
             except Dep2pError as error:
                 is_own = self._peer is None and not isinstance(error, QueueNotFoundError)

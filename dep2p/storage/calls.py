@@ -228,7 +228,7 @@ def _except_after_a_pause(poll: Callable[[], None]) -> Callable[[], None]:
     return poll_unless_paused
 
 
-async def _polled(wait: Callable[[], Awaitable[T]], poll: Callable[[], None], *, shield: bool) -> T:
+async def _polled[T](wait: Callable[[], Awaitable[T]], poll: Callable[[], None], *, shield: bool) -> T:
     """Return the result of ``wait``, and call ``poll`` regularly meanwhile. An error of ``poll`` cancels the wait.
 
     The wait has a task of its own, so that it keeps its place in line, and the caller need not wait for its end.

@@ -69,7 +69,7 @@ class BodyCodec:
                 return self._decompressor.decompress(data, max_output_size=size_max) if is_sound else None
             inflater = zlib.decompressobj()
             body = inflater.decompress(data, size_max + 1)
-        except (zstandard.ZstdError, zlib.error):
+        except zstandard.ZstdError, zlib.error:
             return None
         return body if inflater.eof else None
 

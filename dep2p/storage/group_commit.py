@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Generic, Protocol, Self, TypeVar
+from typing import Final, Protocol, Self, TypeVar
 
 import trio
 
@@ -89,7 +89,7 @@ class BatchOwner(Protocol[B]):
         ...
 
 
-class GroupCommit(Generic[B]):
+class GroupCommit[B: Batch]:
     """Writes an owner's batches to its store, one after the other, in a worker thread of its own.
 
     ``before``: called before a batch is taken when there is nothing to write yet, and while one is written: what it

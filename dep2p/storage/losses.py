@@ -77,9 +77,9 @@ class LossRecord:
             return
         try:
             self.unacknowledged = tuple(self._file.read())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.add(DataLoss(place=str(self._file.path), what="records of losses", cause="the file cannot be read"))
         else:
             for loss in self.unacknowledged:

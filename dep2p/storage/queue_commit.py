@@ -80,6 +80,6 @@ class QueueCommit(GroupCommit[StoreBatch]):
         await (super()._close_store() if self._queue_store.is_durable else _inline(self.store.close))
 
 
-async def _inline(function: Callable[[], T]) -> T:
+async def _inline[T](function: Callable[[], T]) -> T:
     await trio.lowlevel.checkpoint()
     return function()

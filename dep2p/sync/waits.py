@@ -21,7 +21,7 @@ HANDLER_RUN: Final[ContextVar["HandlerRun | None"]] = ContextVar("dep2p.sync.han
 
 
 @contextmanager
-def timeout(seconds: float) -> Generator[None, None, None]:
+def timeout(seconds: float) -> Generator[None]:
     """Limit the total time that blocking clients wait inside the block. A wait still in progress after ``seconds``
     raises ``TimeoutError``; an iterator loses no item as a result. The program's own code is not interrupted."""
     check_number(seconds, "timeout(): seconds")

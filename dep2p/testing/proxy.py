@@ -53,7 +53,7 @@ class FaultProxy:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls) -> AsyncGenerator["FaultProxy", None]:
+    async def open(cls) -> AsyncGenerator["FaultProxy"]:
         """Open a proxy with no ports yet; leaving the block closes everything."""
         async with trio.open_nursery() as nursery:
             proxy = cls(nursery)
@@ -134,7 +134,7 @@ class FaultProxy:
                 async with send:
                     while data := await source.receive_some(_CHUNK_BYTES):
                         await send.send((trio.current_time() + self.delay_s, data))
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pipe.scope.cancel()
 
     async def _write(self, receive: trio.MemoryReceiveChannel[tuple[float, bytes]], sink: trio.SocketStream) -> None:

@@ -28,7 +28,7 @@ def seeded_task_order(seed: int) -> contextlib.AbstractContextManager[None]:
     try:
         core = import_module("trio._core._run")
         _PRIVATE_NAMES(core)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         warn_once(
             "dep2p cannot seed the order of tasks in this version of trio, so runs with the same seed may differ: "
             "upgrade dep2p, or install an earlier trio"
@@ -38,7 +38,7 @@ def seeded_task_order(seed: int) -> contextlib.AbstractContextManager[None]:
 
 
 @contextlib.contextmanager
-def _patched_scheduler(core: Any, seed: int) -> Generator[None, None, None]:
+def _patched_scheduler(core: Any, seed: int) -> Generator[None]:
     """trio cancels in the order of memory addresses, which matters when cancelling one task wakes another."""
     deliver = core.Task._attempt_delivery_of_any_pending_cancel
     collected: list[object] | None = None

@@ -6,7 +6,7 @@ import time as system
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
 from random import Random
-from typing import Final, TypeVar, TypeVarTuple
+from typing import Final, TypeVarTuple
 from unittest.mock import patch
 
 import trio
@@ -16,7 +16,6 @@ from dep2p.base.seams import entropy, threads, time
 from dep2p.testing.memory import MemoryConnection
 from dep2p.testing.task_order import seeded_task_order
 
-T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 _START_S: Final = 1_800_000_000.0
 _WORK_S: Final = 0.002
@@ -61,7 +60,7 @@ class VirtualClocks:
 
 
 @contextlib.contextmanager
-def on_machine(number: int | None) -> Generator[None, None, None]:
+def on_machine(number: int | None) -> Generator[None]:
     """Run the block, and the tasks that it starts, with the wall clock of a machine."""
     token = machine.set(number)
     try:
@@ -78,7 +77,7 @@ class _InheritMachine(trio.abc.Instrument):
             task.context.run(machine.set, machine.get())
 
 
-async def _work_inline(work: Callable[[], T]) -> T:
+async def _work_inline[T](work: Callable[[], T]) -> T:
     """Let other tasks run before and after the work, as they would beside a thread."""
     await trio.sleep(_WORK_S / 2)
     result = work()
@@ -87,7 +86,7 @@ async def _work_inline(work: Callable[[], T]) -> T:
 
 
 @contextlib.contextmanager
-def virtual_seams(seed: int, clocks: VirtualClocks) -> Generator[None, None, None]:
+def virtual_seams(seed: int, clocks: VirtualClocks) -> Generator[None]:
     """Replace the clocks, the threads and the order of tasks for one run of trio."""
     with contextlib.ExitStack() as stack:
         stack.callback(time.replace, time.replace(clocks))
@@ -97,7 +96,7 @@ def virtual_seams(seed: int, clocks: VirtualClocks) -> Generator[None, None, Non
         yield
 
 
-def run_with_clocks(main: Callable[[], Awaitable[T]], seed: int, clocks: VirtualClocks) -> T:
+def run_with_clocks[T](main: Callable[[], Awaitable[T]], seed: int, clocks: VirtualClocks) -> T:
     """As `run_seeded`, with clocks that the caller can set."""
     if threads.inline is not None:
         raise RuntimeError("a seeded run is already in progress: a process can have only one at a time")
@@ -107,7 +106,7 @@ def run_with_clocks(main: Callable[[], Awaitable[T]], seed: int, clocks: Virtual
         return trio.run(main, clock=clocks.loop, instruments=[_InheritMachine()])
 
 
-def run_seeded(main: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments, seed: int = 0) -> T:
+def run_seeded[*Arguments, T](main: Callable[[*Arguments], Awaitable[T]], *arguments: *Arguments, seed: int = 0) -> T:
     """Run a test in virtual time, in place of ``trio.run``. The same seed gives the same run.
 
     The seed decides the order of tasks and all of dep2p's randomness, so never keep a key that the test creates.

@@ -217,7 +217,7 @@ def read_events(path: Path, problems: ReadProblems | None = None, size_bytes: in
                     continue
                 try:
                     event = json.loads(line)
-                except (ValueError, RecursionError):
+                except ValueError, RecursionError:
                     event = None
                 if isinstance(event, dict):
                     yield event

@@ -7,7 +7,7 @@ Specification: ``docs/spec/trace.md``.
 """
 
 import socket
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -26,9 +26,6 @@ _Count = Annotated[int, Meta(ge=0, lt=2**62)]
 class _Versioned(Struct, frozen=True, kw_only=True):
     version: int = TRACE_HOURS.version
     oldest_reader: str | None = None
-
-
-_Stored = TypeVar("_Stored", bound=_Versioned)
 
 
 class OpenHour(Struct, frozen=True):
@@ -97,7 +94,7 @@ def readers_of(place: Place) -> dict[str, TraceReader]:
     return {name: _load(place, name, TraceReader) or TraceReader() for name in names}
 
 
-def _load(place: Place, name: str, kind: type[_Stored]) -> _Stored | None:
+def _load[Stored: _Versioned](place: Place, name: str, kind: type[Stored]) -> Stored | None:
     try:
         text = checked_text(place.read(name))
         head = msgspec.json.decode(text, type=_Versioned)
@@ -105,7 +102,7 @@ def _load(place: Place, name: str, kind: type[_Stored]) -> _Stored | None:
         return msgspec.json.decode(text, type=kind)
     except LaterReleaseError as error:
         raise PlaceError(str(error)) from None
-    except (FileNotFoundError, NotADirectoryError, ValueError, RecursionError):
+    except FileNotFoundError, NotADirectoryError, ValueError, RecursionError:
         return None
 
 

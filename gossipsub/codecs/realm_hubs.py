@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from enum import IntEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from dep2p.base.encoding.cbor import ARRAY, MAP, UINT, CborReader, encode_bytes, encode_text, head
 from dep2p.base.topic_patterns import has_wildcard, pattern_tokens
@@ -18,8 +18,6 @@ WATCHES: Final = 13
 PAUSED: Final = 14
 GRAYLISTED: Final = 15
 _READERS_PER_REPORT: Final = 256
-
-_E = TypeVar("_E", bound=IntEnum)
 
 
 def encode_hub_parts(rpc: Rpc, bytes_max: int) -> list[bytes]:
@@ -100,7 +98,7 @@ def _name(reader: CborReader, limits: DecodeLimits) -> str:
     return name
 
 
-def _member(reader: CborReader, kind: type[_E]) -> _E:
+def _member[E: IntEnum](reader: CborReader, kind: type[E]) -> E:
     number = reader.uint()
     if number >= len(kind):
         raise ProtocolError(f"{number} is no known {kind.__name__}")

@@ -130,7 +130,7 @@ class _Stub:
             return self.type_text(module, value)
         parts = [f'"{name}"', *(self.type_text(module, each) for each in value.args[1:])]  # a TypeVar
         parts += [f"{each.arg}={self.type_text(module, each.value)}" for each in value.keywords]
-        return f"{self.name_of(('typing_extensions', 'TypeVar'))}({', '.join(parts)})"
+        return f"{self.name_of(('typing', 'TypeVar'))}({', '.join(parts)})"
 
     def type_text(self, module: str, node: ast.expr) -> str:
         """Return the blocking form of a type that is written in ``module``."""

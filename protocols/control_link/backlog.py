@@ -7,9 +7,7 @@ The last share is for acknowledgements, since they are often what the other call
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from typing import Final, Generic, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Final, NamedTuple
 
 _LANE_SHARE: Final = 1 / 16
 _KIND_SHARE: Final = 1 / 4
@@ -24,7 +22,7 @@ class CallLane(NamedTuple):
     is_acknowledgement: bool = False
 
 
-class CallBacklog(Generic[T]):
+class CallBacklog[T]:
     """The queued calls of one link, and the open ones that hold a part of its reserve."""
 
     def __init__(self) -> None:

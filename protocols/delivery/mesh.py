@@ -5,7 +5,7 @@ The topic's mesh carries the parcels, and brings back each reader's cursor: its 
 
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
@@ -19,7 +19,6 @@ PARCEL_ID_BYTES: Final = 16
 _EARLY_MAX: Final = 256
 
 _Hops = Annotated[int, Meta(ge=0, le=HOPS_MAX)]
-T = TypeVar("T")
 
 
 class MeshAddress(ParcelAddress, array_like=True, frozen=True):
@@ -60,7 +59,7 @@ class ReturnedCursor(Struct, array_like=True, frozen=True, tag=1):
 MeshMessage = PassedParcel | ReturnedCursor
 
 
-class ParcelLine(Generic[T]):
+class ParcelLine[T]:
     """A reader's buffer that puts the parcels from the mesh back into order, for one lane and one run of an author.
 
     Invariant: `take` returns a parcel only if every earlier message was returned before, or the author has signed that

@@ -6,7 +6,7 @@ The author uploads parcels to a holder, and gets back each reader's cursor: its 
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import DecodeError, Meta, Struct, msgpack
 
@@ -30,8 +30,6 @@ _Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 _Member = Annotated[bytes, Meta(min_length=38, max_length=38)]
 _Lane = Annotated[int, Meta(ge=0, lt=JOB_LANES.stop)]
 _Cursor = Annotated[bytes, Meta(max_length=CURSOR_BYTES_MAX)]
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 class ParcelAddress(Struct, array_like=True, frozen=True):
@@ -97,7 +95,7 @@ class LaneReport(Struct, array_like=True, omit_defaults=True):
     """Whether a recall has succeeded: the holder deleted the parcels before it had sent any to the reader."""
 
 
-def decoded(data: bytes, kind: type[T]) -> T:
+def decoded[T](data: bytes, kind: type[T]) -> T:
     """Decode MessagePack as the type ``kind``. Raises :class:`ProtocolError` if it is malformed."""
     try:
         return msgpack.decode(data, type=kind)
@@ -135,7 +133,7 @@ def cursor_text(realm_id: str, author: str, lane: int, cursor: bytes) -> bytes:
     return f"dep2p cursor {realm_id} {author} {lane} ".encode() + cursor
 
 
-def shared_runs(pages: Mapping[K, Sequence[tuple[int, bytes, int]]]) -> Iterator[tuple[dict[K, int], int]]:
+def shared_runs[K](pages: Mapping[K, Sequence[tuple[int, bytes, int]]]) -> Iterator[tuple[dict[K, int], int]]:
     """Divide the next messages of several lanes into parcels, so that lanes share a parcel for their common messages.
 
     ``pages`` lists each lane's messages as (number in the lane, seqno, size). For each parcel, this yields the index of

@@ -5,7 +5,7 @@ The rooms are the outbox, and two parts of it: the shared copies for absent subs
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -17,10 +17,8 @@ SMALL_SHARE: Final = 1 / 16
 PART_OF_OUTBOX: Final = 1 / 4
 """The size of the shared copies' room, of a holder's room, and of the room for optional data."""
 
-R = TypeVar("R")
 
-
-class ReaderBacklog(Struct, Generic[R], frozen=True):
+class ReaderBacklog[R](Struct, frozen=True):
     """What waits for one reader."""
 
     reader: R
@@ -30,7 +28,7 @@ class ReaderBacklog(Struct, Generic[R], frozen=True):
     may_give_way: bool
 
 
-def in_order_of_giving_way(backlogs: Iterable[ReaderBacklog[R]]) -> Iterator[tuple[R, float]]:
+def in_order_of_giving_way[R](backlogs: Iterable[ReaderBacklog[R]]) -> Iterator[tuple[R, float]]:
     """Yield the readers that may give way, largest first, each with the time before which its messages may go.
 
     The caller takes the next only if the last had nothing to give. A larger backlog that stays displaces only messages

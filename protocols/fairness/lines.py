@@ -6,16 +6,15 @@ order in which they came, whichever peers brought them: the turn of an item take
 
 from collections import deque
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dep2p.types import PeerId
 
-T = TypeVar("T")
 _SERVED_MAX: Final = 64
 """How many served items a line may keep, beyond its number of waiting items, before it is compacted."""
 
 
-class _Entry(Generic[T]):
+class _Entry[T]:
     """An item that waits, in the line of its peer and in that of its author."""
 
     __slots__ = ("author", "item", "peer")
@@ -27,7 +26,7 @@ class _Entry(Generic[T]):
         """None once it was served."""
 
 
-class PeerLines(Generic[T]):
+class PeerLines[T]:
     """A line for each peer that has items. An item is never None.
 
     >>> lines = PeerLines[str]()

@@ -1,16 +1,15 @@
 """Places of one pool, shared among members so that one member's work leaves places for the others. Pure."""
 
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-Member = TypeVar("Member", bound=Hashable)
 SHARE_OF_FREE: Final = 7
 """A member may take a place while it holds less than seven times the places that are free. So one member alone gets 7
 of 8 places, and two members get 7 of 15 each: the rule of dynamic thresholds (Choudhury and Hahne, IEEE/ACM
 Transactions on Networking 6, 1998). Pools of fewer than 8 places have none to spare: there one member may take all."""
 
 
-class MemberShares(Generic[Member]):
+class MemberShares[Member: Hashable]:
     """Counts the places that each member holds.
 
     >>> shares = MemberShares[str](64)

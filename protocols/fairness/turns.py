@@ -6,7 +6,7 @@ queueing (Nagle, RFC 970) with turns of bounded work in place of packets.
 """
 
 from collections import deque
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dep2p.types import PeerId
 
@@ -23,10 +23,9 @@ SHARED_S: Final = 1.0
 BUSY_S: Final = 0.02
 """For this long after its last work, a member without a line counts as being slowed down by those that have one."""
 _NEVER: Final = float("-inf")
-T = TypeVar("T")
 
 
-class TurnOrder(Generic[T]):
+class TurnOrder[T]:
     """Which member's turn it is, and for how much work. Items are opaque; times are seconds of the caller's clock."""
 
     __slots__ = ("_last", "_last_at", "_lines", "_other", "_other_at", "_tokens")

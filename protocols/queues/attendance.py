@@ -72,5 +72,5 @@ def decode_attendance(note: bytes) -> dict[int, Attendance]:
     """Read the note. A damaged one expects no worker."""
     try:
         return msgspec.msgpack.decode(note, type=dict[int, Attendance])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return {}

@@ -215,7 +215,7 @@ def _signed_headers_of(row: MessageRow) -> bytes:
     try:
         envelope = _envelope(row)
         *_, proof_size, topic_size = ENVELOPE_FRONT.unpack_from(envelope)
-    except (ProtocolError, struct.error):
+    except ProtocolError, struct.error:
         return b""
     return envelope[ENVELOPE_FRONT.size + proof_size + topic_size :]
 
@@ -226,7 +226,7 @@ def opened_columns(page: MessageColumns, open_body: Callable[[Attributes, bytes]
     try:
         bodies = [page.bodies[start:end] for start, end in pairwise(numbers_in(page.body_bounds))]
         rows = list(zip([distinct[index] for index in numbers_in(page.attribute_indexes)], bodies, strict=True))
-    except (struct.error, IndexError, ValueError):
+    except struct.error, IndexError, ValueError:
         raise ProtocolError("the answer to 'columns' is malformed: its columns do not fit together") from None
     sealed: list[int] = []
     for row, (attributes, body) in enumerate(rows):

@@ -54,7 +54,7 @@ def decode_jobs(note: bytes) -> dict[str, JobPosition]:
     """Return the jobs by name, in the order of their reports. A damaged note has none."""
     try:
         return msgpack.decode(note, type=dict[str, JobPosition])
-    except (DecodeError, UnicodeDecodeError):
+    except DecodeError, UnicodeDecodeError:
         if len(note) % _OLD_ENTRY.size:
             return {}
     return {name.decode(errors="replace"): JobPosition(at, at, 0) for name, at in _OLD_ENTRY.iter_unpack(note)}

@@ -41,5 +41,5 @@ def decode_receivers(note: bytes) -> list[StoredReceiver]:
     """Read the note. A damaged one holds nothing, so its messages are delivered again."""
     try:
         return msgspec.msgpack.decode(note, type=list[StoredReceiver])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return []

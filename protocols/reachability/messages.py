@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from enum import IntEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -75,7 +75,6 @@ class DialData(Struct, frozen=True):
 
 
 DialMessage = DialRequest | DialResponse | DialDataRequest | DialData
-S = TypeVar("S", bound=IntEnum)
 
 
 def encode_dial_message(message: DialMessage) -> bytes:
@@ -194,7 +193,7 @@ def _numbers(fields: ProtoReader) -> dict[int, int]:
     return numbers
 
 
-def _status(kind: type[S], numbers: Mapping[int, int], field: int) -> S:
+def _status[S: IntEnum](kind: type[S], numbers: Mapping[int, int], field: int) -> S:
     try:
         return kind(numbers.get(field, 0))
     except ValueError:

@@ -1,12 +1,9 @@
 """Turns of the programs of one node that share the requests of a service, or the messages of a group. Pure."""
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-Program = TypeVar("Program", bound=Hashable)
 
 
-class ProgramTurns(Generic[Program]):
+class ProgramTurns[Program: Hashable]:
     """Gives each job to the program with the fewest jobs for its size; among equals, to the one that waited longest."""
 
     def __init__(self) -> None:

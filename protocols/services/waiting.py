@@ -2,7 +2,7 @@
 Pure."""
 
 from collections.abc import Mapping
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -34,10 +34,7 @@ class WaitingReport(Struct, frozen=True):
     """Further requests of the caller that would start at once."""
 
 
-_Message = TypeVar("_Message", WaitingQuery, WaitingReport)
-
-
-def decode_waiting(data: bytes, kind: type[_Message]) -> _Message:
+def decode_waiting[Message: (WaitingQuery, WaitingReport)](data: bytes, kind: type[Message]) -> Message:
     """Decode a query or a report. Raises :class:`ProtocolError`."""
     if len(data) > _BYTES_MAX:
         raise ProtocolError(f"a message of {WAITING_NAME} has {len(data)} bytes: at most {_BYTES_MAX} are read")

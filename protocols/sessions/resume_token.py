@@ -39,7 +39,7 @@ def decode_token(text: str) -> SessionToken:
         session_id, epoch, handled, server_bytes = _HEAD.unpack_from(raw)
         end = _HEAD.size + server_bytes
         server, name = raw[_HEAD.size : end], raw[end:].decode()
-    except (binascii.Error, struct.error, ValueError):
+    except binascii.Error, struct.error, ValueError:
         raise SessionTokenError("this is not a session token, or a part of it is missing: copy all of it") from None
     if not epoch or not name or len(server) != server_bytes:
         raise SessionTokenError("this is not a session token, or a part of it is missing: copy all of it")

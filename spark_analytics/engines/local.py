@@ -7,7 +7,7 @@ import shutil
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final, TypeVar
+from typing import Final
 
 import pyarrow as pa
 
@@ -19,8 +19,6 @@ from dep2p.spark_analytics.ingest.silver import layout, silver_files
 from dep2p.spark_analytics.kernels.partials import Tables, merged
 from dep2p.spark_analytics.kernels.stages import SilverPass
 
-_Task = TypeVar("_Task")
-_Result = TypeVar("_Result")
 _THREADS_MAX: Final = 8
 
 
@@ -97,9 +95,9 @@ def _threads() -> int:
     return min(_THREADS_MAX, os.cpu_count() or 1)
 
 
-def _each(
-    call: Callable[[_Task], _Result], tasks: Sequence[_Task], on_end: Callable[[], None] = lambda: None
-) -> list[_Result]:
+def _each[Task, Result](
+    call: Callable[[Task], Result], tasks: Sequence[Task], on_end: Callable[[], None] = lambda: None
+) -> list[Result]:
     """Run tasks on threads. After an error or a signal no further task begins, and none runs when this returns."""
     if len(tasks) < 2:
         return [call(task) for task in tasks]

@@ -60,5 +60,5 @@ def read_pieces(path: Path) -> list[FilePiece]:
     """Read a stored list. Raises ``OSError``, also for a damaged file."""
     try:
         return [FilePiece(**json.loads(line)) for line in read_bytes(path, STATE_FILE_BYTES_MAX).splitlines()]
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise OSError(f"{path} is damaged: remove it, and the follower rebuilds it from the table") from None

@@ -430,7 +430,7 @@ class Blocks:
                 continue
             try:
                 event = json.loads(line)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 event = None
             if isinstance(event, dict):
                 good.append(json.dumps(_fitting_fields(event, self._all)))
@@ -452,7 +452,7 @@ def _fields_of(texts: list[bytes]) -> set[str]:
     """Parse all lines at once, which takes half the time; fall back to one by one if any is not JSON."""
     try:
         events = json.loads(b"[%b]" % b",".join(texts))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {name for text in texts for name in _fields_of([text])} if len(texts) > 1 else set()
     return set[str]().union(*(event for event in events if isinstance(event, dict)))
 

@@ -20,7 +20,7 @@ def write_total(merge: Merge, directory: str, files: Sequence[str]) -> str:
     name = f"{uuid.uuid4().hex}.arrow"
     try:
         tables = merge(read_tables(os.path.join(directory, file)) for file in files)
-    except (OSError, pa.ArrowException):
+    except OSError, pa.ArrowException:
         return name
     write_tables(tables, os.path.join(directory, name))
     return name

@@ -53,7 +53,9 @@ def pieces_read(out: Path, sizes: Mapping[str, int]) -> Iterator[FilePiece]:
 
 def _most_alike(path: str, others: list[str]) -> str:
     """Return the path that ends in most of the same folders."""
-    return max(others, key=lambda other: [*map(str.__eq__, path.split("/")[::-1], other.split("/")[::-1])])
+    return max(
+        others, key=lambda other: [*map(str.__eq__, path.split("/")[::-1], other.split("/")[::-1], strict=False)]
+    )
 
 
 def _pieces_of(out: Path, number: int) -> list[FilePiece]:

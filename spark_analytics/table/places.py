@@ -52,11 +52,11 @@ def has_version(table: Path) -> bool:
     try:
         mark = msgspec.json.decode(read_bytes(table / _VERSION), type=_TableMark)
         TRACE_TABLE.check(table, mark.version, mark.oldest_reader)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except LaterReleaseError as error:
         raise InputError(str(error)) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InputError(f"{table / _VERSION} is damaged: restore it. This release writes {_mark().decode()}") from None
     return True
 

@@ -44,7 +44,7 @@ class Service:
         return peer, data, tuple(tags), tuple(bodies)
 
     @asynccontextmanager
-    async def opened(self, name: str) -> AsyncGenerator[str, None]:
+    async def opened(self, name: str) -> AsyncGenerator[str]:
         yield name
 
     @classmethod

@@ -11,12 +11,7 @@ from dep2p import Identity, Realm
 pytestmark = pytest.mark.real
 
 PROGRAM = """
-import os, pathlib, sys
 from dep2p.cli.main import main
-if sys.version_info < (3, 14):  # the later behaviour, so that each Python shows the fault
-    pathlib.Path.exists = lambda path: os.path.exists(path)
-    pathlib.Path.is_file = lambda path: os.path.isfile(path)
-    pathlib.Path.is_dir = lambda path: os.path.isdir(path)
 main()
 """
 OBEYING_MODES = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] if os.geteuid() == 0 else []

@@ -49,7 +49,7 @@ class ProxyThread:
 
 
 @contextmanager
-def running_proxy() -> Generator[ProxyThread, None, None]:
+def running_proxy() -> Generator[ProxyThread]:
     started: list[ProxyThread] = []
     ready = threading.Event()
     stops: list[trio.Event] = []

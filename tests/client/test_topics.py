@@ -62,7 +62,7 @@ async def in_api(served: Served, function: Callable[..., object], *args: object)
     await anyio.to_thread.run_sync(lambda: served.do(function, *args))
 
 
-async def some(*messages: bytes | Exception) -> AsyncGenerator[bytes, None]:
+async def some(*messages: bytes | Exception) -> AsyncGenerator[bytes]:
     for message in messages:
         if isinstance(message, Exception):
             raise message
@@ -132,7 +132,7 @@ def test_publish_from_keeps_the_order(pubsub: FakePubSub, run: Run) -> None:
 
 def test_publish_from_sends_each_message_when_it_comes(served: Served, pubsub: FakePubSub, run: Run) -> None:
     async def body(client: Client) -> None:
-        async def one_by_one() -> AsyncGenerator[bytes, None]:
+        async def one_by_one() -> AsyncGenerator[bytes]:
             for number in range(3):
                 yield b"%d" % number
                 arrived = lambda: len(pubsub.published) == number + 1  # noqa: B023, E731
@@ -147,7 +147,7 @@ def test_publish_from_is_held_back_as_the_node_is(served: Served, pubsub: FakePu
     made = 0
 
     async def body(client: Client) -> None:
-        async def large() -> AsyncGenerator[bytes, None]:
+        async def large() -> AsyncGenerator[bytes]:
             nonlocal made
             for _ in range(64):
                 made += 1
@@ -173,7 +173,7 @@ def test_publish_from_ends_by_what_goes_wrong(pubsub: FakePubSub, run: Run) -> N
         with pytest.raises(NoPeersSubscribedError):
             await client.publish_from("empty", some(b"a"))
 
-        async def endless() -> AsyncGenerator[bytes, None]:
+        async def endless() -> AsyncGenerator[bytes]:
             while True:
                 yield bytes(1_000)
 

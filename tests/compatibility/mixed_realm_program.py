@@ -212,7 +212,7 @@ async def remove(admin, witness, leaver):
     assert peer in [each.peer for each in (await witness.governance().ledger()).removals]
     try:
         await leaver.request(await witness.peer_id(), "first-requests-at-old", b"", timeout_s=3)
-    except (dep2p.NotMemberError, dep2p.PeerNotFoundError, dep2p.RequestTimeoutError, dep2p.StreamClosedError):
+    except dep2p.NotMemberError, dep2p.PeerNotFoundError, dep2p.RequestTimeoutError, dep2p.StreamClosedError:
         return
     raise AssertionError("a removed member got an answer")
 

@@ -17,9 +17,7 @@ REALM, ANN = "a" * 64, "ann"
 
 
 @asynccontextmanager
-async def running(
-    path: Path, store_type: type[SqliteDeliveryStore] = SqliteDeliveryStore
-) -> AsyncGenerator[Journal, None]:
+async def running(path: Path, store_type: type[SqliteDeliveryStore] = SqliteDeliveryStore) -> AsyncGenerator[Journal]:
     journal = Journal(store_type(path))
     async with trio.open_nursery() as nursery:
         await nursery.start(journal.run)

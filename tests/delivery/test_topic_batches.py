@@ -37,7 +37,7 @@ async def client_and_subscriptions(folder, **limits):
 
 async def publish_at_once(client, topics):
     """Publish numbered messages in order, and return the error of each."""
-    return await client._transport.perform_all(list(map(ReliablePublishOp, topics, numbers(len(topics)))))
+    return await client._transport.perform_all(list(map(ReliablePublishOp, topics, numbers(len(topics)), strict=False)))
 
 
 def test_messages_for_one_subscription_share_an_entry_and_keep_their_order(tmp_path):

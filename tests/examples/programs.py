@@ -151,7 +151,7 @@ class Program:
         try:
             self.process.stdin.write(f"{line}\n")
             self.process.stdin.flush()
-        except (BrokenPipeError, ValueError):
+        except BrokenPipeError, ValueError:
             return False
         return True
 

@@ -79,7 +79,7 @@ def _update(data):
 
     try:
         update = msgspec.msgpack.decode(data, type=SiteUpdate)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return
     _converse([_SUBSCRIBER], receive)
 

@@ -332,7 +332,7 @@ def _http(data: bytes) -> None:
                     break
                 if isinstance(event, h11.Request):
                     scope_of(event)
-    except (h11.RemoteProtocolError, RefusedRequestError):
+    except h11.RemoteProtocolError, RefusedRequestError:
         return
 
 

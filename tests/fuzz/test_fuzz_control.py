@@ -139,7 +139,7 @@ def exchange(served: Served, pieces: list[bytes]) -> bytes:
             client.shutdown(socket.SHUT_WR)
             while piece := client.recv(65_536):
                 received += piece
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             return received
         except TimeoutError:
             # Right only where bytes follow the request of an endless subscription: nothing reads them.

@@ -146,7 +146,7 @@ def test_hostile_events_leave_the_router_whole(fuzz_rounds: FuzzRounds) -> None:
             now += rng.choice([0.0, 0.0, 0.001, 0.3])
             try:
                 effects = router.handle(some_event(rng), now)
-            except (MessageTooLargeError, NoPeersSubscribedError, RateLimitedError, TooManyTopicsError, ValueError):
+            except MessageTooLargeError, NoPeersSubscribedError, RateLimitedError, TooManyTopicsError, ValueError:
                 continue
             check_effects(router, effects)
             deadline = router.next_deadline()

@@ -43,7 +43,7 @@ async def echo(stream: ByteStream) -> None:
 @asynccontextmanager
 async def _open_host(
     identity: Identity | None = None, *, trusts: bool = False, timeout_s: float = 60, **options: Any
-) -> AsyncGenerator[LibP2PHost, None]:
+) -> AsyncGenerator[LibP2PHost]:
     """A host on loopback; ``trusts``: every peer counts as verified."""
     listen = options.pop("listen", [LOOPBACK])
     if options.get("limits", True) is None:
@@ -64,9 +64,7 @@ def _protect(host: LibP2PHost, event: HostEvent) -> None:
 
 
 @asynccontextmanager
-async def _two_hosts(
-    limits: Limits | None = None, **options: Any
-) -> AsyncGenerator[tuple[LibP2PHost, LibP2PHost], None]:
+async def _two_hosts(limits: Limits | None = None, **options: Any) -> AsyncGenerator[tuple[LibP2PHost, LibP2PHost]]:
     async with _open_host(limits=limits, **options) as one, _open_host(limits=limits, **options) as other:
         yield one, other
 
@@ -242,7 +240,7 @@ async def _open_pair(
     limits: Limits = QUIET,
     other_limits: Limits | None = None,
     start_other: bool = True,
-) -> AsyncGenerator[tuple[YamuxConnection, YamuxConnection], None]:
+) -> AsyncGenerator[tuple[YamuxConnection, YamuxConnection]]:
     sessions = await secure(_KINDS[kind]())
     one = YamuxConnection(sessions[0], sessions[0].get_remote_peer(), limits=limits)
     other = YamuxConnection(sessions[1], sessions[1].get_remote_peer(), limits=other_limits or limits)
@@ -260,27 +258,27 @@ def open_pair() -> OpenPair:
     return _open_pair
 
 
-async def _closing(pair: RawPair) -> AsyncGenerator[RawPair, None]:
+async def _closing(pair: RawPair) -> AsyncGenerator[RawPair]:
     yield pair
     for end in pair:
         await end.close()
 
 
 @pytest.fixture(params=sorted(_KINDS))
-async def raw_pair(request: pytest.FixtureRequest) -> AsyncGenerator[RawPair, None]:
+async def raw_pair(request: pytest.FixtureRequest) -> AsyncGenerator[RawPair]:
     """Both kinds of raw connection in turn."""
     async for pair in _closing(_KINDS[request.param]()):
         yield pair
 
 
 @pytest.fixture
-async def sockets() -> AsyncGenerator[RawPair, None]:
+async def sockets() -> AsyncGenerator[RawPair]:
     async for pair in _closing(socket_pair()):
         yield pair
 
 
 @pytest.fixture
-async def lockstep() -> AsyncGenerator[RawPair, None]:
+async def lockstep() -> AsyncGenerator[RawPair]:
     """A connection that buffers nothing."""
     one, other = trio.testing.lockstep_stream_pair()
     async for pair in _closing((MemoryConnection(one, True), MemoryConnection(other, False))):

@@ -82,12 +82,12 @@ def test_any_bytes_give_an_agreement_or_an_expected_error(data: bytes) -> None:
         for stream in (Script([data]), Script([HEADER + data])):
             try:
                 await respond(stream, {"/echo/1"}, timeout_s=5)
-            except (ProtocolError, StreamClosedError):
+            except ProtocolError, StreamClosedError:
                 pass  # the only ways to fail here
         for stream in (Script([data]), Script([HEADER + data])):
             try:
                 await select(stream, "/echo/1", timeout_s=5)
-            except (ProtocolError, StreamClosedError, ProtocolNotSupportedError):
+            except ProtocolError, StreamClosedError, ProtocolNotSupportedError:
                 pass
 
     trio.run(run)

@@ -24,7 +24,7 @@ pytestmark = [
 
 
 @asynccontextmanager
-async def stock_host(listen: str, **options: Any) -> AsyncGenerator[Any, None]:
+async def stock_host(listen: str, **options: Any) -> AsyncGenerator[Any]:
     host = new_host(
         key_pair=create_new_key_pair(),
         connection_config=ConnectionConfig(min_connections=0, low_watermark=0),

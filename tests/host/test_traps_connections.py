@@ -346,7 +346,7 @@ async def test_restart_with_the_same_identity_is_reachable_at_once(open_host: An
                 try:
                     await (await host.dial(identity.peer_id, [again.addr])).open_stream("/echo/1")
                     break
-                except (StreamClosedError, PeerNotFoundError):
+                except StreamClosedError, PeerNotFoundError:
                     await trio.sleep(0.05)
 
 

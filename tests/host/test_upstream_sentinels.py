@@ -54,7 +54,7 @@ def _quiet() -> Any:
 
 
 @asynccontextmanager
-async def stock_host(**config: Any) -> AsyncGenerator[Any, None]:
+async def stock_host(**config: Any) -> AsyncGenerator[Any]:
     host = new_host(key_pair=create_new_key_pair(), connection_config=ConnectionConfig(**(CONFIG | config)))
     with trio.fail_after(20):
         async with host.run([LOOPBACK]):

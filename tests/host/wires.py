@@ -28,7 +28,7 @@ class _End(ReadWriteCloser):
         if not self._left:
             try:
                 self._arrives_s, self._left = await self._incoming.receive()
-            except (trio.EndOfChannel, trio.ClosedResourceError):
+            except trio.EndOfChannel, trio.ClosedResourceError:
                 return b""
         while (due_s := self._readable_at_s()) > trio.current_time():  # noqa: ASYNC110 - a stall may begin meanwhile
             await trio.sleep_until(due_s)
@@ -42,7 +42,7 @@ class _End(ReadWriteCloser):
     async def write(self, data):
         try:
             await self._outgoing.send((trio.current_time() + DELAY_S, bytes(data)))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise ConnectionClosedError("the wire is cut") from None
 
     async def close(self):
@@ -112,7 +112,7 @@ class Wires:
 
 
 @asynccontextmanager
-async def open_wires() -> AsyncGenerator[Wires, None]:
+async def open_wires() -> AsyncGenerator[Wires]:
     connect_once = Transports.connect_once
 
     async def connect(transports, address, peer):

@@ -134,10 +134,10 @@ class JsPeer:
 
 
 @asynccontextmanager
-async def run_js(script: str, *options: str) -> AsyncGenerator[JsPeer, None]:
+async def run_js(script: str, *options: str) -> AsyncGenerator[JsPeer]:
     """A js node, as one of the scripts beside this file makes it."""
     process = await trio.lowlevel.open_process(
-        ["node", "--import", "./polyfill.mjs", script, *options],
+        ["node", script, *options],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=FOLDER,
@@ -173,7 +173,7 @@ def js_peer() -> OpenJsPeer:
 
 
 @asynccontextmanager
-async def _our_host(limits: Limits | None = None) -> AsyncGenerator[LibP2PHost, None]:
+async def _our_host(limits: Limits | None = None) -> AsyncGenerator[LibP2PHost]:
     async with LibP2PHost.open(
         Identity.generate(), listen=[LOOPBACK], options=HostOptions(limits=limits or Limits())
     ) as host:

@@ -217,7 +217,7 @@ class GoDaemon:
         return (await self.call(_PUBSUB, encode_field(8, body)))[1]
 
     @asynccontextmanager
-    async def counting(self, topic: str) -> AsyncGenerator["GoCount", None]:
+    async def counting(self, topic: str) -> AsyncGenerator["GoCount"]:
         """Subscribe in a process of its own, and count distinct messages."""
         process = await trio.lowlevel.open_process(
             [*FIRST, sys.executable, str(READER), self._socket, topic],
@@ -270,7 +270,7 @@ class GoDaemon:
 @asynccontextmanager
 async def go_daemon(
     *options: str, listen: str = "/ip4/127.0.0.1/tcp/0", key: Path | None = None
-) -> AsyncGenerator[GoDaemon, None]:
+) -> AsyncGenerator[GoDaemon]:
     """A daemon with GossipSub; skips where it is not installed.
 
     It runs before other processes of a busy machine where that is allowed: go drops what its

@@ -1,6 +1,6 @@
 // A js-libp2p peer for the interop tests: noise, yamux, tcp, identify, ping and three raw stream protocols.
 //
-//   node --import ./polyfill.mjs peer.mjs
+//   node peer.mjs
 //
 // One command a line on stdin, one JSON object a line on stdout; each command gives exactly one object with its name:
 //   dial ADDR | ping ADDR | protocols PEER | echo ADDR BYTES | send ADDR BYTES | fetch ADDR BYTES | many ADDR COUNT

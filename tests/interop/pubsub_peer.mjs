@@ -1,5 +1,5 @@
 // A js-libp2p GossipSub node that a test commands over stdin, a command a line; it answers and tells events as JSON lines.
-//   node --import ./polyfill.mjs pubsub_peer.mjs [--sign=none] [--ids=go|sha256] [--version=1.1.0] [--key=HEX] [--no-mesh]
+//   node pubsub_peer.mjs [--sign=none] [--ids=go|sha256] [--version=1.1.0] [--key=HEX] [--no-mesh]
 //   dial ADDR | hangup PEER | subscribe TOPIC | unsubscribe TOPIC | publish TOPIC TEXT | burst TOPIC COUNT BYTES
 //   state TOPIC | quit
 // Events in between: ready, connect, disconnect, message, sent (what this node's RPCs asked for).

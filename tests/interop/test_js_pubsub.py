@@ -22,7 +22,7 @@ KEY = "07" * 32
 
 
 @asynccontextmanager
-async def js_pubsub(*options: str) -> AsyncGenerator[JsPeer, None]:
+async def js_pubsub(*options: str) -> AsyncGenerator[JsPeer]:
     """A js node; skips where it is not installed."""
     if shutil.which("node") is None:
         missing("node is not installed")

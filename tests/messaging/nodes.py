@@ -128,7 +128,7 @@ async def sides(
     limits: Limits | Sequence[Limits] | None = None,
     features: frozenset[str] = frozenset({"zstd", "notifies"}),
     network: MemoryNetwork | None = None,
-) -> AsyncGenerator[list[Side], None]:
+) -> AsyncGenerator[list[Side]]:
     """That many nodes, running, each able to dial the others."""
     network = network or MemoryNetwork()
     each = [limits or Limits()] * count if limits is None or isinstance(limits, Limits) else list(limits)

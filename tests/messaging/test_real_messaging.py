@@ -54,7 +54,7 @@ class OpenGate:
 
 
 @asynccontextmanager
-async def real_pair() -> AsyncGenerator[tuple[Messaging, Messaging, LibP2PHost, LibP2PHost], None]:
+async def real_pair() -> AsyncGenerator[tuple[Messaging, Messaging, LibP2PHost, LibP2PHost]]:
     limits = Limits()
     with trio.fail_after(60):
         async with (

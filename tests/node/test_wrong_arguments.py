@@ -86,7 +86,7 @@ async def handler(_: object) -> None: ...
 def ignore(*_: object) -> None: ...
 
 
-async def no_messages() -> AsyncGenerator[bytes, None]:
+async def no_messages() -> AsyncGenerator[bytes]:
     empty: tuple[bytes, ...] = ()
     for body in empty:
         yield body

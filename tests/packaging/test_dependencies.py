@@ -38,8 +38,7 @@ def imported():
     return {
         frozenset(map(canonicalize_name, providers.get(name, [name]))): path
         for name, path in found.items()
-        if name not in ("dep2p", "typing_extensions")  # type checkers bring the latter, and nothing else reads it
-        and name not in {*sys.stdlib_module_names, "annotationlib"}  # since Python 3.14
+        if name != "dep2p" and name not in sys.stdlib_module_names
     }
 
 

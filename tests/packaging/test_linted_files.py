@@ -1,7 +1,6 @@
 """The files for containers and for Grafana pass the checkers of `make linters`, and spoilt copies do not."""
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -24,8 +23,7 @@ type Field<K, T> = K extends "custom" ? Json<GraphFieldConfig> : K extends "opti
 def complaints(program: str, *arguments: str | Path) -> str:
     if not MODULES.exists():
         missing("the linters are not installed: make linters")
-    node = Path(sys.executable).with_name("node")
-    done = subprocess.run([node, MODULES / ".bin" / program, *arguments], capture_output=True, text=True)
+    done = subprocess.run(["node", MODULES / ".bin" / program, *arguments], capture_output=True, text=True)
     return (done.stdout + done.stderr).strip() or ("it failed" if done.returncode else "")
 
 

@@ -1,4 +1,4 @@
-"""Which Python the set-up takes, what the documents say of that, and a run on the newest one."""
+"""Which Python the set-up takes, what the documents say of that, and a set-up without a compiler."""
 
 import os
 import re
@@ -12,9 +12,7 @@ import bootstrap
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-OLDEST, NEWEST = f"3.{bootstrap.OLDEST_MINOR}", f"3.{bootstrap.NEWEST_MINOR}"
-SUPPORTED = [f"3.{minor}" for minor in range(bootstrap.OLDEST_MINOR, bootstrap.NEWEST_MINOR + 1)]
-NEWEST_PYTHON = ROOT / f"build/newest-python/bin/python{NEWEST}"
+OLDEST = f"3.{bootstrap.OLDEST_MINOR}"
 
 
 class Machine:
@@ -27,7 +25,7 @@ class Machine:
         if python not in self.minors or any(name in program for name in self.missing.get(python, ())):
             return False
         if bounds := re.findall(r"\(3, (\d+)\)", program):
-            return int(bounds[0]) <= self.minors[python] <= int(bounds[1])
+            return int(bounds[0]) <= self.minors[python]
         return True
 
     def install(self, *minors):
@@ -48,49 +46,38 @@ def machine(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("is_dev", [False, True])
-@pytest.mark.parametrize("minor", [11, 14, 15])
-def test_both_commands_take_the_only_python_of_a_machine(machine, minor, is_dev):
-    machine.install(minor)
-    assert bootstrap.choose_python(is_dev=is_dev) == f"python3.{minor}"
+def test_both_commands_pass_over_a_system_s_older_python(machine, is_dev):
+    machine.minors["/usr/bin/python3"] = 11
+    machine.install(11, 15)
+    assert bootstrap.choose_python(is_dev=is_dev) == "python3.15"
 
 
-def test_the_tests_prefer_a_python_on_which_all_of_them_run(machine):
-    machine.minors["/usr/bin/python3"] = 14
-    machine.install(13, 14)
-    assert bootstrap.choose_python(is_dev=True) == "python3.13"
-    machine.make_venv(14)  # as `make run` has left it
-    assert bootstrap.choose_python(is_dev=False) == bootstrap.PYTHON
-    assert bootstrap.choose_python(is_dev=True) == "python3.13"
+def test_an_environment_of_an_older_python_is_replaced(machine):
+    machine.install(15)
+    machine.make_venv(13, "dev")
+    assert bootstrap.choose_python(is_dev=True) == "python3.15"
 
 
 def test_they_do_not_prefer_one_that_would_need_root_to_make_an_environment(machine):
-    machine.install(12, 14)
-    machine.missing["python3.12"] = ["ensurepip"]
-    assert bootstrap.choose_python(is_dev=True) == "python3.14"
+    machine.minors["/usr/bin/python3"] = 15
+    machine.install(15)
+    machine.missing["/usr/bin/python3"] = ["ensurepip"]
+    assert bootstrap.choose_python(is_dev=True) == "python3.15"
 
 
-def test_a_named_python_outranks_that_preference_and_its_environment_is_kept(machine, monkeypatch):
-    machine.install(13, 14)
-    monkeypatch.setenv("PYTHON", "python3.14")
-    assert bootstrap.choose_python(is_dev=True) == "python3.14"
-    machine.make_venv(14, "dev")
+def test_a_named_python_outranks_the_system_s_and_its_environment_is_kept(machine, monkeypatch):
+    machine.minors["/usr/bin/python3"] = 15
+    machine.install(16)
+    monkeypatch.setenv("PYTHON", "python3.16")
+    assert bootstrap.choose_python(is_dev=True) == "python3.16"
+    machine.make_venv(16, "dev")
     monkeypatch.delenv("PYTHON")
     assert bootstrap.choose_python(is_dev=True) == bootstrap.PYTHON
 
 
-def test_all_tests_are_refused_with_the_remedy_until_an_older_python_is_there(machine):
-    machine.install(14)
-    machine.make_venv(14, "dev")
-    needs = {"is_dev": True, "newest_minor": bootstrap.NEWEST_MINOR_FOR_COMPILED}
-    with pytest.raises(SystemExit, match=r"needs Python 3\.11 to 3\.13 .*\n.*install one"):
-        bootstrap.set_up(**needs)
-    machine.install(13)
-    assert bootstrap.choose_python(**needs) == "python3.13"
-
-
-def test_a_python_that_is_too_new_is_refused(machine):
-    machine.minors["/usr/bin/python3"] = bootstrap.NEWEST_MINOR + 1
-    with pytest.raises(SystemExit, match=f"needs Python {OLDEST} to {NEWEST}, and none was found"):
+def test_a_python_that_is_too_old_is_refused_with_the_remedy(machine):
+    machine.minors["/usr/bin/python3"] = bootstrap.OLDEST_MINOR - 1
+    with pytest.raises(SystemExit, match=f"needs Python {OLDEST} or later, and none was found\n.*install one"):
         bootstrap.choose_python(is_dev=False)
 
 
@@ -125,16 +112,13 @@ def text_of(name):
     return (ROOT / name).read_text("utf-8")
 
 
-def test_the_documents_and_the_workflows_name_the_supported_versions():
+def test_the_documents_and_the_projects_name_the_supported_version():
     for name in ("README.md", "docs/howto/install.md", "tests/README.md", "Makefile"):
-        assert re.search(r"Python (3\.\d+) to (3\.\d+)", text_of(name)).groups() == (OLDEST, NEWEST), name
-    project = tomllib.loads(text_of("pyproject.toml"))["project"]
-    assert project["requires-python"] == f">={OLDEST},<3.{bootstrap.NEWEST_MINOR + 1}"
-    assert " ".join(SUPPORTED) in text_of("Makefile")
-    assert f"version={NEWEST}\n" in text_of("tests/packaging/install_newest_python.sh")
-    for workflow, versions in {"test": [OLDEST, NEWEST], "nightly": SUPPORTED[1:]}.items():
-        matrix = re.search(r"python: \[(.*)\]", text_of(f".github/workflows/{workflow}.yml"))[1]
-        assert re.findall(r"[\d.]+", matrix) == versions, workflow
+        assert re.search(r"Python (3\.\d+)", text_of(name))[1] == OLDEST, name
+    for name in ("pyproject.toml", "packaging/client/pyproject.toml"):
+        assert tomllib.loads(text_of(name))["project"]["requires-python"] == f">={OLDEST}"
+    assert text_of(".python-version") == f"{OLDEST}\n"
+    assert f"FROM python:{OLDEST}-" in text_of("packaging/container/Containerfile")
 
 
 def test_the_manual_excludes_the_packages_that_a_node_does_not_use():
@@ -147,14 +131,13 @@ def test_the_manual_excludes_the_packages_that_a_node_does_not_use():
 @pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(1800)
-@pytest.mark.needs(NEWEST_PYTHON.exists(), reason="run `make newest-python`, with micromamba")
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this is no checkout")
-def test_the_newest_python_sets_up_without_a_compiler_and_runs_nodes_and_tests(tmp_path):
+def test_a_checkout_sets_up_without_a_compiler_and_runs_nodes_and_tests(tmp_path):
     for name in subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0"):
         if name and os.path.lexists(ROOT / name):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, tmp_path / name, follow_symlinks=False)
-    environment = os.environ | {"PYTHON": str(NEWEST_PYTHON), "CC": "false", "CXX": "false"}
+    environment = os.environ | {"PYTHON": os.path.realpath(sys.executable), "CC": "false", "CXX": "false"}
 
     def run(*command):
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
@@ -162,7 +145,7 @@ def test_the_newest_python_sets_up_without_a_compiler_and_runs_nodes_and_tests(t
         return done.stdout
 
     run("make", "demo")
-    assert run(".venv/bin/python", "--version").startswith(f"Python {NEWEST}.")
+    assert run(".venv/bin/python", "--version").startswith(f"Python {OLDEST}.")
     run("make", "setup")
     tests = ["tests/base/encoding/test_typed_handlers.py", "tests/cli/test_closed_folders.py", "tests/messaging"]
     run(".venv/bin/python", "-m", "pytest", "-q", "-m", "not (interop or long or slow)", *tests)

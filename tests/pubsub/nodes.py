@@ -14,7 +14,7 @@ from tests.outboxes import with_outbox
 @asynccontextmanager
 async def pubsub_nodes(
     count: int, *, network: MemoryNetwork | None = None, realm: Realm | None = None, **options: Any
-) -> AsyncGenerator[list[Node], None]:
+) -> AsyncGenerator[list[Node]]:
     """That many nodes of one realm, connected each to each."""
     network = network or MemoryNetwork()
     realm = realm or Realm.generate("team")

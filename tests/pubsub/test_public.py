@@ -26,7 +26,7 @@ UNSIGNED = PublicPubSub(policy=SigningPolicy.STRICT_NO_SIGN)
 @asynccontextmanager
 async def public_pair(
     first: bool | PublicPubSub = True, second: bool | PublicPubSub = True
-) -> AsyncGenerator[tuple[Node, Node], None]:
+) -> AsyncGenerator[tuple[Node, Node]]:
     """Two connected nodes in no realm."""
     network = MemoryNetwork()
     a_host, b_host = network.host(), network.host()

@@ -44,7 +44,7 @@ class Lines:
 
 
 @asynccontextmanager
-async def subscribers(count: int, node: Node, messages: int) -> AsyncGenerator[list[Lines], None]:
+async def subscribers(count: int, node: Node, messages: int) -> AsyncGenerator[list[Lines]]:
     """Processes that are in the node's realm and topic. They start together, and learn of each other from the node."""
     processes: list[trio.Process] = []
     outputs: list[Lines] = []

@@ -35,7 +35,7 @@ async def gets(reader: Topic, writer: Topic, *, within_s: float) -> float:
 
 
 @asynccontextmanager
-async def restarted(network: MemoryNetwork, old: Node, known: Node) -> AsyncGenerator[Node, None]:
+async def restarted(network: MemoryNetwork, old: Node, known: Node) -> AsyncGenerator[Node]:
     """The node again with the same identity, after a power cut that its neighbours have not noticed."""
     identity = host_of(old).identity
     host_of(old).vanish()

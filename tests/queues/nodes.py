@@ -27,7 +27,7 @@ _seeds = itertools.count(1)
 @asynccontextmanager
 async def running_engine(
     store: QueueStore | None = None, *, bounds: EngineBounds | None = None, rights: Rights | None = None
-) -> AsyncGenerator[QueueEngine, None]:
+) -> AsyncGenerator[QueueEngine]:
     """An engine at work; closed at the end."""
     engine = QueueEngine(store or MemoryStore(), bounds=bounds, rights=rights)
     await engine.open()
@@ -102,7 +102,7 @@ async def exported(queues: Queues, name: str) -> list[MessageInfo]:
 @asynccontextmanager
 async def queue_sides(
     count: int = 2, *, limits: Limits | None = None, create: Who = "members"
-) -> AsyncGenerator[list[QueueSide], None]:
+) -> AsyncGenerator[list[QueueSide]]:
     """That many nodes, running, each able to dial the others. The first is the broker of the queues by custom."""
     network = MemoryNetwork()
     made = [QueueSide(network, limits or Limits(), create=create) for _ in range(count)]

@@ -26,7 +26,7 @@ POISON = NewMessage(b"poison", attributes=encode_canonical({"t": ["x" * 40_000] 
 
 
 @asynccontextmanager
-async def broker_and_user(store: MemoryStore) -> AsyncGenerator[tuple[QueueSide, QueueSide], None]:
+async def broker_and_user(store: MemoryStore) -> AsyncGenerator[tuple[QueueSide, QueueSide]]:
     """A broker and a member; with the same store, the broker after a restart."""
     network = MemoryNetwork()
     broker = QueueSide(network, Limits(), store=store)

@@ -19,7 +19,7 @@ everywhere = pytest.mark.parametrize("where", ["own", "member", "distributed"])
 
 
 @asynccontextmanager
-async def jobs(where: str) -> AsyncGenerator[Queues, None]:
+async def jobs(where: str) -> AsyncGenerator[Queues]:
     async with queue_sides(3) as [broker, user, other]:
         queues = broker.queues if where == "own" else user.at(broker)
         await queues.create("jobs", {"partitions": 3}, nodes=["self", other.peer] if where == "distributed" else [])

@@ -107,7 +107,7 @@ class Nodes:
 
 
 @asynccontextmanager
-async def realm_nodes() -> AsyncGenerator[Nodes, None]:
+async def realm_nodes() -> AsyncGenerator[Nodes]:
     """A network whose memberships end with the block."""
     async with trio.open_nursery() as nursery:
         yield Nodes(MemoryNetwork(), nursery)

@@ -108,7 +108,7 @@ class _Network:
 
 
 @asynccontextmanager
-async def _dialing(network: _Network) -> AsyncGenerator[HandshakeScheduler, None]:
+async def _dialing(network: _Network) -> AsyncGenerator[HandshakeScheduler]:
     async with realm_nodes() as nodes, trio.open_nursery() as nursery:
         node = await nodes.add()
         scheduler = HandshakeScheduler(

@@ -61,7 +61,7 @@ def handshakes(host: LibP2PHost) -> Handshakes:
 
 
 @asynccontextmanager
-async def three_hosts(transport: str) -> AsyncGenerator[tuple[LibP2PHost, LibP2PHost, LibP2PHost], None]:
+async def three_hosts(transport: str) -> AsyncGenerator[tuple[LibP2PHost, LibP2PHost, LibP2PHost]]:
     """Ann, the middle and Bob. Over ``relay`` the middle is Bob's relay, too, as the best place to stand in."""
     listen = [LISTEN.get(transport, LISTEN["tcp"])]
     async with AsyncExitStack() as stack:

@@ -22,7 +22,7 @@ LISTEN = ["/ip4/127.0.0.1/tcp/0"]
 
 
 @asynccontextmanager
-async def memberships(count: int) -> AsyncGenerator[tuple[list[Membership], list[LibP2PHost]], None]:
+async def memberships(count: int) -> AsyncGenerator[tuple[list[Membership], list[LibP2PHost]]]:
     async with AsyncExitStack() as stack:
         identities = [Identity.generate() for _ in range(count)]
         hosts = [await stack.enter_async_context(LibP2PHost.open(one, listen=LISTEN)) for one in identities]

@@ -41,7 +41,7 @@ SECRET, PLAIN = b"the salary of Ann is 4200", b"the canteen serves soup today"
 
 
 @asynccontextmanager
-async def admin_and(*roles: Role, network: MemoryNetwork | None = None) -> AsyncGenerator[list[Node], None]:
+async def admin_and(*roles: Role, network: MemoryNetwork | None = None) -> AsyncGenerator[list[Node]]:
     async with open_nodes(1 + len(roles), sealed=SEALED, network=network) as nodes:
         governance = nodes[0].governance()
         await governance.rotate()

@@ -45,7 +45,7 @@ async def echo(request: Request) -> bytes:
 
 
 @asynccontextmanager
-async def realm_of(count: int) -> AsyncGenerator[list[Node], None]:
+async def realm_of(count: int) -> AsyncGenerator[list[Node]]:
     """Nodes of one realm, each connected to all others."""
     network = MemoryNetwork()
     async with AsyncExitStack() as stack:

@@ -70,7 +70,7 @@ class SessionSide:
 @asynccontextmanager
 async def session_sides(
     count: int = 2, *, limits: Limits | None = None, network: MemoryNetwork | None = None
-) -> AsyncGenerator[list[SessionSide], None]:
+) -> AsyncGenerator[list[SessionSide]]:
     """That many nodes, running, each able to dial the others. The first is the server by custom."""
     network = network or MemoryNetwork()
     made = [SessionSide(network, limits or Limits()) for _ in range(count)]

@@ -97,7 +97,7 @@ def names_in(*tables):
 def value_of(name):
     try:
         return pkgutil.resolve_name(f"dep2p.{name}")
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         raise LookupError(f"dep2p.{name} is gone: rename or delete it in tests/simulation/bounds.py") from None
 
 

@@ -88,7 +88,7 @@ def expected(text: bytes) -> list[dict[str, Any]]:
             continue
         try:
             event = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             event = None
         rows.append(_row(event) if isinstance(event, dict) else _corrupt(line))
     return rows

@@ -132,7 +132,7 @@ def test_other_engines_never_count_wrongly_and_with_the_lock_never_fail(ann, cou
             try:
                 with readers.reading(table) if is_locking else contextlib.nullcontext():
                     rows, distinct = counts(f"{table}/**/*.parquet")
-            except (duckdb.IOException, FileNotFoundError):
+            except duckdb.IOException, FileNotFoundError:
                 assert not is_locking and not all(map(Path.exists, before)), "only a merge may fail a read"
             else:
                 assert least <= rows == distinct <= len(ann.written)

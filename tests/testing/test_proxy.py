@@ -12,7 +12,7 @@ pytestmark = pytest.mark.real
 
 
 @asynccontextmanager
-async def echo_behind_a_proxy() -> AsyncGenerator[tuple[FaultProxy, int], None]:
+async def echo_behind_a_proxy() -> AsyncGenerator[tuple[FaultProxy, int]]:
     async def echo(stream: trio.SocketStream) -> None:
         try:
             async for data in stream:

@@ -113,7 +113,7 @@ def _landing_errors(place: str) -> Generator[None]:
         yield
     except (ConfigError, PlaceError) as error:
         raise CliError(str(error).replace("the option groupId", "--name"), "D1001") from None
-    except (CliError, Dep2pError, BrokenPipeError):
+    except CliError, Dep2pError, BrokenPipeError:
         raise
     except ImportError as error:
         text = f"this command needs {error.name or 'a library'}, which is not installed"

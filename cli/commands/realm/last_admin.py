@@ -37,7 +37,7 @@ def refuse_last_admin_on_disk(config: "Config", realm: "Realm") -> None:
     try:
         ledger.restore(read_ledger(path).entries)
         own = Identity.load(config.key_file).peer_id
-    except (OSError, Dep2pError, ValueError):
+    except OSError, Dep2pError, ValueError:
         return  # without its ledger or key the node is no admin
     members = ledger.listed()
     if len(members) > 1 and [peer for peer in members if ledger.is_admin(peer)] == [own]:

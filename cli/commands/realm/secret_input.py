@@ -33,7 +33,7 @@ def read_passphrase(run: Invocation, file: Path | None) -> str:
     else:
         try:
             passphrase = (_first_line() if file is None else _whole_file(file)).rstrip("\r\n")
-        except (UnicodeDecodeError, NotTextError):
+        except UnicodeDecodeError, NotTextError:
             remedy = "save the file as UTF-8 without a byte order mark, which would become part of the secret"
             raise CliError(f"{file or _STDIN} is not UTF-8 text", "D6006", tries=(remedy,)) from None
         except OSError as error:
@@ -127,7 +127,7 @@ def _ask_for_invite() -> str:
 
 
 @contextmanager
-def _hidden_typing() -> Generator[None, None, None]:
+def _hidden_typing() -> Generator[None]:
     if sys.platform == "win32":  # its getpass preserves pending input lines
         yield
         return

@@ -24,7 +24,7 @@ def _byte_rate(value: float | None) -> str:
 def _time(value: float) -> str:
     try:
         return time.strftime("%m-%d %H:%M:%S", time.localtime(value))
-    except (OverflowError, OSError, ValueError):  # the time of a removal or an invite is only what its signer claims
+    except OverflowError, OSError, ValueError:  # the time of a removal or an invite is only what its signer claims
         return _UNKNOWN
 
 

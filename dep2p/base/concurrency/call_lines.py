@@ -10,9 +10,7 @@ ever share a write again.
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, Protocol, Self, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol, Self
 
 
 class _Event(Protocol):
@@ -20,7 +18,7 @@ class _Event(Protocol):
     async def wait(self) -> None: ...
 
 
-class CallLines(Generic[T]):
+class CallLines[T]:
     """A line of calls for each key. ``make_event`` is the `Event` of trio or anyio."""
 
     def __init__(self, make_event: Callable[[], _Event]) -> None:
@@ -37,7 +35,7 @@ class CallLines(Generic[T]):
         return place
 
 
-class PlaceInLine(Generic[T]):
+class PlaceInLine[T]:
     """The place of one call. Other waits of the call may come between `CallLines.join` and `perform`."""
 
     __slots__ = ("_error", "_key", "_owner", "_waiting", "result")

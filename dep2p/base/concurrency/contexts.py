@@ -3,13 +3,10 @@
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import copy_context
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @types.coroutine
-def in_fresh_context(coroutine: Coroutine[object, object, T]) -> Generator[object, object, T]:
+def in_fresh_context[T](coroutine: Coroutine[object, object, T]) -> Generator[object, object, T]:
     """Await a coroutine in a copy of the current context, on any event loop."""
     run = copy_context().run
     try:

@@ -5,12 +5,10 @@ Trio is imported only where a nursery is opened: the command line uses the rest 
 
 from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, TypeVar, cast, overload
+from typing import TYPE_CHECKING, cast, overload
 
 if TYPE_CHECKING:
     import trio
-
-E = TypeVar("E", bound=BaseException)
 
 
 @contextmanager
@@ -39,11 +37,11 @@ async def open_nursery_unwrapped() -> "AsyncGenerator[trio.Nursery]":
 
 
 @overload
-def leaves(error: BaseExceptionGroup[E]) -> list[E]: ...
+def leaves[E: BaseException](error: BaseExceptionGroup[E]) -> list[E]: ...
 
 
 @overload
-def leaves(error: E) -> list[E]: ...
+def leaves[E: BaseException](error: E) -> list[E]: ...
 
 
 def leaves(error: BaseException) -> Sequence[BaseException]:
@@ -53,11 +51,11 @@ def leaves(error: BaseException) -> Sequence[BaseException]:
 
 
 @overload
-def first_error(error: BaseExceptionGroup[E]) -> E: ...
+def first_error[E: BaseException](error: BaseExceptionGroup[E]) -> E: ...
 
 
 @overload
-def first_error(error: E) -> E: ...
+def first_error[E: BaseException](error: E) -> E: ...
 
 
 def first_error(error: BaseException) -> BaseException:

@@ -7,7 +7,7 @@ import trio
 
 
 @asynccontextmanager
-async def shared_nursery(use: Callable[[trio.Nursery | None], None]) -> AsyncGenerator[trio.Nursery, None]:
+async def shared_nursery(use: Callable[[trio.Nursery | None], None]) -> AsyncGenerator[trio.Nursery]:
     """Open a nursery and pass it to ``use``; pass None when the block ends.
 
     A nursery closes one step before the code behind it runs. A reference that is cleared there raises RuntimeError for

@@ -3,17 +3,16 @@
 import contextlib
 import os
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 _SHARED_MIN: Final = 8
 """With this many checks or more, a second thread saves more time than waking it costs."""
 _HAS_TWO_CORES: Final = (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1) > 1
-T = TypeVar("T")
 
 
-def all_pass(check: Callable[[T], bool], items: Sequence[T]) -> bool:
+def all_pass[T](check: Callable[[T], bool], items: Sequence[T]) -> bool:
     """Return ``all(map(check, items))``, with the help of a second thread. ``check`` must be safe in any thread.
 
     The caller never waits for that thread: at the end it repeats the check that the thread has not finished.

@@ -75,7 +75,7 @@ def _nulls_in(body: bytes) -> int:
 def _fields_of(model: Any) -> object:
     try:
         return model.__pydantic_serializer__.to_python(model, warnings=False)
-    except (TypeError, RuntimeError):  # pydantic turns models into dicts, which no set can hold, and no key can be
+    except TypeError, RuntimeError:  # pydantic turns models into dicts, which no set can hold, and no key can be
         return _with_fields(list(getattr(model, "__dict__", {}).values()))
 
 

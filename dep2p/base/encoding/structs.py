@@ -31,7 +31,7 @@ class FieldError(ValueError):
         """The field's name; empty when several fields do not go together."""
 
 
-def convert_fields(fields: Mapping[str, object], kind: type[S], label: str) -> S:
+def convert_fields[S: Struct](fields: Mapping[str, object], kind: type[S], label: str) -> S:
     """Make a ``kind`` from the fields of a JSON object. ``label`` begins the sentence of a refusal.
 
     Raises :class:`FieldError` with a sentence that names the field and what is expected.

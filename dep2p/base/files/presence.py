@@ -1,6 +1,6 @@
 """Tells whether a file is there, and raises ``OSError`` where that cannot be known.
 
-Since Python 3.14, `Path.exists`, `is_file` and `is_dir` also return False inside a folder that may not be entered.
+`Path.exists`, `is_file` and `is_dir` also return False inside a folder that may not be entered.
 A caller would then report stored data as missing, or start without it.
 """
 

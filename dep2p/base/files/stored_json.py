@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -10,8 +10,6 @@ from msgspec import Struct
 from dep2p.base.files.bounded_files import STATE_FILE_BYTES_MAX, read_bytes
 from dep2p.base.files.checksums import checked_text, with_checksum_line
 from dep2p.base.files.formats import StoredFormat
-
-S = TypeVar("S", bound=Struct)
 
 _ITEMS: Final = "items"
 
@@ -37,7 +35,7 @@ def encode_indented(document: object) -> bytes:
     return with_checksum_line(msgspec.json.format(msgspec.json.encode(document)))
 
 
-class JsonListFile(Generic[S]):
+class JsonListFile[S: Struct]:
     """A file with a list of structs. ``key`` names a row, whose unknown fields stay for as long as the row does.
 
     Version 0 is a bare array. A later one is an object with ``version``, ``oldest_reader`` and the array as ``items``.

@@ -26,7 +26,7 @@ class _DjangoConnection(Protocol):
 
 
 @contextmanager
-def closing_old_connections(_call: object = None) -> Generator[None, None, None]:
+def closing_old_connections(_call: object = None) -> Generator[None]:
     """The hook of a blocking handler, whose thread has connections of its own: treat it as a request."""
     _for_each_connection(_close_if_old)
     try:
@@ -43,7 +43,7 @@ class SharedConnectionCheck:
         self._next_ping_s = -math.inf
 
     @contextmanager
-    def __call__(self, _call: object) -> Generator[None, None, None]:
+    def __call__(self, _call: object) -> Generator[None]:
         if (now := time.monotonic()) >= self._next_ping_s and "django.db" in sys.modules:
             self._next_ping_s = now + _PING_INTERVAL_S
             # A hook cannot await `sync_to_async`. The thread works in order, so this precedes the handler's queries.

@@ -94,7 +94,7 @@ class _LoopStep:
 
 
 @contextmanager
-def loop_in_greenlet(selector: selectors.BaseSelector) -> Generator[None, None, None]:
+def loop_in_greenlet(selector: selectors.BaseSelector) -> Generator[None]:
     """Hide the loop of this selector, which runs inside the block, from all other greenlets."""
     state, wait, process = _AsyncioState(), selector.select, os.getpid()
     step = _LoopStep(state)

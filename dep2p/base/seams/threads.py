@@ -2,11 +2,10 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVarTuple
 
 import trio
 
-T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 InlineRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 
@@ -21,7 +20,7 @@ def replace(runner: InlineRunner | None) -> InlineRunner | None:
     return previous
 
 
-async def run_sync(
+async def run_sync[*Arguments, T](
     work: Callable[[*Arguments], T],
     *arguments: *Arguments,
     abandon_on_cancel: bool = False,

@@ -43,7 +43,7 @@ def lock_database(descriptor: int, *, shared: bool) -> None:
 
 
 @contextlib.contextmanager
-def locked_directory(path: Path) -> Generator[None, None, None]:
+def locked_directory(path: Path) -> Generator[None]:
     """Wait for a directory's lock, and hold it. Windows cannot open a directory, so a file in it has the lock."""
     descriptor = os.open(path / ".lock", os.O_RDWR | os.O_CREAT) if IS_WINDOWS else os.open(path, os.O_RDONLY)
     try:
@@ -54,7 +54,7 @@ def locked_directory(path: Path) -> Generator[None, None, None]:
 
 
 @contextlib.contextmanager
-def folder_in_use(path: Path) -> Generator[None, None, None]:
+def folder_in_use(path: Path) -> Generator[None]:
     """Keep `is_abandoned` false for a folder, without a file in it. Raises ``OSError``."""
     with contextlib.ExitStack() as stack:
         if sys.platform == "win32":

@@ -51,7 +51,7 @@ def _require(success: object, path: str | None = None) -> None:
 
 
 @contextlib.contextmanager
-def _allocated() -> Generator[c_void_p, None, None]:
+def _allocated() -> Generator[c_void_p]:
     """Yield a pointer for a result that the system allocates, and free that."""
     pointer = c_void_p()
     try:

@@ -50,7 +50,7 @@ def seconds_of(text: str) -> float | None:
         if not parts or re.sub(part, "", text) or any(unit == "M" for _, unit in parts):
             return None
         return sum(float(number) * _SECONDS[unit.lower()] for number, unit in parts)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 
@@ -66,5 +66,5 @@ def bytes_of(text: str) -> int | None:
         return None
     try:
         return int(float(found[1]) * (1 << 10 * " kmgt".index(found[2] or " ")))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -7,9 +7,8 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
-T = TypeVar("T")
 Rows = list[tuple[object, ...]]
 RunStatement = Callable[[str, Sequence[object]], Rows]
 """Runs a statement with its values. Only a statement that begins with "select" returns rows."""
@@ -38,7 +37,7 @@ class AppConnection(NamedTuple):
     """How to begin a transaction."""
 
 
-def by_class(known: Mapping[str, T], connection: object) -> T | None:
+def by_class[T](known: Mapping[str, T], connection: object) -> T | None:
     """Look up the class of a connection, and its base classes, as "package.Class"."""
     for each in connection.__class__.__mro__:  # unlike type(), this sees through the proxies of tracing libraries
         if (found := known.get(f"{each.__module__.partition('.')[0]}.{each.__name__}")) is not None:

@@ -123,7 +123,7 @@ class FileBacklog:
         try:
             entry = msgspec.json.decode(line.removeprefix(b"+"), type=_ListedFile)
             check_file_name(entry.name)
-        except (ValueError, msgspec.DecodeError, RecursionError):
+        except ValueError, msgspec.DecodeError, RecursionError:
             _logger.warning("%s has a damaged line: look for unhandled files in its directory", _shown(listed.path))
             return None
         path, size_bytes = self._directory / entry.name, entry.size_bytes

@@ -122,7 +122,7 @@ async def received_files(
     directory: Path,
     options: ReceiveFileOptions,
     progress: OnProgress | None,
-) -> AsyncGenerator[AsyncIterator[FileTransfer], None]:
+) -> AsyncGenerator[AsyncIterator[FileTransfer]]:
     """See `Client.receive_files`."""
     inbox, room = _prepared_inbox(directory, options), anyio.Semaphore(_UNREAD_MAX)
     arrived, files = anyio.create_memory_object_stream[UnreadFile]()
@@ -304,9 +304,7 @@ class FileInbox:
             await attempt.ended.wait()
 
     @contextmanager
-    def _registered(
-        self, peer: str, transfer_id: bytes | None, on_stored: OnProgress
-    ) -> Generator[_Attempt, None, None]:
+    def _registered(self, peer: str, transfer_id: bytes | None, on_stored: OnProgress) -> Generator[_Attempt]:
         attempt = _Attempt(on_stored)
         self._running[peer] += 1
         if transfer_id is not None:

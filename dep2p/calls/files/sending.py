@@ -153,7 +153,7 @@ class _Sending:
             advances, course.accepted_at_s = course.advances, None
             try:
                 outcome = await self._attempt(deadline_s + min(window_s, _LAST_OPEN_S) if is_last else deadline_s)
-            except (MaybeStoredError, DaemonUnreachableError):  # a call does not outlive its own daemon
+            except MaybeStoredError, DaemonUnreachableError:  # a call does not outlive its own daemon
                 return None
             except Dep2pError as error:
                 if not self._may_pass(error):
@@ -193,7 +193,7 @@ class _Sending:
                         stream, self._source, core, self._course, self._timeout_s, self._announce_move
                     )
                     outcome = await attempt.run()
-        except (StreamClosedError, NotMemberError):
+        except StreamClosedError, NotMemberError:
             if outcome is None:  # otherwise the verdict has come, and only the stream's end was lost
                 raise
         if outcome is None:

@@ -169,7 +169,7 @@ class JobBatch(Generic[BodyT]):
         return JobOutcome(self.name, self._ready.popleft(), self._result_type)
 
     @asynccontextmanager
-    async def _running(self) -> AsyncGenerator[Self, None]:
+    async def _running(self) -> AsyncGenerator[Self]:
         """Submit what fits, and the rest while the block waits for outcomes or when it ends."""
         self._began_s = self._now()
         while self.total and not await self._step(0):

@@ -257,7 +257,7 @@ class BaseProducer(ABC):
             sending.failed(StreamClosedError("it was withdrawn: it may or may not have been stored"))
 
     @asynccontextmanager
-    async def working(self) -> AsyncGenerator[Self, None]:
+    async def working(self) -> AsyncGenerator[Self]:
         """Send while the block runs. When it is left, what was sent may be taken (`close_timeout_s`).
 
         Then raises the error of a failed message for which nobody has waited, unless the block itself has raised.

@@ -80,7 +80,7 @@ class BaseOutboxRelay:
             raise self._ended.with_traceback(None)
 
     @asynccontextmanager
-    async def working(self) -> AsyncGenerator[Self, None]:
+    async def working(self) -> AsyncGenerator[Self]:
         """Publish committed messages while the block runs; the next relay publishes the rest."""
         self._thread.start()
         try:

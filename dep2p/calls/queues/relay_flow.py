@@ -89,7 +89,7 @@ class RelayFlow:
             self._crowded = batch.queue
             await self._work.divide(batch)  # a queue that holds delayed messages may never have room for all at once
             return None
-        except (OverloadedError, PeerNotFoundError):  # the batch is not at fault
+        except OverloadedError, PeerNotFoundError:  # the batch is not at fault
             raise
         except _REFUSED as error:
             is_missing = isinstance(error, QueueNotFoundError) and not batch.destination
@@ -141,7 +141,7 @@ class RelayFlow:
                 if any(map(shard.is_at, await self._broker.destinations(batch.queue, batch.messages, is_stale=True))):
                     return
                 raise
-        except (OverloadedError, PeerNotFoundError):
+        except OverloadedError, PeerNotFoundError:
             return
         except (*_REFUSED, PartitionMovedError, QueueFullError):
             shard.outcome = "not taken"

@@ -2,14 +2,11 @@
 
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from dep2p.calls.queues.async_library import TaskGroup
 
-T = TypeVar("T")
 
-
-class ResultLanes(Generic[T]):
+class ResultLanes[T]:
     """Sends the results of each lane in batches: those that come during a call go into the next one."""
 
     def __init__(

@@ -136,7 +136,7 @@ class CollectorFolder:
             return msgspec.json.decode(text, type=_Saved)
         except LaterReleaseError as error:
             raise TraceError(str(error)) from None
-        except (FileNotFoundError, ValueError, RecursionError):
+        except FileNotFoundError, ValueError, RecursionError:
             return _Saved()  # the pieces hold the same facts; finding them there only takes longer
 
     def _write(self, progress: Progress, collector: str) -> None:

@@ -58,7 +58,7 @@ def _events(frame: bytes, node: str, unpacker: zstandard.ZstdDecompressor) -> li
             return []
         text = unpacker.decompress(frame)
         events = _decoder.decode_lines(text)
-    except (zstandard.ZstdError, ValueError, RecursionError):
+    except zstandard.ZstdError, ValueError, RecursionError:
         return []
     if not events or not text.endswith(b"\n") or text.count(b"\n") != len(events):
         return []

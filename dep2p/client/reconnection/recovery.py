@@ -4,7 +4,7 @@ import contextvars
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import anyio
 
@@ -12,12 +12,10 @@ from dep2p.client.background import runs_in_trio
 from dep2p.client.reconnection.outages import DaemonWatch
 from dep2p.control.errors import DaemonUnreachableError
 
-T = TypeVar("T")
-
 _NAME: Final = "dep2p reconnection"
 
 
-class RecoveryTask(Generic[T]):
+class RecoveryTask[T]:
     """Work that belongs to no task group. It ends with its client at the latest."""
 
     def __init__(self, watch: DaemonWatch, work: Callable[[], Awaitable[T]]) -> None:

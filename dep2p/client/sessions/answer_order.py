@@ -68,7 +68,7 @@ class AnswerOrder:
     # For requests
 
     @contextmanager
-    def tagged(self) -> Generator[int, None, None]:
+    def tagged(self) -> Generator[int]:
         """Yield the tag of a new request, which counts as open until the block ends."""
         tag = next(self._tags)
         self._returned[tag] = anyio.Event()

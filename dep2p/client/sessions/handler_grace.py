@@ -35,7 +35,7 @@ class HandlerGrace:
         self._is_watching |= _current.get() is self
 
     @contextmanager
-    def calling(self) -> Generator[None, None, None]:
+    def calling(self) -> Generator[None]:
         """Put off the decision during a call that may bring the end as its error."""
         count = int(_current.get() is self)
         self._calls += count

@@ -229,7 +229,7 @@ def _unpack_members(source: _TarBytes, folder: Path, on_file: Callable[[str], No
 def _unpack_file(content: IO[bytes], folder: Path, name: str) -> str:
     try:
         descriptor = create_private(folder / name)
-    except (FileExistsError, NotADirectoryError):
+    except FileExistsError, NotADirectoryError:
         raise ValueError(f"{name!r} collides with another of its files") from None
     digest = hashlib.sha256()
     with open(descriptor, "wb") as file:
@@ -250,5 +250,5 @@ def _read_manifest(path: Path, archive: str) -> BackupManifest:
         document = msgspec.json.decode(checked_text(content), type=dict[str, object])
         check_version(document, Path(archive), BACKUP)
         return msgspec.convert(document, BackupManifest)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("its list of files is damaged") from None

@@ -69,7 +69,7 @@ def is_state(name: str) -> bool:
 def state_files(data_dir: Path) -> list[str]:
     """Return the relative paths of the node's state. Links are followed. Raises ``OSError``."""
 
-    def below(folder: PurePosixPath) -> Generator[str, None, None]:
+    def below(folder: PurePosixPath) -> Generator[str]:
         for entry in sorted((data_dir / folder).iterdir()):
             name = folder / entry.name
             if is_state(str(name)):
@@ -91,7 +91,7 @@ def require_restored(data_dir: Path) -> None:
 
 
 @contextlib.contextmanager
-def unused(data_dir: Path, *elsewhere: Path) -> Generator[None, None, None]:
+def unused(data_dir: Path, *elsewhere: Path) -> Generator[None]:
     """Keep a daemon from starting on the directory. Raises StoreLockedError if a node uses it, ``OSError``.
 
     ``elsewhere`` are its stores at other places. No node of this process may use them: closing a file would release

@@ -17,7 +17,7 @@ _DESCRIPTORS: Final = "/proc/self/fd"
 
 
 @contextlib.contextmanager
-def private_folder(parent: Path | None = None) -> Generator[Path, None, None]:
+def private_folder(parent: Path | None = None) -> Generator[Path]:
     """Yield an empty folder of mode 0700, by default among the temporary files. Raises ``OSError``.
 
     It first deletes such folders of killed processes, which it knows by their free lock.
@@ -38,7 +38,7 @@ def private_folder(parent: Path | None = None) -> Generator[Path, None, None]:
 
 
 @contextlib.contextmanager
-def new_file(path: Path, folder: Path) -> Generator[IO[bytes], None, None]:
+def new_file(path: Path, folder: Path) -> Generator[IO[bytes]]:
     """Yield a file of mode 0600 that appears at ``path``, durably, when the block succeeds. Raises ``OSError``.
 
     Until then it has no name, so it vanishes with the process. Where the system cannot do that, it is in ``folder``, a

@@ -42,7 +42,7 @@ async def call_and_log(api: ASGIApp, scope: Scope, receive: Receive, send: Send,
 def _fields(body: bytearray) -> dict[str, object]:
     try:
         return msgspec.json.decode(body, type=dict[str, object])
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # no body, or one that the API refuses
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:  # no body, or one that the API refuses
         return {}
 
 

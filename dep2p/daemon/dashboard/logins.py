@@ -113,7 +113,7 @@ class DashboardLogins:
         return login
 
     @contextmanager
-    def while_valid(self, login: DashboardLogin) -> Generator[None, None, None]:
+    def while_valid(self, login: DashboardLogin) -> Generator[None]:
         """Cancel the block when the login ends, since a feed must not outlive it. Raises :class:`Problem` D6021."""
         with trio.move_on_after(max(0.0, login.expires_s - self._clock())) as scope:
             self._requests[scope] = login.digest

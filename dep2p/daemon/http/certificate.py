@@ -136,7 +136,7 @@ class ListenerCertificate:
                 )
 
     @contextlib.contextmanager
-    def _reported(self) -> Generator[None, None, None]:
+    def _reported(self) -> Generator[None]:
         try:
             yield
         except OSError as error:

@@ -4,7 +4,7 @@ import contextlib
 import ipaddress
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -14,8 +14,6 @@ from dep2p.daemon.problems import Problem
 
 _BACKLOG: Final = 4_096
 """After a restart, all devices reconnect at once."""
-
-Kind = TypeVar("Kind", bound=str)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,12 +51,12 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def hosts_of(section: str, wanted: Mapping[Kind, str]) -> dict[Kind, str]:
+def hosts_of[Kind: str](section: str, wanted: Mapping[Kind, str]) -> dict[Kind, str]:
     """Return the host of each listener that is on. Raises ConfigError."""
     return {kind: split_address(text, f"[{section}] {kind}")[0] for kind, text in wanted.items() if text}
 
 
-def open_client_listeners(section: str, wanted: Mapping[Kind, str], auth: str) -> dict[Kind, ClientListener]:
+def open_client_listeners[Kind: str](section: str, wanted: Mapping[Kind, str], auth: str) -> dict[Kind, ClientListener]:
     """Open all listeners of a section, or none. Raises ConfigError, :class:`Problem` D3005."""
     found: dict[Kind, ClientListener] = {}
     with contextlib.ExitStack() as undo:

@@ -65,7 +65,7 @@ class HttpServer:
             with trio.move_on_after(self.bounds.linger_timeout_s):
                 try:
                     await stream.send_all(_BUSY)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     _logger.debug("a refused client hung up")
             await trio.aclose_forcefully(stream)
             return

@@ -4,7 +4,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 from cachetools import FIFOCache
@@ -20,15 +20,13 @@ from dep2p.protocols.mqtt.passwords import USER_PREFIX, PasswordHash, parse_pass
 from dep2p.protocols.mqtt.prefix import SitePrefix
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightSet
 
-T = TypeVar("T")
-
 _logger = logging.getLogger("dep2p.daemon.mqtt")
 _FILE_BYTES_MAX: Final = 16_777_216
 _POLL_S: Final = 1.0
 _BUCKETS_MAX: Final = 16_384
 
 
-class _WatchedFile(Generic[T]):
+class _WatchedFile[T]:
     """A file as it is now, or else as it last was valid. An error in one file holds up no other."""
 
     def __init__(self, key: str, file: str, parse: Callable[[str], T]) -> None:

@@ -106,7 +106,7 @@ class BrokerStore:
                 read = seqs[: rows[-1].seq + 1 - seqs.start] if rows else seqs
                 broker.take_page(session, read, rows, payloads, clock())
                 return True
-        except (StoreError, msgspec.DecodeError):
+        except StoreError, msgspec.DecodeError:
             broker.space.counts["commits_failed"] += 1
         self.want_page(session.key)
         return False

@@ -20,7 +20,7 @@ class UplinkPatience:
         self._left_s = _BURST_S
 
     @contextmanager
-    def for_bodies(self, bodies: Sequence[bytes]) -> Generator[None, None, None]:
+    def for_bodies(self, bodies: Sequence[bytes]) -> Generator[None]:
         """Limit the waits of the publishes in the block."""
         earned_s = sum(map(len, bodies)) / _BYTES_PER_S + len(bodies) / _MESSAGES_PER_S
         self._left_s, start_s = min(_BURST_S, self._left_s + earned_s), trio.current_time()

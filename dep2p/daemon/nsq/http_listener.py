@@ -71,7 +71,7 @@ class HttpListener:
             try:
                 with trio.fail_after(self.server.bounds.tls_handshake_timeout_s):
                     await secured.do_handshake()
-            except (trio.BrokenResourceError, trio.TooSlowError):
+            except trio.BrokenResourceError, trio.TooSlowError:
                 self.counts["tls_handshakes_failed"] += 1
                 return
             stream = TlsStream(secured)

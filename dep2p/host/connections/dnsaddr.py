@@ -41,7 +41,7 @@ async def look_up_txt(name: str) -> list[str]:
     def look_up() -> list[str]:
         try:
             answer = system_resolver().resolve(name, "TXT", lifetime=_LOOKUP_S, search=False)
-        except (NXDOMAIN, NoAnswer):
+        except NXDOMAIN, NoAnswer:
             raise UpgradeError(f"{name} has no TXT records") from None
         except DNSException as error:
             raise UpgradeError(f"cannot look up the TXT records of {name}: {str(error)[:200]}") from None

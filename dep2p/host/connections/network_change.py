@@ -99,7 +99,7 @@ class ChangeProbes:
         before = _signs_of_life(connection)
         try:
             await self._pings.ping(connection, timeout_s)
-        except (RequestTimeoutError, StreamClosedError):
+        except RequestTimeoutError, StreamClosedError:
             return _signs_of_life(connection) != before  # on a slow path, data may precede the reply
         except ProtocolNotSupportedError:
             pass  # the refusal is an answer

@@ -61,7 +61,7 @@ class PingServer:
         pings.streams += 1
         try:
             await self._echo(stream, pings.bucket)
-        except (trio.TooSlowError, StreamClosedError):
+        except trio.TooSlowError, StreamClosedError:
             stream.reset()
         finally:
             pings.streams -= 1

@@ -116,5 +116,5 @@ def usable_addrs(addrs: Sequence[bytes]) -> tuple[str, ...]:
 def _usable(raw: bytes) -> str | None:
     try:
         return parse_address(str(Multiaddr(raw))).text
-    except (ValueError, TypeError, KeyError, MultiaddrError):  # not an offence: others speak other transports
+    except ValueError, TypeError, KeyError, MultiaddrError:  # not an offence: others speak other transports
         return None

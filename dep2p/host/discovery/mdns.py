@@ -138,7 +138,7 @@ class _Listener(ServiceListener):
     def _report(self, name: str, texts: list[str]) -> None:
         try:
             self._found.send_nowait((name, texts))
-        except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError:
             logger.debug("an mDNS answer is dropped: too many at a time")
 
     def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:

@@ -1,15 +1,13 @@
 """One question to the router over UDP, and its answer."""
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
 from dep2p.errors import ProtocolError
 from dep2p.host.counters import Counters
 from dep2p.host.port_mapping.interface import Gateway, NoAnswerError
-
-T = TypeVar("T")
 
 TRIES_S: Final = (0.25, 0.5, 1.0, 2.0)
 """The timeout after each transmission of a request: the start of the schedule in RFC 6886, section 3.1."""
@@ -18,7 +16,7 @@ _MALFORMED_MAX: Final = 64
 """After this many malformed replies to one request, the router counts as unresponsive."""
 
 
-async def ask(gateway: Gateway, question: bytes, take: Callable[[bytes], T], counters: Counters) -> T:
+async def ask[T](gateway: Gateway, question: bytes, take: Callable[[bytes], T], counters: Counters) -> T:
     """Send a question and return what ``take`` makes of the answer.
 
     The socket is connected, so that the kernel takes datagrams from the router's address and port alone. ``take``

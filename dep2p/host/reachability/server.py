@@ -131,7 +131,7 @@ class DialBackServer:
         """The address as text without the peer id; "" for one that this host does not dial."""
         try:
             address = parse_address(str(Multiaddr(raw)))
-        except (ValueError, TypeError, KeyError, MultiaddrError):
+        except ValueError, TypeError, KeyError, MultiaddrError:
             return ""
         if address.peer not in (None, peer) or address.family == "dns" or address.transport == "circuit":
             return ""

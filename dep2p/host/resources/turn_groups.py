@@ -6,12 +6,9 @@ much of strangers' work and no more, however many of them there are.
 
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
 
 
-class TurnGroups(Generic[K]):
+class TurnGroups[K: Hashable]:
     """Keys that wait in two lanes, early and late work, each in the order in which they came and with its weight.
 
     Half of each group is for either lane, and what one lane leaves is the other's. So a peer that has just come waits

@@ -1,7 +1,6 @@
 """Tries several ways to make one connection, each a little after the one before."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 import trio
 from libp2p.io.exceptions import IOException
@@ -10,10 +9,8 @@ from dep2p.errors import StreamClosedError
 from dep2p.host.connections.dialer import DialedConnection, failure_reason
 from dep2p.host.connections.upgrade import UpgradeError
 
-C = TypeVar("C", bound=DialedConnection)
 
-
-async def first_connection(ways: Mapping[str, Callable[[], Awaitable[C]]], stagger_s: float) -> C:
+async def first_connection[C: DialedConnection](ways: Mapping[str, Callable[[], Awaitable[C]]], stagger_s: float) -> C:
     """Return the connection of the first way that succeeds.
 
     The next way starts when the previous one fails, or after ``stagger_s``. Raises UpgradeError with each way's name

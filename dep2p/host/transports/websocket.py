@@ -195,7 +195,7 @@ class WebSocketStream(ReadWriteCloser):
             with shielded(_CLOSE_TIMEOUT_S):
                 try:
                     await self._send(CloseConnection(code=1000))
-                except (ConnectionClosedError, OSError, trio.BrokenResourceError, trio.ClosedResourceError):
+                except ConnectionClosedError, OSError, trio.BrokenResourceError, trio.ClosedResourceError:
                     self._ended = True
         with shielded(_CLOSE_TIMEOUT_S):
             await self._tcp.close()

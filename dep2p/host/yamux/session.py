@@ -5,7 +5,7 @@ Frames of a stream that has just ended are normal (both sides end streams at the
 """
 
 from collections.abc import Callable
-from typing import Generic, Never, Protocol, TypeVar
+from typing import Never, Protocol
 
 from dep2p.errors import LocalProtocolError, ProtocolError, StreamClosedError
 from dep2p.host.resources.host_scopes import STREAM_BYTES, ConnectionResources, circuit_window_bytes, unbounded
@@ -64,8 +64,6 @@ _COUNTS = (
     "bytes_of_ended_streams",
     "receiver_failures",
 )
-
-S = TypeVar("S", bound=StreamState)
 
 
 class CoreOwner(Protocol):
@@ -133,7 +131,7 @@ def _make_no_stream(_core: object, _stream_id: int) -> Never:
     raise LocalProtocolError("the session has ended")
 
 
-class YamuxCore(Generic[S]):
+class YamuxCore[S: StreamState]:
     """One side of one session.
 
     ``make_stream`` is called with (core, stream id) for each stream of either side.

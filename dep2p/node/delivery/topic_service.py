@@ -314,7 +314,7 @@ class DeliveryTopics:
             self._check(audience, publish)
             if headers is not NO_HEADERS:
                 self._checked_headers(topic, headers)
-        except (Dep2pError, ValueError):
+        except Dep2pError, ValueError:
             return None
         return audience
 

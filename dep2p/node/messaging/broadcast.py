@@ -1,17 +1,14 @@
 """One call for many peers, with a result for each."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import trio
 
 from dep2p.errors import Dep2pError
 from dep2p.types import PeerId
 
-R = TypeVar("R")
 
-
-async def to_each(
+async def to_each[R](
     peers: Iterable[PeerId], call: Callable[[PeerId], Awaitable[R]], concurrency: int
 ) -> dict[PeerId, R | Dep2pError]:
     """Call for every peer, at most ``concurrency`` at a time; a failed peer's result is its error.

@@ -211,9 +211,7 @@ class MemberServices:
         return await request.run()
 
     @asynccontextmanager
-    async def stream_any(
-        self, name: str, body: bytes, options: AnyStreamOptions
-    ) -> AsyncGenerator[MessageStream, None]:
+    async def stream_any(self, name: str, body: bytes, options: AnyStreamOptions) -> AsyncGenerator[MessageStream]:
         """See `Node.stream_any`."""
         check_name(name)
         idle_s = options.get("idle_timeout_s")

@@ -56,7 +56,7 @@ class ServiceStreams:
         self._backlogs: WeakValueDictionary[str, _Backlog] = WeakValueDictionary()
 
     @asynccontextmanager
-    async def open(self, call: AnyCall, idle_timeout_s: float | None) -> AsyncGenerator[MessageStream, None]:
+    async def open(self, call: AnyCall, idle_timeout_s: float | None) -> AsyncGenerator[MessageStream]:
         """Yield a stream that a free handler has accepted within ``call.timeout_s``."""
         async with AsyncExitStack() as stack:
 

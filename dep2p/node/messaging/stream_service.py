@@ -97,7 +97,7 @@ class StreamService:
     @asynccontextmanager
     async def stream(
         self, peer: PeerId, name: str, body: bytes, headers: Mapping[str, object] | None, timeouts: StreamTimeouts
-    ) -> AsyncGenerator[MessageStream, None]:
+    ) -> AsyncGenerator[MessageStream]:
         """See `Messaging.stream`."""
         nursery = self._nursery
         if nursery is None:

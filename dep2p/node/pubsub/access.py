@@ -102,7 +102,7 @@ class TopicAccess:
     def outgoing_all(self, topics: Sequence[str], bodies: Sequence[bytes]) -> Sequence[bytes]:
         """Do `outgoing` for each message."""
         if self._sealer.has_rules or not self._own_topics.issuperset(topics) or _has_mark(bodies):
-            return list(map(self.outgoing, topics, bodies))
+            return list(map(self.outgoing, topics, bodies, strict=False))
         return bodies
 
     def opened(self, message: RpcMessage) -> bytes:

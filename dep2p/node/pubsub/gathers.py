@@ -123,7 +123,7 @@ class TopicGathers:
     # Asking
 
     @asynccontextmanager
-    async def gather(self, topic: str, body: bytes, options: GatherOptions) -> AsyncGenerator[Gathering, None]:
+    async def gather(self, topic: str, body: bytes, options: GatherOptions) -> AsyncGenerator[Gathering]:
         """See :meth:`dep2p.node.node.Node.gather`."""
         quorum = options.get("quorum")
         timeout_s = options.get("timeout_s", GATHER_TIMEOUT_S)

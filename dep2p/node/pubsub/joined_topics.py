@@ -95,7 +95,7 @@ class JoinedTopics:
         return state
 
     @contextmanager
-    def recording(self, name: str, recorder: TopicRecorder) -> Generator[None, None, None]:
+    def recording(self, name: str, recorder: TopicRecorder) -> Generator[None]:
         """Give the messages of a topic or pattern to a recorder. Raises as `PubSub.join`."""
         state = self.join_name(name)
         state.activity.taps[recorder], self.recorders[recorder] = recorder, name

@@ -193,7 +193,7 @@ class MissedMessages:
             if not topic.is_over:
                 self._doubtful[topic, author] = was_disconnected or self._doubtful.get((topic, author), False)
             return
-        except (Dep2pError, struct.error):  # it is gone again: the range is compared with the next
+        except Dep2pError, struct.error:  # it is gone again: the range is compared with the next
             if not (heard.was_cut_off and self._membership.topology.hubs()):
                 return
             heard.failures += 1
@@ -331,7 +331,7 @@ class MissedMessages:
         """Return the topic and the range of a question. Raises HandlerError."""
         try:
             (low, high), name = _PAIR.unpack_from(question), question[_PAIR.size :].decode()
-        except (struct.error, UnicodeDecodeError):
+        except struct.error, UnicodeDecodeError:
             raise HandlerError("the request is two numbers of 8 bytes and a topic in UTF-8") from None
         if len(name) > self._pubsub.params.topic_bytes_max:
             raise HandlerError("the topic is too long")

@@ -518,7 +518,7 @@ class PubSubLinks:
         try:
             await self.neighbours.dial(peer)
             self.add(peer)
-        except (Dep2pError, TimeoutError):
+        except Dep2pError, TimeoutError:
             self.counters["dials_failed"] += 1
         finally:
             self._dialing.pop(peer, None)

@@ -47,7 +47,7 @@ _IF_NO_PEERS: Final[dict[str, Literal["error", "queue", "ignore"]]] = {
 def _checked(on_no_peers: OnNoPeers) -> Literal["error", "queue", "ignore"]:
     try:
         return _IF_NO_PEERS[on_no_peers]
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise ValueError(f'on_no_peers is {on_no_peers!r}: it must be "error", "queue" or "ok"') from None
 
 

@@ -57,7 +57,7 @@ class TopicViewers:
         self._answers: FIFOCache[tuple[PeerId, str], _ViewerAnswer] = FIFOCache(_ANSWERS_MAX)
 
     @asynccontextmanager
-    async def viewing(self, name: str) -> AsyncGenerator[None, None]:
+    async def viewing(self, name: str) -> AsyncGenerator[None]:
         """Join a topic or pattern for a block, once the record that names this node as its viewer is on its way."""
         membership = self._membership
         self._names[name] += 1

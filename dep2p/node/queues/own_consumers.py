@@ -44,7 +44,7 @@ class OwnConsumers:
         return stem + hashlib.blake2b(stem + self.peer.encode(), digest_size=_MARK_BYTES).digest()
 
     @contextmanager
-    def running(self, queue: str, name: bytes) -> Generator[None, None, None]:
+    def running(self, queue: str, name: bytes) -> Generator[None]:
         """Run the block in which a consumer may work."""
         self._open[queue, name] = self._open.get((queue, name), 0) + 1
         try:

@@ -186,7 +186,7 @@ class HandshakeScheduler:
             try:
                 await self._handshakes.settle(connection, again=again)
                 return True
-            except (ProtocolNotSupportedError, NotMemberError):
+            except ProtocolNotSupportedError, NotMemberError:
                 self._counts["not_in_realm"] += 1
                 if absences == len(ABSENT_DELAYS_S):
                     return False

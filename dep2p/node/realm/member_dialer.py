@@ -107,7 +107,7 @@ class MemberDialer:
                 # Retry on the surviving connection if both sides have dialed, or else on a new one.
                 await self._wait_ended(connection)
                 continue
-            except (ProtocolNotSupportedError, NotMemberError):
+            except ProtocolNotSupportedError, NotMemberError:
                 refusal = self._admission.refusal(connection)
                 raise NotMemberError(refusal or f"{peer} is not in the realm {self._realm.name!r}") from None
             if connection.id in self._handshakes.verified:

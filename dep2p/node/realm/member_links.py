@@ -199,7 +199,7 @@ class MemberLinks:
             await self._end_writing(stream)
             while await stream.read():
                 pass
-        except (Dep2pError, TimeoutError):
+        except Dep2pError, TimeoutError:
             self._counts["leave_unsaid"] += 1
 
     async def _end_writing(self, stream: ByteStream) -> None:

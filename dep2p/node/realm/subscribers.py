@@ -8,21 +8,19 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 _logger = logging.getLogger("dep2p.realm")
-_T = TypeVar("_T")
 
 
-class RealmSubscribers(Generic[_T]):
+class RealmSubscribers[T]:
     """The callbacks for one kind of event."""
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
         self._keys = itertools.count()
-        self._callbacks: dict[int, Callable[[_T], None]] = {}
+        self._callbacks: dict[int, Callable[[T], None]] = {}
 
-    def add(self, callback: Callable[[_T], None]) -> Callable[[], None]:
+    def add(self, callback: Callable[[T], None]) -> Callable[[], None]:
         """Register a callback, and return a function that removes it."""
         key = next(self._keys)
         self._callbacks[key] = callback
@@ -32,7 +30,7 @@ class RealmSubscribers(Generic[_T]):
 
         return end
 
-    def notify(self, event: _T) -> None:
+    def notify(self, event: T) -> None:
         """Call each callback. One that raises is logged and counted."""
         for callback in list(self._callbacks.values()):
             try:

@@ -407,7 +407,7 @@ class SessionService:
         token: str | None = None,
         options: SessionOptions | None = None,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[OpenSession, None]:
+    ) -> AsyncGenerator[OpenSession]:
         """See `Sessions.open`."""
         session = await self.start(peer, name, body, token=token, options=options, timeout_s=timeout_s)
         try:

@@ -144,7 +144,7 @@ class Clocks:
             self._counts["readings_failed_not_supported"] += 1
         except ProtocolError:
             self._counts["readings_failed_malformed"] += 1
-        except (Dep2pError, trio.TooSlowError):
+        except Dep2pError, trio.TooSlowError:
             self._counts["readings_failed"] += 1
         else:
             self._counts["readings"] += 1

@@ -173,7 +173,7 @@ class NetworkCheck:
     async def _large(self, joined: Joined, peer: PeerId) -> LargeVerdict:
         try:
             await joined.services.network_reports.ask(peer, padding_bytes=PROBE_BYTES, timeout_s=LARGE_S)
-        except (RequestTimeoutError, StreamClosedError):
+        except RequestTimeoutError, StreamClosedError:
             return "lost"
         except ProtocolError:
             return "pass"

@@ -98,9 +98,7 @@ class Outbox:
         return replayed
 
     @asynccontextmanager
-    async def statuses(
-        self, *, realm: RealmChoice = None
-    ) -> AsyncGenerator[AsyncIterator[DeliveryStatus | Lagged], None]:
+    async def statuses(self, *, realm: RealmChoice = None) -> AsyncGenerator[AsyncIterator[DeliveryStatus | Lagged]]:
         """Yield every change of a reliable message's state from now on, in order; for one realm, or for all currently
         joined realms.
         """

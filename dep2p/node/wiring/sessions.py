@@ -80,7 +80,7 @@ class Sessions:
         return self._registry.serve(realm_id, entry)
 
     @asynccontextmanager
-    async def accept(self, name: str, *, realm: RealmChoice = None) -> AsyncGenerator[AsyncIterator[Session], None]:
+    async def accept(self, name: str, *, realm: RealmChoice = None) -> AsyncGenerator[AsyncIterator[Session]]:
         """Yield each new session named ``name`` while the block runs. The program pushes into it, receives its requests
         by iterating over it, and ends it.
 

@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Generic, TypeVar
 
 import trio
 
@@ -10,11 +9,9 @@ from dep2p.calls.credentials import RealmChoice
 from dep2p.errors import AccessDeniedError
 from dep2p.node.realm.rights.roster import NodeRoster
 
-_T = TypeVar("_T")
 
-
-class _DeniableChannel(trio.abc.ReceiveChannel[_T], Generic[_T]):
-    def __init__(self, send: trio.MemorySendChannel[_T], receive: trio.MemoryReceiveChannel[_T]) -> None:
+class _DeniableChannel[T](trio.abc.ReceiveChannel[T]):
+    def __init__(self, send: trio.MemorySendChannel[T], receive: trio.MemoryReceiveChannel[T]) -> None:
         self._send = send
         self._receive = receive
         self._denial: AccessDeniedError | None = None
@@ -23,7 +20,7 @@ class _DeniableChannel(trio.abc.ReceiveChannel[_T], Generic[_T]):
         self._denial = self._denial or denial
         self._send.close()
 
-    async def receive(self) -> _T:
+    async def receive(self) -> T:
         try:
             return await self._receive.receive()
         except trio.EndOfChannel:
@@ -36,14 +33,14 @@ class _DeniableChannel(trio.abc.ReceiveChannel[_T], Generic[_T]):
 
 
 @asynccontextmanager
-async def until_denied(
+async def until_denied[T](
     roster: NodeRoster,
     realm: RealmChoice,
-    send: trio.MemorySendChannel[_T],
-    receive: trio.MemoryReceiveChannel[_T],
+    send: trio.MemorySendChannel[T],
+    receive: trio.MemoryReceiveChannel[T],
     *,
     service: str | None = None,
-) -> AsyncGenerator[AsyncIterator[_T], None]:
+) -> AsyncGenerator[AsyncIterator[T]]:
     """Yield the items of a channel. After the last one, iterating raises the error of `NodeRoster.watch_serving`."""
     async with _DeniableChannel(send, receive) as channel:
         unwatch = roster.watch_serving(realm, service, channel.deny)

@@ -137,7 +137,7 @@ class MysqlConnection:
             cursor.executemany(query, rows)
 
     @contextlib.contextmanager
-    def transaction(self, *, is_trial: bool) -> Generator[None, None, None]:
+    def transaction(self, *, is_trial: bool) -> Generator[None]:
         """Commit at the end of the block; roll back after an error, and after a trial."""
         self.change("BEGIN")
         try:
@@ -151,7 +151,7 @@ class MysqlConnection:
             raise
 
     @contextlib.contextmanager
-    def _cursor(self) -> Generator[Any, None, None]:
+    def _cursor(self) -> Generator[Any]:
         try:
             with self._db.cursor() as cursor:
                 yield cursor

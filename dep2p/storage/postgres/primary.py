@@ -127,7 +127,7 @@ class PostgresServers:
                 return "a standby"
             try:
                 (name,) = db.execute("select pg_walfile_name(pg_current_wal_lsn())").fetchone() or ("0",)
-            except (psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.errors.ObjectNotInPrerequisiteState):
+            except psycopg.ProgrammingError, psycopg.NotSupportedError, psycopg.errors.ObjectNotInPrerequisiteState:
                 return self._timeline  # a server without PostgreSQL's log
         timeline = int(name[:8], 16)
         return timeline if timeline >= self._timeline else f"replaced: timeline {timeline}, not {self._timeline}"

@@ -37,7 +37,7 @@ def malformed(fault: str) -> sqlite3.DatabaseError:
 
 
 @contextlib.contextmanager
-def unless_damaged() -> Generator[None, None, None]:
+def unless_damaged() -> Generator[None]:
     """End a block early if it meets a damaged page."""
     try:
         yield
@@ -75,7 +75,7 @@ def damage_of_log(path: Path) -> str | None:
 
 
 @contextlib.contextmanager
-def as_one_file(path: Path, what: str, on_loss: OnLoss) -> Generator[Path, None, None]:
+def as_one_file(path: Path, what: str, on_loss: OnLoss) -> Generator[Path]:
     """Yield a file with all that the next start would find in a store that is not in use, and report lost commits.
 
     The store is not changed: if it has a log, that is folded into a temporary copy. Raises StoreError, ``OSError``,

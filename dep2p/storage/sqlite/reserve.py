@@ -82,7 +82,7 @@ class Reserve:
                         raise
 
     @contextlib.contextmanager
-    def _explained(self) -> Generator[None, None, None]:
+    def _explained(self) -> Generator[None]:
         try:
             yield
         except BaseException as error:

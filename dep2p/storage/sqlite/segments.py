@@ -193,7 +193,7 @@ class Bodies:
         index = [0] * (_FIELDS * len(rows))
         index[0::_FIELDS] = map(len, metas)
         index[1::_FIELDS] = index[2::_FIELDS] = sizes
-        index[4::_FIELDS] = map(zlib.crc32, bodies, map(zlib.crc32, metas))
+        index[4::_FIELDS] = map(zlib.crc32, bodies, map(zlib.crc32, metas), strict=False)
         parts = metas + bodies
         parts[0::2], parts[1::2] = metas, bodies
         return _segment(partition, rows[0].seq, size, index, parts)

@@ -193,7 +193,7 @@ class SqliteStore:
         self._deletion = DeletionWatch(self.path, self.contents, lambda loss: self.on_loss(loss))
 
     @contextlib.contextmanager
-    def reading(self) -> Generator[None, None, None]:
+    def reading(self) -> Generator[None]:
         """Open a backup for reads only, in place of `open`. Raises StoreError."""
         db = self._db = open_backup(self.path)
         self._is_backup = True
@@ -297,7 +297,7 @@ class SqliteStore:
             watched.extend(as_ranges(sorted([seq for _, seq in found])))
 
     @contextlib.contextmanager
-    def reading_rows(self) -> Generator[sqlite3.Connection, None, None]:
+    def reading_rows(self) -> Generator[sqlite3.Connection]:
         """Yield the connection for a read, and report the damaged messages that it meets. Raises StoreError."""
         try:
             yield self._open_db

@@ -103,7 +103,7 @@ class Tally:
         """Return what the file has lost of the run before. Writes nothing. Raises ``sqlite3.Error``."""
         try:
             told = _checked(_RECORD.unpack(read_bytes(tally_of(self._path))))
-        except (OSError, struct.error):
+        except OSError, struct.error:
             told = None
         if not self._had_file:
             return None if told is None else self._lost("the file was deleted or moved away", None)

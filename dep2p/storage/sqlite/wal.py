@@ -51,7 +51,7 @@ def spare_of(path: Path) -> Path:
 
 
 @contextmanager
-def spared_log(path: Path, page_bytes: int, size_bytes: int) -> Generator[None, None, None]:
+def spared_log(path: Path, page_bytes: int, size_bytes: int) -> Generator[None]:
     """Inside, the file is closed, which removes its log. Then ``size_bytes`` of the log's blocks are the spare."""
     held = path.with_name(path.name + "-held")
     with contextlib.suppress(OSError):  # a file system without links has no spare
@@ -124,7 +124,7 @@ def _sum(data: bytes, sum_0: int, sum_1: int, order: str) -> tuple[int, int]:
 
 
 @contextmanager
-def kept_log(path: Path) -> Generator[None, None, None]:
+def kept_log(path: Path) -> Generator[None]:
     """Restore the write-ahead log after the block, since closing the database checkpoints and deletes it."""
     log = log_of(path)
     kept = log.with_name(log.name + ".kept")

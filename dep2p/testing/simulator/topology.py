@@ -106,7 +106,7 @@ def _seconds_table(text: str) -> tuple[tuple[float, ...], ...]:
         try:
             if cells:
                 rows.append(tuple(float(ms) / 1_000 for ms in next(csv.reader([cells], delimiter=separator))))
-        except (ValueError, csv.Error):
+        except ValueError, csv.Error:
             raise ValueError(
                 f"line {number} is {line[:60]!r}: write only milliseconds like 1.5, without titles or empty cells"
             ) from None

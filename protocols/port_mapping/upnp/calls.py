@@ -94,7 +94,7 @@ def external_host_of(answer: Mapping[str, str]) -> str:
     """Return the address of GetExternalIPAddress; "" when the router names none that a machine can have."""
     try:
         return checked_host(IPv4Address(answer.get("NewExternalIPAddress", "")))
-    except (AddressValueError, ProtocolError):
+    except AddressValueError, ProtocolError:
         return ""
 
 

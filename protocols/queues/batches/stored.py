@@ -5,7 +5,7 @@ A run marks its ended jobs, so a job that a seek brings back cannot replace its 
 """
 
 import struct
-from typing import Annotated, Final, TypeVar, get_args
+from typing import Annotated, Final, get_args
 
 import msgspec
 from msgspec import Meta, Struct
@@ -24,7 +24,6 @@ _STATUSES: Final[tuple[JobStatus, ...]] = get_args(JobStatus)
 _FORMS: Final[tuple[ValueForm, ...]] = get_args(ValueForm)
 
 _Whole = Annotated[int, Meta(ge=0, le=2**62)]
-_Record = TypeVar("_Record", "BatchRecord", "RunRecord")
 
 
 class BatchRecord(Struct):
@@ -137,7 +136,7 @@ def is_batch_name(name: str) -> bool:
     return name.count("@") == 1
 
 
-def decode_record(raw: bytes, kind: type[_Record]) -> _Record:
+def decode_record[Record: ("BatchRecord", "RunRecord")](raw: bytes, kind: type[Record]) -> Record:
     """Decode a stored record. Raises ``ValueError``."""
     try:
         return msgspec.msgpack.decode(raw, type=kind)
@@ -159,5 +158,5 @@ def ended_job(row: DeadLetterRow) -> EndedJob | None:
         if _STATUSES[status] == "finished":
             return EndedJob(index, "finished", row.body, _FORMS[form])
         return EndedJob(index, _STATUSES[status], error=row.body.decode(errors="replace"))
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         return None

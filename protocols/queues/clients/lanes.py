@@ -3,17 +3,15 @@ its own keys. Pure."""
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 UNSETTLED_MAX: Final = 128
 """The most keyed strict messages of a lane that are in flight or whose outcome is unknown. Each has its own publisher,
 and a queue or shard remembers 1,024 publishers; it would store a forgotten publisher's message again on a retry.
 """
 
-_Q = TypeVar("_Q")
 
-
-class SendLane(Generic[_Q]):
+class SendLane[Q]:
     """The key queues that go to one broker or shard, and the attempts that they have under way."""
 
     def __init__(self, in_flight_max: int, shard: int | None = None) -> None:
@@ -28,11 +26,11 @@ class SendLane(Generic[_Q]):
         self.failures: int = 0
         """A shard's failures in a row. Until it works again it gets one attempt at a time, not one for each key."""
         self.paused_until: float | None = None
-        self.ready: deque[_Q] = deque()
-        self._held: deque[_Q] = deque()
+        self.ready: deque[Q] = deque()
+        self._held: deque[Q] = deque()
         """Key queues whose head waits until fewer are unsettled."""
 
-    def next_queue(self, is_fresh: Callable[[_Q], bool]) -> _Q | None:
+    def next_queue(self, is_fresh: Callable[[Q], bool]) -> Q | None:
         """Return the next key queue that may send. One with a fresh strict message goes behind those that are held."""
         if self.paused_until is not None or self.in_flight >= (1 if self.failures else self.in_flight_max):
             return None
@@ -47,7 +45,7 @@ class SendLane(Generic[_Q]):
                 break
         return held.popleft() if held and has_room else None
 
-    def take_all(self) -> list[_Q]:
+    def take_all(self) -> list[Q]:
         """Remove the key queues that wait here, and return them."""
         taken = [*self._held, *self.ready]
         self._held.clear()

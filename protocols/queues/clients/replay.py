@@ -13,7 +13,7 @@ _BATCH_BYTES: Final = 262_144
 
 async def browsed(
     ask: Callable[[BrowseMessages], Awaitable[ExportPage]], request: BrowseMessages
-) -> AsyncGenerator[MessageInfo, None]:
+) -> AsyncGenerator[MessageInfo]:
     """Yield the messages of all pages."""
     while True:
         page = await ask(request)

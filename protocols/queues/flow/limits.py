@@ -1,6 +1,6 @@
 """Limits of a queue and of a channel, which can change while they are in use, and the rates that follow. Pure."""
 
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -50,10 +50,8 @@ class ChannelLimits(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 NO_QUEUE_LIMITS: Final = QueueLimits()
 NO_CHANNEL_LIMITS: Final = ChannelLimits()
 
-_Limits = TypeVar("_Limits", bound=QueueLimits | ChannelLimits)
 
-
-def share_of(limits: _Limits, shards: int) -> _Limits:
+def share_of[Limits: QueueLimits | ChannelLimits](limits: Limits, shards: int) -> Limits:
     """Return the limits for one of so many shards, whose rates add up to the given ones."""
     names = ("deliver_per_s",) if isinstance(limits, ChannelLimits) else ("publish_per_s", "member_publish_per_s")
     return replace(limits, **{name: getattr(limits, name) / shards for name in names})

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -31,7 +31,6 @@ _OPTIONS_KEY: Final = encode_canonical("options")
 _EMPTY_MAP: Final = encode_canonical({})
 _BIG_NUMBER_TAG: Final = b"\xc2"
 _OPTIONS_TRIED: Final = 16
-_T = TypeVar("_T")
 _OPTIONS: Final = options_as_dict(QueueOptions())
 """The known options, and by their defaults the type of each."""
 
@@ -238,18 +237,18 @@ def decode_schedule(raw: bytes, key: str) -> StoredSchedule:
     return _from_json(raw, key, StoredSchedule)
 
 
-def _from_json(raw: bytes, key: str, kind: type[_T]) -> _T:
+def _from_json[T](raw: bytes, key: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(raw, type=kind)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ProtocolError(f"the definition {key} is malformed: {error}") from None
 
 
-def _convert(raw: bytes, key: str, kind: type[_T]) -> _T:
+def _convert[T](raw: bytes, key: str, kind: type[T]) -> T:
     return _as_type(decode_value(raw, key), key, kind)
 
 
-def _as_type(value: object, key: str, kind: type[_T]) -> _T:
+def _as_type[T](value: object, key: str, kind: type[T]) -> T:
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:

@@ -91,7 +91,7 @@ def open_key(envelope: bytes, realm_id: RealmId, epoch: bytes, key_id: bytes, id
     info = _info(realm_id, epoch, identity.peer_id)
     try:
         secret = _SUITE.decrypt(envelope, X25519PrivateKey.from_private_bytes(scalar), info)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
     candidates = (EpochKey(level, secret) for level in range(LEVEL_MAX + 1))
     return next((key for key in candidates if key.id == key_id), None)

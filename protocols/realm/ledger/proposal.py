@@ -30,7 +30,7 @@ class AuthorityProposal:
         try:
             raw = base64.b64decode("".join(text.split()).removeprefix(_PREFIX), altchars=b"-_", validate=True)
             return proposal_of(RealmId(raw[:32].hex()), decode_entry(raw[32:]))
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             raise ValueError(
                 f"this is not an intact proposal: copy the whole line that starts with {_PREFIX}"
             ) from None

@@ -109,7 +109,7 @@ def typed_values(seed, count):
         try:
             hint, draw = drawing.any_type(drawing.random.randint(1, 3))
             values = [draw() for _ in range(4)]
-        except (pydantic.PydanticUserError, pydantic.ValidationError):  # no program could have this type or value
+        except pydantic.PydanticUserError, pydantic.ValidationError:  # no program could have this type or value
             continue
         yield hint, values
 

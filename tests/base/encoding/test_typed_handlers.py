@@ -91,16 +91,12 @@ async def test_text_is_json_where_the_return_annotation_allows_more():
     assert await request_handler(optional)(REQUEST) == b'"null"'
 
 
-needs_lazy_annotations = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
-
-
 def lazily_annotated(program, **names):
     """Return the handler of a program that lacks this file's import from __future__."""
     exec(compile(program, "program", "exec", dont_inherit=True), names)
     return names["handler"]
 
 
-@needs_lazy_annotations
 @pytest.mark.parametrize("annotation", ["Request", "Request[bytes]", "Request | None"])
 def test_a_lazy_annotation_may_name_a_class_that_only_the_type_checker_imports(annotation, caplog):
     handler = lazily_annotated(f"async def handler(request: {annotation}): ...")
@@ -108,7 +104,6 @@ def test_a_lazy_annotation_may_name_a_class_that_only_the_type_checker_imports(a
     assert not caplog.records
 
 
-@needs_lazy_annotations
 async def test_a_lazy_annotation_that_fails_leaves_the_others_their_names_of_the_class_body():
     program = """
 class Shop:
@@ -120,14 +115,12 @@ handler = Shop().price
     assert await request_handler(lazily_annotated(program, Item=Item))(REQUEST) == b"[3]"
 
 
-@needs_lazy_annotations
 @pytest.mark.parametrize("result", ["Sequence[int]", "sys.only_in_stubs", "int[str]"])
 async def test_a_handler_gets_its_typed_body_whichever_error_another_lazy_annotation_raises(result):
     program = f"async def handler(item: Item) -> {result}: return [item.price]"
     assert await request_handler(lazily_annotated(program, Item=Item, sys=sys))(REQUEST) == b"[3]"
 
 
-@needs_lazy_annotations
 def test_a_lazy_annotation_of_the_body_that_fails_is_reported_as_it_was_written():
     handler = lazily_annotated("async def handler(request: Request[Decimal]): ...", Request=Request)
     with pytest.raises(TypeError, match=r"annotation 'Request\[Decimal\]' .* not under TYPE_CHECKING"):

@@ -58,7 +58,7 @@ class Served:
             time.sleep(0.005)
 
     @contextmanager
-    def time_stopped(self) -> Generator[None, None, None]:
+    def time_stopped(self) -> Generator[None]:
         """Stop the API's clock, for the steps of a test that must come before one of its timeouts."""
         clock = self.do(trio.lowlevel.current_clock)
         self.do(setattr, clock, "rate", 0)
@@ -83,9 +83,7 @@ class Served:
 
 
 @contextmanager
-def serving(
-    bounds: ControlBounds | None = None, settings: dict[str, object] | None = None
-) -> Generator[Served, None, None]:
+def serving(bounds: ControlBounds | None = None, settings: dict[str, object] | None = None) -> Generator[Served]:
     """Serve a :class:`FakeNode` until the block is left."""
     with tempfile.TemporaryDirectory(prefix="dep2p-") as directory:
         flags: dict[str, object] = {"node.data_dir": directory, "limits.drain_timeout_s": 2.0, **(settings or {})}

@@ -50,7 +50,7 @@ def reading_costs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def watched() -> AsyncGenerator[tuple[Node, Node, Control], None]:
+async def watched() -> AsyncGenerator[tuple[Node, Node, Control]]:
     async with (
         open_nodes(2) as (ann, bob),
         open_control(ann, load_config(flags={"node.data_dir": "/unused"})) as control,

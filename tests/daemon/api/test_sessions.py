@@ -49,7 +49,7 @@ def pair(served: Served) -> Iterator[Pair]:
 
 
 @contextmanager
-def pair_behind(served: Served) -> Generator[Pair, None, None]:
+def pair_behind(served: Served) -> Generator[Pair]:
     """Two nodes, one of them with its sessions behind the API."""
     nodes: list[Node] = []
     stop: list[trio.Event] = []

@@ -26,7 +26,7 @@ HEALTH = {"GET /healthz", "GET /readyz"}
 
 
 @contextmanager
-def program(served: Served, *rights: str) -> Generator[httpx.Client, None, None]:
+def program(served: Served, *rights: str) -> Generator[httpx.Client]:
     made = served.http.post("/v1/tokens", json={"name": "app", "rights": rights})
     assert made.status_code == 201, made.text
     headers = {"authorization": f"Bearer {made.json()['secret']}"}

@@ -225,7 +225,7 @@ async def _programs(scene: Scene, *, task_status: TaskStatus[None]) -> None:
 
 
 @contextmanager
-def live_scene(markup: str = MARKUP) -> Generator[Scene, None, None]:
+def live_scene(markup: str = MARKUP) -> Generator[Scene]:
     """Run the daemons and their programs for the block. ``markup`` is the text that eve writes."""
     with ExitStack() as stack:
         scene = Scene(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-"))), stack, markup)

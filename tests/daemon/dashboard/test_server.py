@@ -22,7 +22,7 @@ pytestmark = pytest.mark.real
 
 
 @asynccontextmanager
-async def dashboard(folder: Path, listen: str = "auto") -> AsyncGenerator[tuple[DashboardServer, trio.Nursery], None]:
+async def dashboard(folder: Path, listen: str = "auto") -> AsyncGenerator[tuple[DashboardServer, trio.Nursery]]:
     config = load_config(flags={"node.data_dir": str(folder), "dashboard.listen": listen, "control.socket": "/unused"})
     async with trio.open_nursery() as nursery:
         yield (

@@ -59,7 +59,7 @@ class Application:
 @asynccontextmanager
 async def connected(
     app: ASGIApp, *, tcp: bool = False, bounds: ControlBounds | None = None
-) -> AsyncGenerator[trio.SocketStream, None]:
+) -> AsyncGenerator[trio.SocketStream]:
     """A client of a server that has one connection."""
     if tcp:
         with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -78,7 +78,7 @@ class World:
 
 
 @asynccontextmanager
-async def world(directory: Path, bounds: ControlBounds = BOUNDS, *, made: bool = True) -> AsyncGenerator[World, None]:
+async def world(directory: Path, bounds: ControlBounds = BOUNDS, *, made: bool = True) -> AsyncGenerator[World]:
     cert, key = directory / "control.crt", directory / "control.key"
     if made:
         make_certificate(cert, key)

@@ -2,12 +2,10 @@
 # Installs the NSQ clients of the interop tests, unchanged, beside this script: nsqjs from npm, pynsq and gnsq from PyPI.
 set -eu
 cd "$(dirname "$0")"
-npm=../../../.venv/bin/npm
-[ -x "$npm" ] || npm=npm
-if ! command -v "$npm" >/dev/null 2>&1; then
+if ! command -v npm >/dev/null 2>&1; then
     echo "nsq clients: npm is not here, so the tests with nsqjs will be skipped" >&2
 elif ! { [ -e node_modules/.locked ] && cmp -s package-lock.json node_modules/.locked; }; then
-    "$npm" ci --ignore-scripts --loglevel=error
+    npm ci --ignore-scripts --loglevel=error
     cp package-lock.json node_modules/.locked
 fi
 if ! { [ -e venv/.locked ] && cmp -s requirements.txt venv/.locked; }; then

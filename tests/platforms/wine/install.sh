@@ -17,7 +17,7 @@ if cmp -s requirements.lock "$out/locked"; then exit 0; fi
 
 if [ ! -f "$out/python/bcryptprimitives.dll" ]; then
     rm -rf "$out/python"
-    micromamba create -q -y -p "$out/python" --platform win-64 --override-channels -c conda-forge python=3.12
+    micromamba create -q -y -p "$out/python" --platform win-64 --override-channels -c conda-forge python=3.15
     rm -rf "$out/python/lib"  # Wine would take it for Lib
     rm "$out/python/DLLs/_wmi.pyd"  # its queries crash Wine 8, and Python has a fallback
     # Libraries in Rust need ProcessPrng, which Wine 8 lacks.
@@ -29,5 +29,5 @@ fi
     grep -oE '^[a-z][^ ]+' packaging/node.lock
     grep -oE '^(setuptools|pytest|pluggy|iniconfig|paho-mqtt)==[^ ]+' requirements.lock
 } >"$out/wanted"
-.venv/bin/python -m pip download -q --no-deps --platform win_amd64 --python-version 3.12 -d "$out/wheels" -r "$out/wanted"
+.venv/bin/python -m pip download -q --no-deps --platform win_amd64 --python-version 3.15 -d "$out/wheels" -r "$out/wanted"
 cp requirements.lock "$out/locked"

@@ -286,7 +286,7 @@ def test_garbage_raises_protocol_errors_only(data: bytes) -> None:
     for read in readers:
         try:
             read(data)
-        except (ProtocolError, UpnpFaultError):
+        except ProtocolError, UpnpFaultError:
             pass
 
 

@@ -223,7 +223,7 @@ class World:
                 else:
                     server.respond(request_id, FAILURE, b"\0\0\0\3no")
                 self.answers += 1
-        except (AlreadyRespondedError, SessionFullError, SessionClosedError):
+        except AlreadyRespondedError, SessionFullError, SessionClosedError:
             pass
         self._note(before)
 

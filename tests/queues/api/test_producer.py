@@ -53,7 +53,7 @@ class Shaky(LocalQueues):
 
 
 @asynccontextmanager
-async def shaky_brokers(count: int) -> AsyncGenerator[list[Shaky], None]:
+async def shaky_brokers(count: int) -> AsyncGenerator[list[Shaky]]:
     async with queue_sides(count) as sides:
         brokers = [Shaky(side.engine, side.rights) for side in sides]
         for broker in brokers:

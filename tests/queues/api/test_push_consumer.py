@@ -41,7 +41,7 @@ class QueueSetup:
 
 
 @pytest.fixture(params=["local", "remote"])
-async def setup(request: pytest.FixtureRequest) -> AsyncGenerator[QueueSetup, None]:
+async def setup(request: pytest.FixtureRequest) -> AsyncGenerator[QueueSetup]:
     async with queue_sides() as (broker, requester):
         if request.param == "local":
             yield QueueSetup(broker.queues, broker, None)

@@ -41,7 +41,7 @@ class QueuesSetup:
 
 
 @pytest.fixture(params=["local", "remote"])
-async def setup(request: pytest.FixtureRequest) -> AsyncGenerator[QueuesSetup, None]:
+async def setup(request: pytest.FixtureRequest) -> AsyncGenerator[QueuesSetup]:
     async with queue_sides(3) as (broker, *others):
         queues: Queues = broker.queues if request.param == "local" else others[0].at(broker)
         await queues.create("jobs", {"msg_timeout_max_s": 600.0, "max_attempts": 3})

@@ -174,7 +174,7 @@ class SetSide(QueueSide):
 @asynccontextmanager
 async def set_of_nodes(
     failover_group: int = 2, members: int = 2, *, limits: Limits | None = None
-) -> AsyncGenerator[tuple[list[SetSide], list[QueueSide]], None]:
+) -> AsyncGenerator[tuple[list[SetSide], list[QueueSide]]]:
     """Nodes that share a store, of which the first is the broker of the queues, and members."""
     network = MemoryNetwork()
     server = SharedMemory()

@@ -55,7 +55,7 @@ class Far:
 
 
 @asynccontextmanager
-async def receivings() -> AsyncGenerator[tuple[Receivings, Counter[str]], None]:
+async def receivings() -> AsyncGenerator[tuple[Receivings, Counter[str]]]:
     counters: Counter[str] = Counter()
     async with trio.open_nursery() as nursery:
 

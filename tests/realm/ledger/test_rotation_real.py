@@ -23,7 +23,7 @@ async def connect(node: Node, other: Node) -> None:
             try:
                 await node.membership().connect(other.peer_id, other.listen_addrs())
                 return
-            except (RequestTimeoutError, PeerNotFoundError):
+            except RequestTimeoutError, PeerNotFoundError:
                 await node.host.disconnect(other.peer_id)
 
 

@@ -124,7 +124,7 @@ class HealthyDay:
                     async with self._world.client(machine, script=name) as client:
                         with trio.move_on_after(life_s * self._rng.uniform(0.8, 1.2)):
                             await program(client)
-            except* (Dep2pError, ConnectionError, trio.BrokenResourceError):
+            except* Dep2pError, ConnectionError, trio.BrokenResourceError:
                 pass  # a daemon or another program is restarting
             await trio.sleep(wait_s)
 

@@ -65,7 +65,7 @@ def count_blocks(folder, scratch):
             shutil.copy(each, scratch)
         with contextlib.closing(sqlite3.connect(scratch / "queues.sqlite")) as db:
             return db.execute("select count(*) from block_topics").fetchone()[0]
-    except (FileNotFoundError, sqlite3.DatabaseError):
+    except FileNotFoundError, sqlite3.DatabaseError:
         return 0
 
 

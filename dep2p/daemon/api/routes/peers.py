@@ -69,7 +69,7 @@ async def ping(control: Control, request: HttpRequest) -> ASGIApp:
     for _ in range(call.count):
         try:
             rtts_ms.append(round(await control.node.ping(peer, timeout_s=timeout_s) * 1000, 3))
-        except (RequestTimeoutError, StreamClosedError):
+        except RequestTimeoutError, StreamClosedError:
             rtts_ms.append(None)
     return json_response(PingTimes(peer=peer, rtts_ms=tuple(rtts_ms), lost=rtts_ms.count(None)))
 

@@ -19,7 +19,6 @@ from aioquic.quic.connection import NetworkAddress, QuicConnection, QuicNetworkP
 from aioquic.quic.events import StreamDataReceived
 from aioquic.quic.packet import QuicFrameType, QuicPacketType
 from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
-from aioquic.quic.rangeset import RangeSet
 from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.quic.stream import QuicStream
 from aioquic.tls import Context, Epoch
@@ -259,7 +258,7 @@ def on_peer_close(connection: QUICConnection, peer_closed: Callable[[], None]) -
 
     def observed() -> None:
         signal()
-        if connection._quic._close_event is not None:
+        if connection._quic.closing_event is not None:
             peer_closed()
 
     connection._signal_activity = observed  # type: ignore[method-assign]
@@ -269,9 +268,9 @@ def on_packet(quic: QuicConnection, count: Callable[[int], None]) -> None:
     """Call ``count`` with the payload size of each decrypted packet. Anyone could forge a mere datagram."""
     handle = quic._payload_received
 
-    def counted(context: QuicReceiveContext, plain: bytes, crypto_frame_required: bool = False) -> tuple[bool, bool]:
+    def counted(context: QuicReceiveContext, plain: bytes) -> tuple[bool, bool]:
         count(len(plain))
-        return handle(context, plain, crypto_frame_required)
+        return handle(context, plain)
 
     quic._payload_received = counted  # type: ignore[method-assign]
 
@@ -316,18 +315,16 @@ def held_by(quic: QuicConnection, connection: QUICConnection | None, streams_see
     waiting = ranges = 0
     for stream in quic._streams.values():
         receiver = stream.receiver
-        if receiver._buffer:
+        if receiver._chunks:
             if receiver.is_finished:
-                receiver._buffer.clear()
-                receiver._ranges = RangeSet()
+                receiver._chunks.clear()
                 continue
-            waiting += len(receiver._buffer)
-            ranges += len(receiver._ranges)
+            waiting += sum(len(each.data) for each in receiver._chunks)
+            ranges += len(receiver._chunks)
     crypto = 0
     for stream in quic._crypto_streams.values():
-        if stream.receiver._buffer:
-            crypto += len(stream.receiver._buffer)
-            ranges += len(stream.receiver._ranges)
+        crypto += sum(len(each.data) for each in stream.receiver._chunks)
+        ranges += len(stream.receiver._chunks)
     for event in quic._events:
         if isinstance(event, StreamDataReceived):
             waiting += len(event.data)
@@ -340,8 +337,7 @@ def held_by(quic: QuicConnection, connection: QUICConnection | None, streams_see
 def drop_held(quic: QuicConnection) -> None:
     """Release what aioquic holds of a connection that ends."""
     for stream in [*quic._streams.values(), *quic._crypto_streams.values()]:
-        stream.receiver._buffer.clear()
-        stream.receiver._ranges = RangeSet()
+        stream.receiver._chunks.clear()
     quic._events.clear()
 
 
@@ -627,7 +623,7 @@ def try_write(quic: QuicConnection, stream: QUICStream, data: bytes) -> bool:
         return False
     try:
         quic.send_stream_data(stream._stream_id, data)
-    except (ValueError, RuntimeError, AssertionError):  # the stream has ended, and its `write` says how
+    except ValueError, RuntimeError, AssertionError:  # the stream has ended, and its `write` says how
         return False
     stream._update_send_backpressure()
     return True

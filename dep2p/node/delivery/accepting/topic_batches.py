@@ -56,7 +56,7 @@ def _sealed(parts: PublisherParts, drafts: Sequence[TopicDraft]) -> list[TopicDr
         try:
             each.data = pubsub.outgoing(each.topic, each.body)
             pubsub.logged.check(each.topic, len(each.data) + each.headers.size_bytes + _MARGIN_BYTES)
-        except (Dep2pError, ValueError):
+        except Dep2pError, ValueError:
             break
         sealed.append(each)
     return sealed

@@ -75,7 +75,7 @@ class LostList:
     def _chosen_shelves(self, message_id: str | None, peer: str | None) -> list[str]:
         return [each for each in self._shelved if message_id is None and peer in (None, each)]
 
-    async def pages(self, message_id: str | None, peer: str | None) -> AsyncGenerator[list[LostMessage], None]:
+    async def pages(self, message_id: str | None, peer: str | None) -> AsyncGenerator[list[LostMessage]]:
         """Yield pages of the lost messages that match ``message_id`` and ``peer``, where None matches all.
 
         Messages that are only on disk come first, and cannot be selected by id. Raises StoreError.

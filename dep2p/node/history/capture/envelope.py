@@ -69,7 +69,7 @@ def message_of(envelope: bytes, data: bytes) -> RpcMessage:
         start = ENVELOPE_FRONT.size + proof_size
         end = start + topic_size
         topic, proof = envelope[start:end].decode(), envelope[ENVELOPE_FRONT.size : start]
-    except (struct.error, UnicodeDecodeError):
+    except struct.error, UnicodeDecodeError:
         raise ProtocolError("a captured message is malformed") from None
     if end > len(envelope) or not author.startswith(AUTHOR_PREFIX) or (proof and not is_proof(proof)):
         raise ProtocolError("a captured message is malformed")

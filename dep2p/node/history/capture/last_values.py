@@ -2,7 +2,7 @@
 
 from bisect import bisect_right, insort
 from collections.abc import Callable
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -22,7 +22,6 @@ _SEARCHED_MAX: Final = 8_192
 """The most index entries that `removed_until` scans. A reader that is further behind must assume that every removed
 message matched its pattern."""
 
-V = TypeVar("V")
 Version = tuple[int, int, bytes]
 """A message's timestamp (`stamp_of`), seqno and author. The message with the highest version is its topic's value."""
 
@@ -77,7 +76,7 @@ class CapturedVersion(NamedTuple):
         return self <= other
 
 
-class LastValues(Generic[V]):
+class LastValues[V]:
     """An index from each topic to the offset of its last value in the log."""
 
     def __init__(self, is_earlier: Callable[[V, V], bool]) -> None:

@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Final, NamedTuple, Protocol, Self
 
 import trio
 from msgspec.structs import replace
@@ -17,9 +17,6 @@ PATIENCE_S: Final = 60.0
 """How long a reader or an exclusive channel waits for an unreachable member that may have a missing message."""
 SAME_CLOCK_US: Final = 2_000_000
 _MESSAGE_BYTES_MAX: Final = 64 << 20
-
-T = TypeVar("T")
-SourceT = TypeVar("SourceT")
 
 
 class CaptureSource(NamedTuple):
@@ -94,7 +91,7 @@ class Sources(Protocol):
         ...
 
 
-async def ask_all(
+async def ask_all[SourceT, T](
     sources: Sequence[SourceT], ask: Callable[[SourceT], Awaitable[T]]
 ) -> tuple[dict[SourceT, T], list[Dep2pError]]:
     """Ask all sources concurrently, and return the replies and the errors. After the first reply, the others get only a

@@ -289,7 +289,7 @@ class RetainedValues:
     @asynccontextmanager
     async def subscribe(
         self, topic: str, buffer: ReaderOptions, *, is_live: bool, is_resumed: bool = False
-    ) -> AsyncGenerator[Subscription, None]:
+    ) -> AsyncGenerator[Subscription]:
         """Read the values of a topic or pattern. Raises as a plain subscription, and PeerNotFoundError if not live."""
         from dep2p.node.history.retained.reading import RetainedSubscription
 

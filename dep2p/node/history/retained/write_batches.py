@@ -7,7 +7,7 @@ keeper refuses one of its values, each publish asks again alone. Both requests m
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -30,9 +30,6 @@ _GATHER_S: Final = 0.01
 """How long new calls wait for the requests before them to end, and so for more calls to join them."""
 _MAY_CONCERN_ONE: Final = (HandlerError, AccessDeniedError, MessageTooLargeError)
 
-Q = TypeVar("Q")
-R = TypeVar("R")
-
 
 class Prepared(NamedTuple):
     """What the best keepers have said about a new value."""
@@ -50,7 +47,7 @@ class _Put(NamedTuple):
 PutReplies = tuple[dict[PeerId, ValuesPut], list[Dep2pError]]
 
 
-class _WriteCall(Generic[Q, R]):
+class _WriteCall[Q, R]:
     """One publish's part of a joined request."""
 
     def __init__(self, question: Q) -> None:
@@ -60,7 +57,7 @@ class _WriteCall(Generic[Q, R]):
         self.caller = Sleeper()
 
 
-class _Batches(Generic[Q, R]):
+class _Batches[Q, R]:
     """Collects the calls that come during one request, and has ``perform`` set their outcomes in another task.
 
     ``until_more_came`` waits for further calls that are known to be on their way.

@@ -26,7 +26,7 @@ class AwaitedRepairs:
         self._may_return: dict[int, MayReturn] = {}
 
     @contextmanager
-    def offered(self, partition: int, may_return: MayReturn) -> Generator[None, None, None]:
+    def offered(self, partition: int, may_return: MayReturn) -> Generator[None]:
         """Have the readers of a partition ask before they pass damage."""
         self._may_return[partition] = may_return
         try:

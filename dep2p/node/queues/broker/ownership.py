@@ -85,7 +85,7 @@ class StoreOwnership:
         return ""
 
     @contextmanager
-    def during_term(self) -> Generator[QueueEngine, None, None]:
+    def during_term(self) -> Generator[QueueEngine]:
         """Run a block that takes a while: it is cancelled when the term ends. Raises NotOwnerError then, or at once."""
         yield self.engine
 
@@ -199,7 +199,7 @@ class LeasedStoreOwnership(StoreOwnership):
         return NotOwnerError(text, "" if seen.peer == self._peer else seen.peer, seen.term, self.nodes)
 
     @contextmanager
-    def during_term(self) -> Generator[QueueEngine, None, None]:
+    def during_term(self) -> Generator[QueueEngine]:
         engine = self.engine
         with trio.CancelScope() as scope:
             self._scopes[scope] = None

@@ -285,7 +285,7 @@ class QueueController:
                 )
 
     @asynccontextmanager
-    async def _alone(self, name: str) -> AsyncGenerator[None, None]:
+    async def _alone(self, name: str) -> AsyncGenerator[None]:
         lock = self._locks.setdefault(name, trio.Lock())
         async with lock:
             try:

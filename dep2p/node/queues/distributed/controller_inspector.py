@@ -28,7 +28,6 @@ from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags
 
 S = TypeVar("S", bound=QueueSummary)
-_N = TypeVar("_N", bound=QueueSummary | ChannelInfo)
 _AWAY_S: Final = 0.25
 """The timeout for a node that did not answer last time. Producers and consumers ask for the totals when they start."""
 _QUEUE_SUMS: Final = ("messages", "bytes", "kept", "kept_bytes", "in_flight", "deferred", "dead")
@@ -58,7 +57,7 @@ class ControllerInspector:
                     found = await self._shards.ask(location.node, ReadAckFloors(queue=location.shard))
                 except QueueNotFoundError:
                     shown[partition] = replace(shown[partition], problem=lost(queue.name, partition))
-                except (Dep2pError, ValueError):
+                except Dep2pError, ValueError:
                     found = None
             before = shown[partition]
             shown[partition] = replace(before, is_up=False)
@@ -142,7 +141,7 @@ class ControllerInspector:
                         ack_floors[name][partition] = found.floors[name]
             except ProtocolError as error:
                 malformed.append(error)
-            except (Dep2pError, trio.TooSlowError):
+            except Dep2pError, trio.TooSlowError:
                 pass  # nothing is known: the barrier stands
 
         async with trio.open_nursery() as nursery:
@@ -171,7 +170,9 @@ class ControllerInspector:
         }
 
 
-def _added(own: _N, parts: Sequence[QueueSummary | ChannelInfo], fields: Sequence[str]) -> _N:
+def _added[N: QueueSummary | ChannelInfo](
+    own: N, parts: Sequence[QueueSummary | ChannelInfo], fields: Sequence[str]
+) -> N:
     counts = Counter(own.counts)
     for each in parts:
         counts.update(each.counts)

@@ -6,7 +6,7 @@ so that a part is not taken for the whole; the other partitions can be read by t
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -56,8 +56,6 @@ _INDEX_BITS: Final = 10
 """Low bits of a dead letter's id that say its partition: the index among the queue's partitions in rising order.
 Partitions that an expansion adds come last."""
 _INDEX_MASK: Final = (1 << _INDEX_BITS) - 1
-
-M = TypeVar("M", bound=BrowsedMessage)
 
 
 class ControllerMessages:
@@ -343,7 +341,7 @@ def _renumbered(text: str, partition: int, location: ShardLocation) -> str:
         raise ProtocolError(f"the node {location.node}: {error}") from None
 
 
-def _cut(messages: list[M], count: int) -> bool:
+def _cut[M: BrowsedMessage](messages: list[M], count: int) -> bool:
     """Keep the first messages that fit into a reply; return whether others are dropped."""
     size = 0
     for at, message in enumerate(messages):

@@ -195,7 +195,7 @@ class PartitionMoves:
             try:
                 with trio.fail_after(self._shards.inspect_s(plan.target)):
                     await self._stage(queue, plan, left, "left")
-            except (Dep2pError, ValueError, trio.TooSlowError):
+            except Dep2pError, ValueError, trio.TooSlowError:
                 shard = queue.locations[plan.partition].shard
                 logger.warning("an unused copy of %r stays at %s until it or its queue is deleted", shard, left)
         await self._store(queue, replace(queue.moves, plan=None, frozen=frozen))

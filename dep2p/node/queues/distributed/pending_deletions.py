@@ -131,7 +131,7 @@ class PendingDeletions:
                 if not await self._hand_over(ShardLocation(node, shard), channel):
                     continue
                 await self._remove(node, shard, channel)
-            except (QueueNotFoundError, ChannelNotFoundError):
+            except QueueNotFoundError, ChannelNotFoundError:
                 pass  # removed by others
             except (Dep2pError, trio.TooSlowError) as error:
                 logger.debug("%r is still at %s: %s", shard, node, error)

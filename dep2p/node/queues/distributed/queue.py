@@ -498,7 +498,7 @@ class DistributedQueue:
                 return await self._at(location.node).open_subscription(
                     location.shard, channel, replace(of_distributed, max_in_flight=ready)
                 )
-            except (PartitionMovedError, QueueNotFoundError):
+            except PartitionMovedError, QueueNotFoundError:
                 await self.placement(used)  # for the next try
                 raise
 

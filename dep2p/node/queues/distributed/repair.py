@@ -180,7 +180,7 @@ class ShardRepair:
                 f"it has moved, but the controller's store or the shard's was restored and is older than the move. "
                 f"Name the node that has it: `dep2p queue replace {queue.name} {partition} NODE`",
             )
-        except (ValueError, ProtocolError):
+        except ValueError, ProtocolError:
             return ShardProblem(
                 "narrowed",
                 f"it refuses some of its keys, since the controller's store was restored and is older than an "
@@ -270,7 +270,7 @@ class ShardRepair:
                 await self._serve(queue, partition, location)
             except PartitionMovedError:
                 return False
-            except (ValueError, ProtocolError):
+            except ValueError, ProtocolError:
                 pass
         raise QueueExistsError(
             f"partition {partition} of {queue.name!r} is not lost: `dep2p queue move` moves it to another node"

@@ -227,7 +227,7 @@ class DistributedSimpleConsumer:
                 found[index] = renumbered(
                     await self.at(location)(again), each.partition, location.node, RECEIVE_ITEMS_MAX
                 )
-            except (QueueNotFoundError, ChannelNotFoundError):
+            except QueueNotFoundError, ChannelNotFoundError:
                 found[index] = []
             except UNREACHABLE_ERRORS as error:
                 errors.append(away(error, self.queue.name, each.partition, location.node))

@@ -155,7 +155,7 @@ class PushConsumer(BasePushConsumer):
     # Life
 
     @asynccontextmanager
-    async def working(self) -> AsyncGenerator["PushConsumer", None]:
+    async def working(self) -> AsyncGenerator["PushConsumer"]:
         """Consume while the block runs. When it is left, handlers that run may finish (`drain_timeout_s`) and what was
         not begun goes back at once; when the block is cancelled, so are they."""
         core = self._new_core(await self._describe(), self._describe)

@@ -170,7 +170,7 @@ class Queues(QueueBroker, BaseQueues):
     @asynccontextmanager
     async def _consume(
         self, name: str, channel: str, count: int | None, options: SubscribeOptions
-    ) -> AsyncGenerator[Messages, None]:
+    ) -> AsyncGenerator[Messages]:
         consumer = await self.open_consumer(name, channel, options)
         async with consumer:
             messages = Messages(consumer, count)
@@ -247,7 +247,7 @@ class Queues(QueueBroker, BaseQueues):
         ``async with queues.export("jobs") as messages: async for …``. Raises QueueNotFoundError."""
         return aclosing(self._export(name))
 
-    async def _export(self, name: str) -> AsyncGenerator[MessageInfo, None]:
+    async def _export(self, name: str) -> AsyncGenerator[MessageInfo]:
         after = ""
         while True:
             page = await self.ask(ExportMessages(queue=name, after=after, count=EXPORT_ITEMS))

@@ -68,7 +68,7 @@ class Receivings:
         sent = trio.Event()
         try:
             return await ask(request, on_sent=sent.set)
-        except (trio.Cancelled, RequestTimeoutError, StreamClosedError):
+        except trio.Cancelled, RequestTimeoutError, StreamClosedError:
             if sent.is_set():
                 self.end_soon(ask, request)
             raise

@@ -272,11 +272,11 @@ class RealmQueues(Queues):
             check_name(name)
             check_messages(messages)
             messages = messages if service is None else service.sealing.outgoing(name, messages)
-        except (Dep2pError, ValueError):
+        except Dep2pError, ValueError:
             return []
         try:
             return await self._publish_joined(name, messages, timeout_s)
-        except (QueueIsDistributedError, MessageTooLargeError):
+        except QueueIsDistributedError, MessageTooLargeError:
             return []
 
     @abstractmethod

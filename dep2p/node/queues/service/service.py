@@ -163,7 +163,7 @@ class QueueService:
                     self._host.remove_stream_handler(self.protocol)
 
     @contextmanager
-    def serving(self, nursery: trio.Nursery) -> Generator[None, None, None]:
+    def serving(self, nursery: trio.Nursery) -> Generator[None]:
         """Serve from this step on, in place of `run`. The caller passes streams to `accept`, and ends the nursery."""
         unsubscribe = self._gate.subscribe_unverified(self._on_unverified)
         unsubscribe_rights = self._gate.rights.subscribe(self._on_rights)

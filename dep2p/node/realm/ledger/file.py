@@ -85,7 +85,7 @@ def load_ledger(path: Path) -> StoredLedger | None:
     """
     try:
         return read_ledger(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ChecksumError, ProtocolError) as error:
         _logger.error("cannot use the ledger %s (%s): this node is waiting for a member's copy", path, error)

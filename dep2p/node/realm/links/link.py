@@ -10,7 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -385,10 +385,7 @@ class Link(ABC):
             self.stream.reset()
 
 
-L = TypeVar("L", bound=Link)
-
-
-class _Opening(Generic[L]):
+class _Opening[L: Link]:
     """An attempt that several callers may wait for."""
 
     def __init__(self) -> None:
@@ -399,7 +396,7 @@ class _Opening(Generic[L]):
         self.error: Dep2pError | None = None
 
 
-class LinkPool(Generic[L]):
+class LinkPool[L: Link]:
     """Outbound links of one protocol, one per peer: opened when asked for, reopened when they died."""
 
     def __init__(

@@ -94,7 +94,7 @@ class BlockList:
 
     @unchecked
     @contextmanager
-    def watched(self, set_blocked: Callable[[PeerId, float | None], None]) -> Generator[None, None, None]:
+    def watched(self, set_blocked: Callable[[PeerId, float | None], None]) -> Generator[None]:
         """Report the blocked peers to a part of the node, and each change while the block of code runs.
 
         ``set_blocked`` gets the Unix time of a peer's block, or None when the block ends.

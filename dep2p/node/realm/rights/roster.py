@@ -78,7 +78,7 @@ class NodeRoster:
         """For the node: return ``open_to`` for the peer, which a leaf may find only when the block is entered."""
 
         @asynccontextmanager
-        async def when_found() -> AsyncGenerator[_T, None]:
+        async def when_found() -> AsyncGenerator[_T]:
             async with open_to(await self.find(peer, realm)) as opened:
                 yield opened
 

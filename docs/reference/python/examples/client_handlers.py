@@ -11,7 +11,7 @@ from dep2p.client import Client, HandlerCall, Response, add_handler_hook
 
 
 @contextmanager
-def announced(call: HandlerCall) -> Generator[None, None, None]:
+def announced(call: HandlerCall) -> Generator[None]:
     print(call.kind, call.name)  # request price | topic asked
     yield
 

@@ -91,7 +91,7 @@ class Stranger:
 
 
 @asynccontextmanager
-async def stranger_of(host: Any) -> AsyncGenerator[Stranger, None]:
+async def stranger_of(host: Any) -> AsyncGenerator[Stranger]:
     """A stranger whose handshake is complete."""
     port = int(host.listen_addrs()[0].split("/")[4])
     with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as udp:

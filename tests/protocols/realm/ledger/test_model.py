@@ -4,7 +4,6 @@ Six nodes act, partition, restart, have wrong clocks, and get old entries again 
 forge what their keys allow. The model reads the raw entries that a node holds, not its indexes.
 """
 
-import itertools
 import math
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -318,7 +317,7 @@ def test_a_rotation_of_many_members_keeps_those_that_were_away_and_none_that_was
     key = world.nodes[0].keyring.current
     world.restart(0)  # the signer is off when the others come back
     back = list(dial(away))
-    refused += itertools.starmap(world.connect, zip(left_out, away, strict=False))
+    refused += map(world.connect, left_out, away, strict=False)
     world.calm()
     assert key and all(map(world.is_admitted, back)) and all(world.nodes[n].keyring.current == key for n in up + away)
     assert not any(world.nodes[end].admits(link) for link in refused for end in world.wires[link].ends)

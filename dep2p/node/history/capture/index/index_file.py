@@ -76,7 +76,7 @@ class IndexFile:
             return None
         try:
             return msgpack.decode(zlib.decompress(raw[len(_VERSION) :]), type=form)
-        except (zlib.error, DecodeError):
+        except zlib.error, DecodeError:
             return None
 
     async def write(self, kind: PageKind, value: Struct) -> None:

@@ -29,7 +29,7 @@ class StoredPositions:
             key = name.removeprefix(_CHANGED)
             try:
                 self._latest[key] = applied(queue.notes[key], queue.notes[name], sys.maxsize)
-            except (KeyError, ProtocolError):  # a release without differences has rewritten or removed the base
+            except KeyError, ProtocolError:  # a release without differences has rewritten or removed the base
                 queue.set_note(name, None)
 
     @property

@@ -35,7 +35,7 @@ class Timetable:
         self._first_s = timing.start_s or made_s + timing.every_s
         try:
             self._zone = ZoneInfo(timing.time_zone)
-        except (KeyError, ValueError, OSError):
+        except KeyError, ValueError, OSError:
             raise ValueError(f"unknown time zone {timing.time_zone!r}: write it like Europe/Berlin") from None
 
     def after(self, unix_s: int) -> int:
