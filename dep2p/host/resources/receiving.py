@@ -1,7 +1,6 @@
 """The account of bytes that a transport's library holds, and the window that is granted because of them. Pure.
 
-aioquic grants a window twice as large whenever half of it was received, read or not, and allocates each gap in front of
-bytes that came early. So a peer that sent 3 KB of single bytes, each at the end of its window, made a node hold 512 MB.
+aioquic widens its windows as bytes leave it, although they may then wait unread in py-libp2p.
 """
 
 from dataclasses import dataclass

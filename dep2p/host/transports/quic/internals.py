@@ -17,10 +17,11 @@ from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.congestion.base import QuicCongestionControl
 from aioquic.quic.connection import NetworkAddress, QuicConnection, QuicNetworkPath, QuicReceiveContext
 from aioquic.quic.events import StreamDataReceived
+from aioquic.quic.exceptions import QuicError
 from aioquic.quic.packet import QuicFrameType, QuicPacketType
 from aioquic.quic.packet_builder import QuicDeliveryState, QuicPacketBuilder
 from aioquic.quic.recovery import QuicPacketSpace
-from aioquic.quic.stream import QuicStream
+from aioquic.quic.stream import QuicStream, QuicStreamReceiver
 from aioquic.tls import Context, Epoch
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -291,7 +292,7 @@ def open_early(stream: QUICStream) -> None:
     already, because its connection ends at this moment."""
     try:
         stream._connection._quic.send_stream_data(int(stream.stream_id), b"")
-    except ValueError as error:
+    except QuicError as error:
         raise StreamClosedError(f"the connection is ending: {error}") from None
 
 
@@ -304,6 +305,11 @@ def replace_receivers(stream: QUICStream, take_data: TakeData, take_reset: TakeR
     """Pass data and resets to these two from now on."""
     stream.handle_data_received = take_data  # type: ignore[method-assign]
     stream.handle_reset = take_reset  # type: ignore[method-assign]
+
+
+def _span_bytes(receiver: QuicStreamReceiver) -> int:
+    """Return the bytes that wait behind a gap, with the gaps, which the peer may fill without a new grant."""
+    return receiver._chunks[-1].stop - receiver.starting_offset() if receiver._chunks else 0
 
 
 def held_by(quic: QuicConnection, connection: QUICConnection | None, streams_seen: int) -> Held:
@@ -319,11 +325,11 @@ def held_by(quic: QuicConnection, connection: QUICConnection | None, streams_see
             if receiver.is_finished:
                 receiver._chunks.clear()
                 continue
-            waiting += sum(len(each.data) for each in receiver._chunks)
+            waiting += _span_bytes(receiver)
             ranges += len(receiver._chunks)
     crypto = 0
     for stream in quic._crypto_streams.values():
-        crypto += sum(len(each.data) for each in stream.receiver._chunks)
+        crypto += _span_bytes(stream.receiver)
         ranges += len(stream.receiver._chunks)
     for event in quic._events:
         if isinstance(event, StreamDataReceived):
@@ -369,7 +375,7 @@ class GrantWindows(Protocol):
 
 
 def bound_receiving(quic: QuicConnection, windows: GrantWindows) -> None:
-    """Grant what ``windows`` says beyond what was read, instead of doubling the limit each time."""
+    """Grant what ``windows`` says beyond what was read, instead of a window that grows although nobody reads."""
     receive = quic.receive_datagram
     write_limits, write_stream_limits = quic._write_connection_limits, quic._write_stream_limits
     stream_window_bytes, circuits = windows.stream_window_bytes, windows.circuits
@@ -385,11 +391,12 @@ def bound_receiving(quic: QuicConnection, windows: GrantWindows) -> None:
         used = limit.used
         if limit.value - used <= most // 2:
             limit.value = max(limit.value, used - windows.waiting_bytes() + most)
-        limit.used = 0  # else aioquic doubles the limit when half of it is used
-        try:
-            write_limits(builder=builder, space=space)
-        finally:
-            limit.used = used
+        write_limits(builder=builder, space=space)
+        # aioquic looks at a stream's limit only after a frame has come, and a blocked peer sends none.
+        for stream in quic._streams.values():
+            highest = stream.receiver.highest_offset
+            if highest > _OPENING_BYTES and stream.max_stream_data_local - highest <= stream_window_bytes // 2:
+                quic._queue_stream(stream)
 
     def write_stream_bounded(builder: QuicPacketBuilder, space: QuicPacketSpace, stream: QuicStream) -> None:
         receiver, granted, most = stream.receiver, stream.max_stream_data_local, stream_window_bytes
@@ -401,12 +408,10 @@ def bound_receiving(quic: QuicConnection, windows: GrantWindows) -> None:
             stream.max_stream_data_local = max(granted, read + most)
         if stream.max_stream_data_local == stream.max_stream_data_local_sent:
             return
-        receiver.highest_offset = 0  # for the same reason
-        try:
-            write_stream_limits(builder=builder, space=space, stream=stream)
-        finally:
-            receiver.highest_offset = highest
+        stream.max_stream_data_local_window = 0  # or aioquic would raise the limit by itself
+        write_stream_limits(builder=builder, space=space, stream=stream)
 
+    quic._local_max_data_window = 0  # likewise
     quic.receive_datagram = receive_and_check  # type: ignore[method-assign]
     quic._write_connection_limits = write_bounded  # type: ignore[method-assign]
     quic._write_stream_limits = write_stream_bounded  # type: ignore[method-assign]

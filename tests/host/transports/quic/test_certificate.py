@@ -143,7 +143,7 @@ class _OtherVersion:
 async def test_a_certificate_of_an_unknown_version_harms_no_other_connection(
     open_host: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It raises where aioquic expects nothing: the listener, what is connected, and what comes next go on."""
+    """The listener, what is connected, and what comes next go on."""
     key = ec.generate_private_key(ec.SECP256R1())
     async with open_host(listen=[QUIC]) as host, open_host(listen=[]) as friend:
         port = int(host.listen_addrs()[0].split("/")[4])
@@ -152,7 +152,7 @@ async def test_a_certificate_of_an_unknown_version_harms_no_other_connection(
             raw = RawQuic(cast(x509.Certificate, _OtherVersion()), key)
             assert await raw.ask_identify(port, 3) == 0
             assert raw.is_over  # told at once, not kept
-        assert host.counters()["inbound_quic_malformed"] == 3
+        assert len(host.connections()) == 1
         assert not [record for record in caplog.records if record.exc_info]
         stream = await connection.open_stream("/echo/1")
         await stream.write(b"still here")

@@ -43,6 +43,8 @@ class Stranger:
         self.quic.connect(self._to, now=trio.current_time())
 
     async def flush(self) -> None:
+        for stream in self.quic._streams.values():  # their senders were changed behind aioquic's back
+            self.quic._queue_stream(stream)
         for datagram, _ in self.quic.datagrams_to_send(trio.current_time()):
             await self._udp.send(datagram)
 
@@ -134,7 +136,7 @@ async def test_what_is_held_of_a_stream_is_released_at_its_reset(open_host: Any)
             await stranger.exchange()
             assert not stranger.is_over
             assert host.counters()["memory_bytes_unproven"] >= STREAM_WINDOW_UNPROVEN_BYTES
-            sender.reset(0)
+            stranger.quic.reset_stream(4 * number, 0)
             await stranger.exchange()
         assert host.counters()["memory_bytes_unproven"] < STREAM_WINDOW_UNPROVEN_BYTES // 2
 
@@ -166,9 +168,8 @@ async def test_handshake_bytes_far_ahead_end_a_handshake_that_is_under_way(open_
 @pytest.mark.real
 async def test_gaps_without_number_end_the_connection(open_host: Any) -> None:
     async with open_host(listen=[QUIC]) as host, stranger_of(host) as stranger:
-        sender = stranger.sender(0)
-        for number in range(2_000):
-            stranger.write_at(sender, 2 * number + 1, b"x")
+        for number in range(2_000):  # aioquic bounds only the gaps of each stream
+            stranger.write_at(stranger.sender(number // 50 * 4), number % 50 * 2 + 1, b"x")
             await stranger.flush()
             if number % 32 == 0:
                 await stranger.exchange()
@@ -277,6 +278,7 @@ async def test_a_node_that_was_dialled_gets_no_wider_window_either(open_host: An
             sender._buffer_start = sender._buffer_stop = sender.highest_offset = window - 1
             sender.write(b"x")
             quic._remote_max_data_used = 0
+            quic._queue_stream(stream)
             await transmit(muxed)
             assert await host.ping(listener.peer_id) > 0  # it has answered what came before
         assert granted[1:] == [STREAM_WINDOW_UNPROVEN_BYTES] * 11
