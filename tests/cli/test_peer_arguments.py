@@ -30,6 +30,7 @@ EXTRA: Final = {
     "queue durable reset --peer": ["--yes"],
     "queue durable drop --peer": ["--yes"],
     "queue durable rm --peer": ["--yes"],
+    "queue batch rm --peer": ["--yes"],
     "queue rm --peer": ["--yes"],
     "queue rm-channel --peer": ["--yes"],
 }

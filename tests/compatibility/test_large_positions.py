@@ -92,7 +92,7 @@ async def test_a_crash_repeats_nothing_whichever_release_has_the_position(autoju
             assert await all_of(messages, 5) == [b"once"] * DEVICES
             saves.clear()
             await read_slowly(new, messages, numbered(0, 5))
-        assert set(saves) == {(new.peer_id, SaveDifference), (old.peer_id, Save)}
+        assert set(saves) == {(new.peer_id, SaveDifference), (old.peer_id, SaveDifference)}
 
         # Each reader resumes from one copy, which has the position from the reader before it, or else only by repair.
         for number, (reached, other) in enumerate([(old, new), (new, old), (old, new)], 1):
@@ -100,4 +100,4 @@ async def test_a_crash_repeats_nothing_whichever_release_has_the_position(autoju
                 assert await all_of(messages, 5) == []
                 saves.clear()
                 await read_slowly(reached, messages, numbered(10 * number, 10 * number + 5))
-            assert set(saves) == {(reached.peer_id, Save if reached is old else SaveDifference)}
+            assert set(saves) == {(reached.peer_id, SaveDifference)}

@@ -88,6 +88,7 @@ _MAY_WRITE = {
     "cli/framework/command.py": "the one place that writes for commands, by `styled`",
     "cli/framework/progress.py": "its own line of figures",
     "cli/framework/completion.py": "its own script for a shell",
+    "cli/framework/error_tail.py": "the standard error of the user's own command, unchanged",
     "cli/framework/errors.py": "the last word of a command that failed, by `styled`",
     "cli/commands/realm/secret_input.py": "its own prompts",
     "cli/commands/reply.py": "the name of the user's own function",

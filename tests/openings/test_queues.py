@@ -149,6 +149,24 @@ async def test_a_producer_and_a_handler_keep_the_order_of_a_key(program):
     assert seen == [*BODIES, b"last"]
 
 
+@covers(QueueHandle="submit_many map delete_batch")
+async def test_a_batch_returns_the_outcome_of_each_job(program):
+    queue = await program.queues.create("batches")
+
+    async def double(message):
+        return message.body * 2
+
+    async with queue.consumer("workers", double):
+        assert await queue.map(BODIES) == [body * 2 for body in BODIES]
+        async with queue.submit_many(BODIES, name="left") as batch:
+            first = await anext(batch)
+            assert first.result() == BODIES[first.index] * 2
+    assert [each.name for each in (await queue.info()).batches] == ["left"]
+    await queue.delete_batch("left")
+    with pytest.raises(QueueMessageNotFoundError):
+        await queue.delete_batch("left")
+
+
 @covers(NodeQueues="simple_consumer", QueueHandle="simple_consumer", SimpleConsumer="receive ack change_invisible")
 async def test_a_simple_consumer_hides_what_it_received(program):
     queue, _ = await filled(program, "pulled")

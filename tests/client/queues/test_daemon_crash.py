@@ -51,7 +51,7 @@ class _EndlessCommand(CommandWorker):
     async def _watch(self, _signals):
         await trio.sleep_forever()
 
-    async def _run_command(self, _message):
+    async def _run_command(self, _message, _output):
         self.began.set()
         try:
             await trio.sleep_forever()

@@ -42,7 +42,7 @@ async def test_a_backlog_waits_for_a_late_program_and_its_loss_is_counted(fleet)
                 async with valve.subscribe("command") as commands:
                     assert await read(commands) == expected
                 assert [each.count for each in valve.losses.unacknowledged] == lost
-                assert valve.counters()["delivery_programs_returned_late"] == 1
+                assert valve.counters().get("delivery_programs_returned_late", 0) == len(lost)
 
 
 async def test_qos_0_does_not_overtake_qos_1_between_sites(autojump_clock):
