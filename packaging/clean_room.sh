@@ -14,14 +14,16 @@ cd "$work"
 
 cp "$checkout/packaging/use.sh" .
 
-debootstrap --variant=minbase bookworm root "${MIRROR:-http://deb.debian.org/debian}" >/dev/null
+# Forky is the first Debian that has Python 3.15.
+debootstrap --variant=minbase --include=python3.15,ca-certificates forky root "${MIRROR:-http://deb.debian.org/debian}" >/dev/null
 
 # The fresh Debian stands in for the base image, so that neither a registry nor an engine is needed.
 export BUILDAH_ISOLATION=chroot
 buildah() { command buildah --root "$work/images" --runroot "$work/run" --storage-driver vfs "$@"; }
 base=$(buildah from scratch)
 buildah add -q "$base" root /
-buildah config --env PATH=/usr/sbin:/usr/bin "$base"
+buildah config --env PATH=/usr/local/bin:/usr/sbin:/usr/bin "$base"
+buildah run "$base" sh -c 'apt-get install -y -qq --no-install-recommends python3.15-venv && python3.15 -m venv /usr/local' >/dev/null
 buildah commit -q --rm "$base" base >/dev/null
 buildah build -q --format docker --pull-never --from base -f "$checkout/packaging/container/Containerfile" -t dep2p "$dist" >/dev/null
 buildah run "$(buildah from --pull-never dep2p)" sh -c "test \$(id -u) = 4001 && test -w /data || exit 1; $(cat use.sh)"

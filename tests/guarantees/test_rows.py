@@ -24,6 +24,11 @@ ROWS = {
         "Its program is stopped": "a_service_gets_its_backlog_within_five_minutes_and_a_gap_later",
         "Its handler raises": "a_handler_that_raises_fails_the_receipt",
     },
+    "simulation/failures/test_durable_handlers.py": {"has a durable handler": "a_key_waits_for_its_failed_message"},
+    "simulation/failures/test_dying_programs.py": {
+        "| keeps dying on it": "a_deadly_message_is_named_and_fails",
+        "embeds its node": "the_sender_names_the_message_that_kills_a_program_with_its_embedded_node",
+    },
     "delivery/test_gateways.py": {"Its connection to the daemon breaks": "a_subscriber_whose_connection_broke"},
     "simulation/test_slow_readers.py": {"takes no message for ten minutes": "receipts_stop_waiting_for_a_subscriber"},
     "messaging/test_request_limits.py": {"[Ask]": "an_idempotent_request_is_tried_again_and_another_is_not"},
