@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dep2p import NoPeersSubscribedError
+from dep2p import NoPeersSubscribedError, TopicMessage
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.scripted import play
@@ -94,3 +94,80 @@ def test_stopping_the_subscribe_command_refuses_publishes_at_once_and_leaves_che
                 assert await stage.findings(0) == await stage.findings(1) == []
 
     play(script)
+
+
+async def _ignore(_message):
+    pass
+
+
+async def _read_one(stage):
+    """Do as `dep2p subscribe prices --count 1`."""
+    async with stage.program(1, "poll") as client, client.subscribe("prices", keep_seat=False) as messages:
+        async for message in messages:
+            if isinstance(message, TopicMessage):
+                return message.body
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_a_polling_script_does_not_work_off_the_prices_of_its_daemons_restart(is_waiting):
+    ages_s = []
+
+    async def publish(shop):
+        while True:
+            await shop.publish_reliably("prices", b"%f" % trio.current_time())
+            await trio.sleep(3)
+
+    async def script(stage):
+        async with stage.program(0, "shop") as shop, trio.open_nursery() as nursery:
+            shop.on_message("prices")(_ignore)
+            await shop.handlers_ready()
+            nursery.start_soon(publish, shop)
+            await _read_one(stage)
+            if is_waiting:
+                nursery.start_soon(_read_one, stage)
+            await trio.sleep(1)
+            await stage.stop(1)
+            await trio.sleep(25)
+            await stage.start(1)
+            for _ in range(5):
+                await trio.sleep(20)
+                ages_s.append(-float(await _read_one(stage)) + trio.current_time())
+            assert await stage.findings(0) == []
+            nursery.cancel_scope.cancel()
+
+    play(script)
+    assert max(ages_s[0 if is_waiting else 1 :]) < 1  # a script that ends with its node counts as rebooting
+
+
+def test_a_late_services_backlog_is_listed_for_replay_although_a_script_once_read_its_topic():
+    got = []
+
+    async def keep(message):
+        got.append(message.body)
+
+    async def hang(_message):
+        await trio.sleep_forever()
+
+    async def script(stage):
+        async with stage.program(0, "shop") as shop:
+            shop.on_message("prices")(_ignore)
+            stage.start_soon(_read_one, stage)
+            await trio.sleep(5)
+            await shop.publish_reliably("prices", b"seen")
+            await trio.sleep(100)
+            async with stage.program(1, "billing") as service:
+                service.on_message("prices")(hang)
+                await trio.sleep(100)
+                await shop.publish_reliably("prices", b"backlog")
+                await trio.sleep(5)
+            await trio.sleep(400)
+            await stage.world.skip(4_000, 4)
+            await trio.sleep(60)
+            async with stage.program(1, "billing") as service:
+                service.on_message("prices")(keep)
+                await trio.sleep(5)
+                assert await shop.outbox.replay() == 1
+                await trio.sleep(5)
+
+    play(script)
+    assert got == [b"backlog"]
