@@ -366,3 +366,28 @@ def test_the_oldest_bad_messages_become_a_reported_loss_when_there_are_too_many(
 
     play(script, machines=1)
     assert stored == [1]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("bad", [(), {2}])
+def test_an_outage_keeps_the_order_and_a_bad_message_stops_nothing_beside_a_daemon_of_the_last_release(bad):
+    stored, is_down = [], False
+
+    async def store(number: int) -> None:
+        if is_down or number in bad:
+            raise ConnectionError
+        stored.append(number)
+
+    async def script(stage):
+        nonlocal is_down
+        await capture(stage)
+        durable(stage, 0, store)
+        await publish(stage, range(5), pause_s=20)
+        is_down = True
+        await publish(stage, range(5, 15), pause_s=20)
+        is_down = False
+        await publish(stage, [15], pause_s=200)
+
+    play(script, machines=1, old_machines=(0,))
+    assert [each for each in stored if each != 15] == [each for each in range(15) if each not in bad]
+    assert stored[-1] == 15
