@@ -27,7 +27,7 @@ class LastReader:
         """Whether the reader is done with its message, now that the caller leaves the block without an error.
 
         Another task may have been cancelled in the middle of its work. Only asyncio tells how a task has ended, as
-        `asyncio.wait_for` needs, which reads in a task of its own. A thread that has raised looks finished too.
+        a program needs that reads with `asyncio.gather` or `asyncio.wait`. A thread that has raised looks finished too.
         """
         reader = self._reader
         if reader is None or reader is self._caller():

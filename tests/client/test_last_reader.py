@@ -34,12 +34,12 @@ async def with_wait_for(items):
     await asyncio.wait_for(anext(items), 60)
 
 
-async def in_a_cancelled_task(items, swallowed=()):
+async def in_a_cancelled_task(items, swallowed=(), read=in_the_blocks_task):
     began = asyncio.Event()
 
     async def work():
         with suppress(*swallowed):
-            await anext(items)
+            await read(items)
             began.set()
             await asyncio.Event().wait()
 
@@ -53,12 +53,17 @@ async def in_a_task_that_swallows_its_cancellation(items):
     await in_a_cancelled_task(items, [asyncio.CancelledError])
 
 
+async def in_a_task_that_is_cancelled_after_wait_for(items):
+    await in_a_cancelled_task(items, read=with_wait_for)
+
+
 @pytest.mark.parametrize(
     ("read", "expected"),
     [
         (in_the_blocks_task, b"second"),
         (with_wait_for, b"second"),
         (in_a_cancelled_task, b"first"),
+        (in_a_task_that_is_cancelled_after_wait_for, b"first"),
         (in_a_task_that_swallows_its_cancellation, b"first"),
     ],
 )
