@@ -41,6 +41,11 @@ def is_chosen(option: LenientOption, options: QueueOptions, chosen: Collection[s
     return option in chosen or getattr(options, option) != _USUAL[option]
 
 
+def lets_overtake(queue: QueueWithChoices) -> bool:
+    """Whether later messages may pass an earlier one of their key in an exclusive channel."""
+    return queue.options.order == "best_effort" and "order" in chosen_of(queue)
+
+
 def note_chosen(
     queue: QueueWithChoices, given: Mapping[str, object], chosen: Collection[str], defaults: QueueOptions
 ) -> bool:

@@ -7,6 +7,7 @@ from dep2p import Dep2pError, Node, QueueOptions, QueueSettings, Realm
 from dep2p.errors import StoreError
 from dep2p.testing import MemoryNetwork, open_nodes
 from dep2p.testing.memory_realm import MemoryRealm
+from tests.queues.distributed.test_distributed import cluster, key_at
 
 STEPS = [b"created", b"paid", b"sent"]
 
@@ -138,3 +139,35 @@ async def test_a_node_without_a_disk_has_lasting_queues_only_if_memory_was_chose
     async with Node.open(realm, queues=QueueSettings(store="memory")) as node:
         await (await node.queues.create("jobs")).publish(b"tea")
         assert (await node.queues.info("jobs")).messages == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "is_fifo", "waits"), [({}, True, True), ({}, False, False), ({"order": "best_effort"}, True, False)]
+)
+async def test_a_key_of_a_fifo_channel_waits_for_its_shard_unless_best_effort_was_chosen(
+    autojump_clock, options, is_fifo, waits
+):
+    async with cluster(3) as nodes:
+        controller, away, publisher = nodes.sides
+        await controller.queues.create("jobs", {"partitions": 2}, nodes=[controller.peer, away.peer])
+        await controller.queues.create("jobs", {"partitions": 2} | options, nodes=[controller.peer, away.peer])
+        queues = publisher.at(controller)
+        (key,) = key_at(await queues.route("jobs"), away.peer)
+        await queues.publish("jobs", b"created", key=key)
+        await queues.create_channel("jobs", "billing", exclusive=is_fifo)
+        await nodes.kill(1)
+        await trio.sleep(30)
+        with trio.move_on_after(8) as waiting:
+            await queues.publish("jobs", b"paid", key=key)
+        assert waiting.cancelled_caught == waits
+
+
+@pytest.mark.parametrize("shards", [0, 2])
+async def test_a_repeated_create_chooses_best_effort(autojump_clock, shards):
+    async with open_nodes(2) as (broker, worker):
+        await broker.queues.of().create("orders", {"partitions": 2}, nodes=[worker.peer_id] * shards)
+        orders = await broker.queues.of().create("orders", {"partitions": 2, "order": "best_effort"})
+        await orders.publish_many(STEPS, key="customer 7")
+        async with orders.consume("billing", exclusive=True) as jobs:
+            await (await anext(jobs)).requeue(60)
+            assert (await anext(jobs)).body == b"paid"

@@ -86,6 +86,7 @@ from dep2p.protocols.queues.admin import (
     ShardInfo,
     operation_of,
 )
+from dep2p.protocols.queues.chosen_options import chosen_of
 from dep2p.protocols.queues.flow.limits import NO_QUEUE_LIMITS, share_of
 from dep2p.protocols.queues.names import is_ephemeral, is_shard_of, shard_name
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
@@ -366,7 +367,16 @@ class QueueController:
             await self._shards.ask_all(
                 queue, lambda location: create_shard(queue, location, self._access(queue, location.node))
             )
+        elif chosen_of(queue):
+            await self._pass_on_choices(queue)
         return replace(reply, shards=_shards(queue.locations))
+
+    async def _pass_on_choices(self, queue: Queue) -> None:
+        """Tell the shards that answer which options a repeated creation has chosen. A lost one is not made anew."""
+        found = await self._shards.ask_all(queue, lambda each: DescribeQueue(queue=each.shard), is_needed=False)
+        for partition, location in queue.locations.items():
+            if partition in found and set(chosen_of(queue)).difference(found[partition].chosen):
+                await self._shards.ask(location.node, create_shard(queue, location, self._access(queue, location.node)))
 
     async def _undo(self, queue: Queue, why: Exception) -> None:
         with trio.CancelScope(shield=True):
