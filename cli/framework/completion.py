@@ -11,6 +11,20 @@ from dep2p.cli.framework.errors import CliError
 
 _SHELLS = ("bash", "zsh", "fish", "powershell", "pwsh")
 VARIABLE = "_DEP2P_COMPLETE"
+_BASH_SCRIPT = f"""\
+_dep2p_completion() {{
+    local IFS=$'\\n' rest=$COMP_LINE word words=()
+    for word in "${{COMP_WORDS[@]:0:COMP_CWORD+1}}"; do
+        if [[ ${{#words[@]}} == 0 || $rest == [[:space:]]* ]]; then words+=("$word"); else words[-1]+=$word; fi
+        rest=${{rest#*"$word"}}
+    done
+    mapfile -t COMPREPLY < <(COMP_WORDS="${{words[*]}}" COMP_CWORD=$((${{#words[@]}} - 1)) {VARIABLE}=complete_bash $1)
+    [[ ${{COMPREPLY[0]}} ]] && COMPREPLY=("${{COMPREPLY[@]#"${{words[-1]%"$2"}}"}}") || COMPREPLY=()
+}}
+
+complete -o default -F _dep2p_completion dep2p"""
+"""Bash splits a word at a colon or an equals sign, and Typer's script passes the pieces on. This one joins them, and
+answers with the piece that bash replaces."""
 
 ShellArgument = Annotated[
     str | None, typer.Argument(help=f"{', '.join(_SHELLS)}; by default the shell in use.", metavar="[SHELL]")
@@ -35,10 +49,16 @@ def prepare() -> None:
     _typer_completion().completion_init()
 
 
+def _script(shell: str) -> str:
+    if shell == "bash":
+        return _BASH_SCRIPT
+    return str(_typer_completion().get_completion_script(prog_name="dep2p", complete_var=VARIABLE, shell=shell))
+
+
 def show_completion(run: Invocation, shell: ShellArgument = None) -> None:
     """Print the completion script, for manual installation."""
     name = _shell(shell)
-    script = str(_typer_completion().get_completion_script(prog_name="dep2p", complete_var=VARIABLE, shell=name))
+    script = _script(name)
     if run.json:
         run.emit({"shell": name, "script": script})
     else:
@@ -48,6 +68,8 @@ def show_completion(run: Invocation, shell: ShellArgument = None) -> None:
 def install_completion(run: Invocation, shell: ShellArgument = None) -> None:
     """Install the completion script for the current user."""
     name, path = _typer_completion().install(shell=_shell(shell), prog_name="dep2p", complete_var=VARIABLE)
+    if name == "bash":
+        path.write_text(_BASH_SCRIPT, encoding="utf-8")
     if run.json:
         run.emit({"shell": name, "path": str(path)})
     else:

@@ -1,5 +1,6 @@
 """The shell's completions of values, as the shell asks for them: by environment variables."""
 
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -76,3 +77,23 @@ def test_a_wrong_setting_does_not_break_the_line(complete: Complete, monkeypatch
     monkeypatch.delenv("DEP2P_SOCKET", raising=False)
     monkeypatch.delenv("DEP2P_DATA_DIR", raising=False)
     assert complete("dep2p request ") == []
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("typed", "line"),
+    [
+        ("x plant:", "x plant:one"),
+        ("x plant:o", "x plant:one"),
+        ("a: pl", "a: plant:one"),
+        ("'a b' p", "a b plant:one"),
+    ],
+)
+def test_bash_completes_a_word_that_has_a_colon(cli, typed, line):
+    stand_in = """dep2p() {
+        [[ $_DEP2P_COMPLETE ]] || { echo "ran $*"; return; }
+        eval "set -- ${COMP_WORDS//$'\\n'/ }"; shift $COMP_CWORD; [[ plant:one == "$1"* ]] && echo plant:one
+    }"""
+    keys = f"{cli('completion', 'show', 'bash').out}\n{stand_in}\ndep2p {typed}\t\n"
+    done = subprocess.run(["bash", "--norc", "-i"], input=keys, capture_output=True, text=True, start_new_session=True)
+    assert done.stdout.splitlines()[-1] == f"ran {line}", done.stderr
