@@ -63,6 +63,8 @@ class SpecialJobs:
             history.batch_reads.append(outcomes := [])
             with contextlib.suppress(_Stopped):
                 async with queues.queue(QUEUE).submit_many(bodies, name="scan", channel=CHANNEL) as batch:
+                    for taken in (each for low, high in batch._taken for each in history.batch[low : high + 1]):
+                        taken.accepted_s = min(taken.accepted_s, trio.current_time())
                     async for job in batch:
                         error, ended = job.exception(), history.batch[job.index]
                         outcomes.append((job.index, error.status, None) if error else (job.index, "ok", job.result()))
