@@ -148,6 +148,9 @@ class StoreBatch:
     """Partitions that are removed with everything in them."""
     channels_removed: list[int] = field(default_factory=list[int])
     """Channels whose cursors, ranges, states and dead letters are removed, and batches whose outcomes are."""
+    results: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    """(channel, id) of the rows in `dead_added` that are large results of jobs. A full store refuses these, like
+    messages."""
 
     def part(self, positions: Sequence[int]) -> "StoreBatch":
         """Return a batch with the appends of the publishes at these positions, and nothing else."""

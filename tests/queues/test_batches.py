@@ -1,5 +1,7 @@
 """Each job of a batch ends in one outcome, which its submitter can read again."""
 
+from random import Random
+
 import pytest
 import trio
 
@@ -9,6 +11,7 @@ from dep2p.errors import MessageTooLargeError, QueueExistsError, QueueMessageNot
 from dep2p.testing import MemoryRealm, open_nodes
 from tests.queues.distributed.test_distributed import cluster, make
 from tests.queues.distributed.test_moves import _move
+from tests.simulation.scripted import play
 
 
 @pytest.fixture(params=["node", "client"])
@@ -160,3 +163,33 @@ async def test_outcomes_and_open_jobs_move_with_their_shard(autojump_clock):
             with pytest.raises(JobError, match="without a value") as raised:
                 await jobs.map(range(6), name="scan", result_type=int)
         assert [each.exception() is None and each.result() for each in raised.value.jobs] == [False] * 2 + [4, 6, 8, 10]
+
+
+def test_results_that_fill_the_disk_end_their_batch_and_stop_no_other_queue():
+    async def large(number: int) -> bytes:
+        return Random(number).randbytes(500_000)
+
+    async def script(stage):
+        stage.world.disks.sizes[0].append(20 << 20)
+        stage.world.disks.apply(0)
+        async with stage.program(0, "lab") as client:
+            jobs, other = await client.queues.create("jobs"), await client.queues.create("other")
+            await other.publish_many(range(20))
+            async with jobs.consumer("workers", large), jobs.submit_many(range(60), name="scan"):
+                await trio.sleep(60)
+            async with other.consumer("workers", double):
+                await trio.sleep(10)
+            assert (await other.info()).messages == 0
+        await stage.stop(0)
+        await stage.start(0)
+        async with stage.program(0, "lab") as client:
+            (batch,) = (await (jobs := client.queues.queue("jobs")).info()).batches
+            with pytest.raises(JobError, match="no room for its result") as raised:
+                await jobs.map(range(60), name="scan")
+            kept = [each for each in raised.value.jobs if each.exception() is None]
+            assert (batch.finished, batch.failed) == (len(kept), 60 - len(kept)) and len(kept) > 10
+            assert all([each.result() == await large(each.index) for each in kept])
+            await trio.sleep(10)
+            await jobs.publish(bytes(500_000))
+
+    play(script, machines=1)

@@ -533,7 +533,7 @@ class SqliteStore:
 
     def _commit(self, batch: StoreBatch) -> None:
         last = check_numbers(batch.appends, self._last)
-        has_messages = bool(batch.appends or batch.value_keys)
+        has_messages = bool(batch.appends or batch.value_keys or batch.results)
         self._deletion.check(has_messages=bool(batch.appends))
         if has_messages:
             self._reserve.fill()

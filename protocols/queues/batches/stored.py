@@ -19,6 +19,10 @@ KIND: Final = "batch"
 """The first part of the keys. They are no notes, since 0.15.0 would move a note without its rows to another store,
 where the id of the rows is some channel's."""
 
+_SMALL_BYTES: Final = 256
+"""A result up to this size takes no more room than an error."""
+_NO_ROOM: Final = b"the broker's store had no room for its result"
+
 _OUTCOME: Final = struct.Struct(">IBB")
 _STATUSES: Final[tuple[JobStatus, ...]] = get_args(JobStatus)
 _FORMS: Final[tuple[ValueForm, ...]] = get_args(ValueForm)
@@ -111,6 +115,13 @@ class StoredBatch:
         is_pending = any(run.first < first + count and first < run.first + run.count for run in self.pending.values())
         return is_pending or bool(self.taken.inside(first, first + count - 1))
 
+    def without_result(self, row: DeadLetterRow) -> DeadLetterRow:
+        """Return the row that replaces an unstored result for which the store has no room."""
+        record, index = self.record, _OUTCOME.unpack(row.meta)[0]
+        record.finished, record.failed = record.finished - 1, record.failed + 1
+        record.size_bytes -= len(row.body) - len(_NO_ROOM)
+        return row._replace(meta=_OUTCOME.pack(index, _STATUSES.index("no_result"), 0), body=_NO_ROOM)
+
     def info(self) -> BatchInfo:
         """Return its progress."""
         name, _, submitter = self.name.partition("@")
@@ -149,6 +160,11 @@ def outcome_row(run: JobRun, offset: int, status: JobStatus, form: ValueForm, bo
     record, meta = run.batch.record, _OUTCOME.pack(run.first + offset, _STATUSES.index(status), _FORMS.index(form))
     seq = run.first_seq + offset
     return DeadLetterRow(record.rows, record.last_row, run.partition, seq, record.changed_us, 0, meta, body, b"")
+
+
+def is_large_result(row: DeadLetterRow) -> bool:
+    """Whether an outcome needs more room than a full store can spare."""
+    return len(row.body) > _SMALL_BYTES and _STATUSES[_OUTCOME.unpack(row.meta)[1]] == "finished"
 
 
 def ended_job(row: DeadLetterRow) -> EndedJob | None:
