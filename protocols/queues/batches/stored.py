@@ -164,7 +164,7 @@ def outcome_row(run: JobRun, offset: int, status: JobStatus, form: ValueForm, bo
 
 def is_large_result(row: DeadLetterRow) -> bool:
     """Whether an outcome needs more room than a full store can spare."""
-    return len(row.body) > _SMALL_BYTES and _STATUSES[_OUTCOME.unpack(row.meta)[1]] == "finished"
+    return len(row.body) > _SMALL_BYTES and _STATUSES[int(_OUTCOME.unpack(row.meta)[1])] == "finished"
 
 
 def ended_job(row: DeadLetterRow) -> EndedJob | None:
