@@ -7,7 +7,7 @@ Fields may be added within a version; a field that changes its meaning makes a n
 """
 
 import types
-from typing import Final, Union, get_args, get_origin, get_type_hints
+from typing import Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -28,6 +28,12 @@ IDLE: Final = "idle"
 """The ``reason`` of a heartbeat: the node runs, and has nothing else to record."""
 STALLED: Final = "stalled"
 """The ``reason`` of the heartbeat after a time in which the node did not run."""
+BACKLOGS: Final = "backlogs"
+"""The ``reason`` of the event that begins a node's list of backlogs."""
+BACKLOGS_MAX: Final = 256
+"""The entries of such a list. It has the stuck readers first, and then the longest backlogs."""
+BacklogState = Literal["absent", "unhandled", "failing", "hung", "dying", "behind"]
+"""The ``reason`` of an entry. The first two are for a member: out of reach, or not. The others are for a reader."""
 MQTT_CLIENT: Final = "MQTT client"
 """The start of the ``consumer`` that names an MQTT client."""
 HEARTBEAT_S: Final = 60
@@ -365,7 +371,8 @@ class QueueEvent(TraceEvent, tag="queue"):
     ``timed_out``, ``released`` (the attempt does not count), ``rejected``, ``dead``, ``dropped`` (without a dead
     letter), ``expired``. ``position``: the message's number in its queue (partition). ``key``: what its order key
     hashes to, when it has one. ``duration_us``: since it was published, when it is handed out; since it was handed out,
-    when its consumer is done with it.
+    when its consumer is done with it. ``service_us``: the part of that in which a handler ran, if that is known.
+    ``peer``: the worker's member. A job of a batch has the batch's ``name``, its ``count`` of jobs, and its own index.
     """
 
     namespace: str
@@ -382,6 +389,11 @@ class QueueEvent(TraceEvent, tag="queue"):
     reason: str | None = None
     duration_us: int | None = None
     attrs: dict[str, str] | None = None
+    peer: str | None = None
+    service_us: int | None = None
+    name: str | None = None
+    count: int | None = None
+    job: int | None = None
 
 
 # Snapshots ------------------------------------------------------------------------------------------------------------
@@ -430,7 +442,8 @@ class DepthsEvent(TraceEvent, tag="depths"):
     """Snapshot: messages that wait in this node.
 
     With a ``reason`` it is a heartbeat: `IDLE`, `STALLED` for ``duration_us``, or `RESTATED` with the run's ``sample``
-    and no depths. Older readers would count a new kind of event as missing.
+    and no depths. Or it is part of a list of backlogs: `BACKLOGS` begins one of ``count`` entries, and each entry has
+    a `BacklogState`. Older readers would count a new kind of event as missing.
     """
 
     depths: list[Depth]
@@ -438,6 +451,11 @@ class DepthsEvent(TraceEvent, tag="depths"):
     reason: str | None = None
     duration_us: int | None = None
     sample: float | None = None
+    realm: str | None = None
+    peer: str | None = None
+    topic: str | None = None
+    name: str | None = None
+    count: int | None = None
 
 
 class RttsEvent(TraceEvent, tag="rtts"):
@@ -491,7 +509,7 @@ class DroppedEvent(TraceEvent, tag="dropped"):
 class ClockEvent(TraceEvent, tag="clock"):
     """The clock of ``peer`` is ahead of this node's by ``offset_us``, give or take ``error_us``.
 
-    ``member``: the peer's name, for members that write no trace of their own.
+    ``member``: the peer's name, for members that write no trace of their own. ``duration_us``: of all exchanges.
     """
 
     peer: str
@@ -499,6 +517,7 @@ class ClockEvent(TraceEvent, tag="clock"):
     error_us: int
     attrs: dict[str, str] | None = None
     member: str | None = None
+    duration_us: int | None = None
 
 
 KINDS: Final[dict[str, type[TraceEvent]]] = {

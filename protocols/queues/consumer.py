@@ -51,6 +51,8 @@ class HeldMessage(Struct, frozen=True, gc=False):
     attempts: int
     first: float
     is_out: bool
+    holder: ChannelConsumer | None = None
+    """The consumer that it is leaving, for the trace."""
 
 
 class HeldRun(Struct, eq=False, gc=False):
@@ -69,9 +71,9 @@ class HeldRun(Struct, eq=False, gc=False):
     is_out: bool = False
     """Whether the consumer has seen them."""
 
-    def one(self, key: tuple[int, int]) -> HeldMessage:
+    def one(self, key: tuple[int, int], holder: ChannelConsumer | None = None) -> HeldMessage:
         """Return one of its messages."""
-        return HeldMessage(self.messages[key], self.attempts, self.first, self.is_out)
+        return HeldMessage(self.messages[key], self.attempts, self.first, self.is_out, holder)
 
 
 def deliveries_of(runs: Iterable[HeldRun]) -> list[ChannelDelivery]:
@@ -110,6 +112,10 @@ class ChannelConsumer:
     ) -> None:
         self.id = consumer_id
         self.trace_name: str = consumer_id
+        self.worker: str | None = None
+        """For the trace: the other member on which its program runs."""
+        self.concurrency: int = 0
+        """For the trace: how many messages its program works on at once; 0 if it has not said."""
         self.max_in_flight: int = window.max_in_flight
         """Messages that it may hold; 0 pauses it."""
         self.bytes_max: int = window.bytes_max
@@ -187,7 +193,7 @@ class ChannelConsumer:
         run = self.held.pop(key, None)
         if run is None:
             return None
-        held = run.one(key)
+        held = run.one(key, self)
         self.held_bytes -= len(run.messages.pop(key).body)
         return held
 

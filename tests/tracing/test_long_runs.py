@@ -67,7 +67,7 @@ async def test_an_idle_node_still_writes_what_changes(autojump_clock):
     periodic = PeriodicEvents(log)
     for offset_us in [0] * 9 + [50_000] * 9:
         periodic.begin_readings({"bob": 0})
-        periodic.reading("bob", ClockExchange(0, offset_us + 100, offset_us + 100, 200), "")
+        periodic.reading("bob", ClockExchange(0, offset_us + 100, offset_us + 100, 200), "", 0.001)
     assert [event.offset_us for event in log.take()] == [0] * 4 + [50_000] * 4
     for items in (1, 1, 1, 2, 2, 2):
         periodic.snapshot([schema.DepthsEvent(1, NODE, 0, 0, [schema.Depth("queue:a", items)])])

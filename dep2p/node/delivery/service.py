@@ -35,6 +35,7 @@ from dep2p.node.delivery.types import (
     TopicDraft,
 )
 from dep2p.node.messaging.service import Messaging
+from dep2p.node.tracing.backlogs import Backlog
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.protocols.delivery.lanes import JOB_LANES, LANE_SPAN, MAIN_LANE, PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.lost import LostMessage
@@ -615,6 +616,14 @@ class ReliableDelivery:
         return TracedStatuses(
             self._watchers, self._watched, log, lambda each: self._log.lane(each.peer, each.lane).core.epoch
         )
+
+    def backlogs(self) -> list[Backlog]:
+        """List, for a trace, what waits for each member, and the readers here that keep dying."""
+        from dep2p.node.delivery.trace_events import member_backlogs
+
+        is_reachable = self.context.gate.topology.is_reachable
+        waiting = member_backlogs(self._log.listed_lanes(), is_reachable, self.realm_id)
+        return [*waiting, *self.context.dying.backlogs(self.realm_id)]
 
     def _watched(self) -> None:
         """Make the lanes report every change of state only while there is a watcher."""

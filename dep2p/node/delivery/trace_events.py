@@ -1,14 +1,25 @@
 """Writes the trace events that show where a reliable message went. It is used only while tracing is on."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
+
+import trio
 
 from dep2p.errors import ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.delivery.arrival import Arrival, message_of_record
 from dep2p.node.delivery.receipts import Receipt, Statuses
+from dep2p.node.delivery.sending.sender import PeerSender
+from dep2p.node.tracing.backlogs import Backlog
 from dep2p.node.tracing.event_log import TraceLog
-from dep2p.protocols.delivery.lanes import LANE_SPAN, PARCEL_LANES, UNASKED_LANE, UNCAPTURED_LANE, split_key
+from dep2p.protocols.delivery.lanes import (
+    LANE_SPAN,
+    PARCEL_LANES,
+    UNASKED_LANE,
+    UNCAPTURED_LANE,
+    is_of_author,
+    split_key,
+)
 from dep2p.protocols.delivery.lost import LostMessage
 from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, Parcel, decoded
 from dep2p.protocols.delivery.records import PASSED_ON, decode_topic_record
@@ -16,6 +27,7 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import delivery_message_id
 from dep2p.traces import schema
 from dep2p.traces.schema import SCHEMA_VERSION as V
+from dep2p.traces.schema import BacklogState
 from dep2p.types import PeerId, RealmId, peer_id_bytes
 
 _STATES = {
@@ -56,6 +68,19 @@ def trace_relayed(log: TraceLog, messages: Iterable[RpcMessage], sender: PeerId,
     for each in messages:
         if log.is_sampled(each.id):
             log.put(schema.HoldEvent(V, log.node, 0, t, each.id, each.topic, "relayed", reason=reason, realm=realm))
+
+
+def member_backlogs(
+    lanes: Iterable[PeerSender], is_reachable: Callable[[PeerId], bool], realm: RealmId
+) -> Iterator[Backlog]:
+    """Yield what each lane has of this node's own messages, also on disk. A holder's copies count at their authors."""
+    now_s = trio.current_time()
+    for lane in lanes:
+        oldest = next(iter(lane.core.unsettled.values()), None)
+        if oldest is not None and is_of_author(lane.lane) and lane.lane != UNASKED_LANE:
+            state: BacklogState = "unhandled" if is_reachable(lane.peer) else "absent"
+            name = "" if oldest.topic else oldest.name
+            yield Backlog(state, realm, lane.backlog, now_s - oldest.created_s, lane.peer, oldest.topic, name)
 
 
 def _word_for(message: Receipt, state: DeliveryState) -> str | None:

@@ -4,12 +4,14 @@ import hashlib
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final
+from weakref import WeakKeyDictionary
 
 import trio
 
+from dep2p.node.queues.worker_slots import WorkerSlots
 from dep2p.node.tracing.event_log import TraceLog
-from dep2p.protocols.queues.consumer import HeldMessage
+from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.ordering.key_queues import key_of
 from dep2p.protocols.queues.records import Run
@@ -45,6 +47,7 @@ class TracedQueues:
     def __init__(self, log: TraceLog) -> None:
         self._log = log
         self._prefix = _broker(log.node)
+        self._slots: WeakKeyDictionary[ChannelConsumer, WorkerSlots] = WeakKeyDictionary()
 
     def published(self, queue: TracedQueue, runs: Sequence[Run]) -> None:
         log, t = self._log, self._log.t_us()
@@ -65,43 +68,61 @@ class TracedQueues:
                         )
                     )
 
-    def delivered(self, channel: TracedChannel, partition: int, message: QueuedMessage, to: str, attempts: int) -> None:
-        waited_us = max(0, self._log.t_us() - message.published_us)
-        self._put(channel, partition, message, _Change("handed_out", attempts, waited_us, consumer=to))
+    def delivered(
+        self, channel: TracedChannel, partition: int, message: QueuedMessage, to: ChannelConsumer, attempts: int
+    ) -> None:
+        if to.concurrency:
+            if (slots := self._slots.get(to)) is None:
+                slots = self._slots[to] = WorkerSlots(to.concurrency)
+            now_s = trio.current_time()
+            if len(slots) >= len(to.held):
+                slots.keep_only(to.held, now_s)
+            slots.deliver((partition, message.seq), _key(message) if channel.is_exclusive else None, now_s)
+        if (event := self._event(channel, "handed_out", partition, message)) is not None:
+            event.consumer, event.peer, event.attempt = to.trace_name, self._member_of(to), attempts
+            event.duration_us = max(0, event.t - message.published_us)
+            if channel.has_author_order:
+                # A report expects the hand-outs of a key in the order of their positions. A FIFO channel of a capture
+                # leaves that order on purpose, to restore each author's.
+                event.key = None
+            self._log.put(event)
 
     def settled(self, channel: TracedChannel, state: str, partition: int, held: HeldMessage, reason: str = "") -> None:
-        took_us = round((trio.current_time() - held.first) * 1e6)
-        self._put(channel, partition, held.message, _Change(state, held.attempts, took_us, reason=reason))
+        now_s, holder = trio.current_time(), held.holder
+        held_s, service_s = now_s - held.first, None
+        if holder is not None and (slots := self._slots.get(holder)) is not None:
+            service_s = slots.settle((partition, held.message.seq), now_s)
+        elif holder is not None and holder.max_in_flight == 1:
+            service_s = held_s
+        if (event := self._event(channel, state, partition, held.message, reason)) is not None:
+            event.attempt, event.duration_us = held.attempts, round(held_s * 1e6)
+            event.peer = None if holder is None else self._member_of(holder)
+            event.service_us = None if service_s is None else round(service_s * 1e6)
+            self._log.put(event)
 
     def ended(
         self, channel: TracedChannel, state: str, partition: int, message: QueuedMessage, reason: str = ""
     ) -> None:
-        self._put(channel, partition, message, _Change(state, reason=reason))
+        if (event := self._event(channel, state, partition, message, reason)) is not None:
+            self._log.put(event)
 
-    def _put(self, channel: TracedChannel, partition: int, message: QueuedMessage, change: "_Change") -> None:
-        log, queue = self._log, channel.queue
-        msg = self._prefix + _ID.pack(partition, message.seq)
-        if log.is_sampled(msg):
-            # A report expects the hand-outs of a key in the order of their positions. A FIFO channel of a capture
-            # leaves that order on purpose, to restore each author's.
-            key = None if channel.has_author_order and change.state == "handed_out" else _key(message)
-            log.put(
-                schema.QueueEvent(
-                    *(V, log.node, 0, log.t_us(), queue.namespace, queue.name, change.state, msg, channel.name),
-                    *(change.consumer, partition, message.seq, change.attempt, key, None),
-                    *(change.reason or None, change.duration_us),
-                )
-            )
+    def _member_of(self, consumer: ChannelConsumer) -> str | None:
+        """Return None for the consumer that all callers of `receive` share."""
+        return (consumer.worker or self._log.node) if consumer.is_one_program else None
 
-
-class _Change(NamedTuple):
-    """A message of a channel changed its state."""
-
-    state: str
-    attempt: int | None = None
-    duration_us: int | None = None
-    consumer: str | None = None
-    reason: str = ""
+    def _event(
+        self, channel: TracedChannel, state: str, partition: int, message: QueuedMessage, reason: str = ""
+    ) -> schema.QueueEvent | None:
+        """Return the event of a change in a channel, unless the message is not sampled."""
+        log, queue, seq = self._log, channel.queue, message.seq
+        if not log.is_sampled(msg := self._prefix + _ID.pack(partition, seq)):
+            return None
+        event = schema.QueueEvent(V, log.node, 0, log.t_us(), queue.namespace, queue.name, state, msg, channel.name)
+        event.partition, event.position, event.key, event.reason = partition, seq, _key(message), reason or None
+        if queue.batches.runs and (job := queue.batches.open_job(channel.name, partition, seq)) is not None:
+            run, offset = job
+            event.name, event.count, event.job = run.batch.name, run.batch.record.total, run.first + offset
+        return event
 
 
 def _key(message: QueuedMessage) -> str | None:

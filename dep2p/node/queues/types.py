@@ -13,6 +13,7 @@ from dep2p.protocols.queues.attributes import decode_attributes, encode_attribut
 from dep2p.protocols.queues.jobs import JobsHeader
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import ATTRIBUTES_BYTES_MAX, Delivered, WireMessage
+from dep2p.types import PeerId
 
 UNREACHABLE_ERRORS: Final = (NotMemberError, PeerNotFoundError, RequestTimeoutError, StreamClosedError)
 """Errors meaning that the node is unreachable now; a retry may succeed."""
@@ -40,6 +41,10 @@ class SubscribeOptions:
     """Whether a consumer that reconnects fails with ChannelNotFoundError, instead of creating its channel again."""
     ends_on_move: bool = False
     """Whether a consumer whose channel has moved to another copy ends with StreamClosedError, to be opened again."""
+    concurrency: int = 0
+    """How many messages the program works on at once; 0 if that is not known. Only the broker's trace uses it."""
+    worker: PeerId | None = None
+    """At a broker, the other member that has subscribed."""
 
 
 class MessageDelivery(Struct, frozen=True, gc=False):

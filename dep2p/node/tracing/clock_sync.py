@@ -107,8 +107,11 @@ class Clocks:
 
     # Asking
 
-    async def ask_all(self, on_reading: "Callable[[PeerId, ClockExchange], None]") -> None:
-        """Read the clock of each connected member, a few at a time; failures are counted."""
+    async def ask_all(self, on_reading: "Callable[[PeerId, ClockExchange, float], None]") -> None:
+        """Read the clock of each connected member, a few at a time; failures are counted.
+
+        ``on_reading`` also gets the seconds that all exchanges took, which show a link that holds packets up.
+        """
         limiter = trio.CapacityLimiter(_ASKING_MAX)
         members: dict[PeerId, Connection] = {}
         for connection in self._host.connections():
@@ -117,9 +120,10 @@ class Clocks:
 
         async def ask(connection: Connection) -> None:
             async with limiter:
+                began_s = trio.current_time()
                 exchange = await self.ask(connection)
             if exchange is not None:
-                on_reading(connection.peer, exchange)
+                on_reading(connection.peer, exchange, trio.current_time() - began_s)
 
         async with trio.open_nursery() as nursery:
             for connection in members.values():

@@ -105,7 +105,7 @@ class PeriodicEvents:
         self._is_round_due, self._last_round = activity != self._last_round, activity
         self._clocks = {peer: last for peer, last in self._clocks.items() if peer in answered}
 
-    def reading(self, peer: PeerId, reading: ClockExchange, member: str) -> None:
+    def reading(self, peer: PeerId, reading: ClockExchange, member: str, took_s: float) -> None:
         """Write a clock reading, unless the node is idle and the last ones agree with it."""
         log, last = self._log, self._clocks.get(peer)
         if last is None or _differ(last.reading, reading):
@@ -114,8 +114,9 @@ class PeriodicEvents:
             self._clocks[peer] = _Written(reading, max(0, last.repeats - 1))
         else:
             return
-        offset_us, error_us = reading.offset_us, reading.error_us
-        log.put_routine(schema.ClockEvent(V, log.node, 0, log.t_us(), peer, offset_us, error_us, member=member or None))
+        event = schema.ClockEvent(V, log.node, 0, log.t_us(), peer, reading.offset_us, reading.error_us)
+        event.member, event.duration_us = member or None, round(took_s * 1e6)
+        log.put_routine(event)
 
     def _activity(self) -> tuple[int, int]:
         """A value that stays the same while the node is idle and no refresh is due."""

@@ -20,6 +20,7 @@ from dep2p.host.interface import Host
 from dep2p.node.delivery.receipts import Statuses
 from dep2p.node.messaging.service import Messaging
 from dep2p.node.pubsub.service import PubSub
+from dep2p.node.tracing.backlogs import LOOK_S, Backlog, BacklogLists
 from dep2p.node.tracing.clock_sync import Clocks
 from dep2p.node.tracing.event_log import TraceLog
 from dep2p.node.tracing.file_reader import WriterState
@@ -94,15 +95,15 @@ class TraceSources(Struct, frozen=True):
     """The id and the name of each realm, and the node's name in it."""
     members: Callable[[RealmChoice], RealmTraces] = _in_no_realm
     name_of: Callable[[PeerId], str] = lambda _peer: ""
+    backlogs: Callable[[], Iterable[Backlog]] = list
 
 
 class _TraceRun:
     """One run of the trace, from a start to its stop."""
 
     def __init__(
-        self, directory: Path, settings: TraceSettings, files: "TraceFiles", started_ns: int, dropped: Counter[str]
+        self, directory: Path, settings: TraceSettings, files: "TraceFiles", started_ns: int, log: TraceLog
     ) -> None:
-        """``dropped``: the events that the log had dropped before."""
         self.directory = directory
         self.settings = settings
         self.files = files
@@ -110,8 +111,9 @@ class _TraceRun:
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
         self.clock_stepped = trio.Event()
-        self.dropped_before = dropped
-        self.reported = Counter(dropped)
+        self.dropped_before = Counter(log.dropped)
+        self.reported = Counter(log.dropped)
+        self.backlogs = BacklogLists(log)
         self.rtts: dict[PeerId, int] = {}
         self.realms: set[tuple[str, str, str]] = set()
         self.statuses: dict[Statuses, None] = {}
@@ -170,7 +172,7 @@ class Tracer:
                 await threads.run_sync(files.open, started_ns // 1000)
             except OSError as error:
                 raise TraceError(f"cannot write a trace in {directory}: {error.strerror or error}") from None
-            run = self._run = _TraceRun(directory, settings, files, started_ns, Counter(self.log.dropped))
+            run = self._run = _TraceRun(directory, settings, files, started_ns, self.log)
             self._directories = tuple(dict.fromkeys((directory, *self._directories)))[:_DIRECTORIES_MAX]
             log = self.log
             log.start(rpcs=settings.rpcs, sample=settings.sample)
@@ -221,6 +223,7 @@ class Tracer:
             run = self._run
             if run is not None:
                 self._name_realms(run)
+                run.backlogs.look(self._sources.backlogs(), is_last=True)
                 self.log.put_last(schema.NodeStopEvent(V, self._own, 0, self.log.t_us(), reason))
                 self._end(run)
                 run.scope.cancel()
@@ -302,6 +305,7 @@ class Tracer:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._write_on, run)
                     nursery.start_soon(periodic.beat)
+                    nursery.start_soon(self._watch_backlogs, run)
                     if run.settings.snapshot_s:
                         nursery.start_soon(self._take_snapshots, run, periodic)
                     if run.settings.clock_s:
@@ -332,6 +336,11 @@ class Tracer:
         run.reported.update(lost)
         state, events = self.log.state_before, self.log.take()
         await threads.run_sync(run.files.write, events, lost, self.log.t_us(), state)
+
+    async def _watch_backlogs(self, run: _TraceRun) -> None:
+        while True:
+            await trio.sleep(LOOK_S)
+            run.backlogs.look(self._sources.backlogs())
 
     async def _take_snapshots(self, run: _TraceRun, periodic: "PeriodicEvents") -> None:
         while True:
@@ -367,10 +376,10 @@ class Tracer:
     async def _read_clocks(self, run: _TraceRun, periodic: "PeriodicEvents") -> None:
         rtts: dict[PeerId, int] = {}
 
-        def note(peer: PeerId, exchange: "ClockExchange") -> None:
+        def note(peer: PeerId, exchange: "ClockExchange", took_s: float) -> None:
             rtts[peer] = exchange.rtt_us
             if run is self._run:
-                periodic.reading(peer, exchange, self._sources.name_of(peer))
+                periodic.reading(peer, exchange, self._sources.name_of(peer), took_s)
 
         await trio.sleep(min(_FIRST_CLOCK_S, run.settings.clock_s))
         while True:
@@ -452,6 +461,7 @@ def make_tracer(node: Traced, queue_store: NodeQueueStore, limits: Limits) -> Tr
         ],
         members=lambda realm: node.services(realm).traces,
         name_of=lambda peer: next(filter(None, (_member_name(each, peer) for each in node.joined_realms())), ""),
+        backlogs=lambda: _backlogs(node),
     )
     return Tracer(node.peer_id, limits.trace_items_max, sources)
 
@@ -478,6 +488,13 @@ def _member_name(joined: Joined, peer: PeerId) -> str:
         return membership.name_of(peer)
     member = membership.member(peer)
     return "" if member is None else member.fields.get("name", "")
+
+
+def _backlogs(node: Traced) -> Iterator[Backlog]:
+    for services in node.all_services():
+        yield from services.delivery.backlogs()
+        yield from services.reliable_topics.readers.absent.backlogs()
+        yield from services.captures.backlogs()
 
 
 def _depths(node: Traced, queue_store: NodeQueueStore) -> Iterator[Depth]:

@@ -116,7 +116,7 @@ class SharedBacklog:
 
     def end(self, member: PeerId) -> dict[str, int]:
         """Forget a member's absence, and return how many messages it has missed, by a topic of each tally."""
-        marks, missed = self._marks.pop(member), dict[str, int]()
+        missed, marks = self.counts(member), self._marks.pop(member)
         self.save()
         self._filters_of.clear()
         self._note(_MARKS_NOTE + member, None)
@@ -126,8 +126,6 @@ class SharedBacklog:
                 del self._members[name]
                 self._index.remove(name, name)
         for tally in self._tallies_with(marks.filters):
-            if count := tally.count - marks.starts.get(tally.filters, (0, 0))[0]:
-                missed[tally.topic] = missed.get(tally.topic, 0) + count
             if not self.still_read(tally.filters):
                 self._remove_tally(tally.filters)
         return missed
@@ -184,6 +182,14 @@ class SharedBacklog:
             )
             for member, marks in self._marks.items()
         }
+
+    def counts(self, member: PeerId) -> dict[str, int]:
+        """Return how many messages a member has missed so far, by a topic of each tally. Some may have given way."""
+        marks, missed = self._marks[member], dict[str, int]()
+        for tally in self._tallies_with(marks.filters):
+            if count := tally.count - marks.starts.get(tally.filters, (0, 0))[0]:
+                missed[tally.topic] = missed.get(tally.topic, 0) + count
+        return missed
 
     def next_to_give_way(self) -> Filters | None:
         """Return the tally whose oldest copy only the members with the largest backlogs need; None if all are empty."""

@@ -268,7 +268,7 @@ class QueueBatches:
             batch.record.channel = next(iter(self._durable_channels()), "")
         return batch.record.channel
 
-    def _open_job(self, channel: str, partition: int, seq: int) -> tuple[JobRun, int] | None:
+    def open_job(self, channel: str, partition: int, seq: int) -> tuple[JobRun, int] | None:
         """Return the run of a message and its place there, if it is an open job that this channel decides."""
         runs = self.runs.get(partition, ())
         if not (at := bisect_right(runs, seq, key=_FIRST_SEQ)):
@@ -284,7 +284,7 @@ class QueueBatches:
         """Take finished messages, with the ``results`` of those whose workers have said more."""
         bytes_max = min(self._queue.options.message_bytes_max, RESULT_BYTES_MAX + _SEAL_BYTES)
         for seq in seqs:
-            if (job := self._open_job(channel, partition, seq)) is None:
+            if (job := self.open_job(channel, partition, seq)) is None:
                 continue
             result = results.get((partition, seq))
             if result is None or result.value is None:
@@ -297,12 +297,12 @@ class QueueBatches:
 
     def died(self, channel: str, partition: int, seq: int, reason: str) -> None:
         """Take a message that a channel has given up."""
-        if (job := self._open_job(channel, partition, seq)) is not None:
+        if (job := self.open_job(channel, partition, seq)) is not None:
             self._end(*job, "dead", reason.encode(errors="replace"))
 
     def failed(self, channel: str, partition: int, seq: int, reason: str) -> None:
         """Take a failure after which a message is tried again."""
-        if (job := self._open_job(channel, partition, seq)) is not None:
+        if (job := self.open_job(channel, partition, seq)) is not None:
             run, offset = job
             run.batch.failing[run.first + offset] = reason[:200] or "it was requeued"
 

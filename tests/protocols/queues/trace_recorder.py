@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.consumer import HeldMessage
+from dep2p.protocols.queues.consumer import ChannelConsumer, HeldMessage
 from dep2p.protocols.queues.message import QueuedMessage
 from dep2p.protocols.queues.records import Run
 from dep2p.protocols.queues.registry.registry import QueueRegistry
@@ -42,8 +42,10 @@ class TraceRecorder:
                 self.there[run.partition, seq] = None
                 self._record("published", "", run.partition, seq)
 
-    def delivered(self, channel: TracedChannel, partition: int, message: QueuedMessage, to: str, attempts: int) -> None:
-        assert isinstance(channel, Channel) and to in channel.consumers
+    def delivered(
+        self, channel: TracedChannel, partition: int, message: QueuedMessage, to: ChannelConsumer, attempts: int
+    ) -> None:
+        assert isinstance(channel, Channel) and to.id in channel.consumers
         self._record("handed_out", channel.name, partition, message.seq)
         key = (channel.name, partition, message.seq)
         assert key not in self.out, "it is in somebody's hands already"

@@ -6,7 +6,7 @@ each of these messages before any later one, or a gap for it.
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final
 from weakref import WeakValueDictionary
@@ -22,6 +22,7 @@ from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
+from dep2p.node.tracing.backlogs import Backlog
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE
 from dep2p.protocols.delivery.late_readers import ReturnedReaders
 from dep2p.protocols.delivery.readers.directory import MemberReaders
@@ -151,6 +152,18 @@ class AbsentReaders:
         if freed_bytes:
             self._given_way_until[filters] = after
         return freed_bytes
+
+    def backlogs(self) -> Iterator[Backlog]:
+        """Yield, for a trace, each member's share. Its age is that of the oldest copy, or at most its absence."""
+        if not self.firsts or (oldest := next(iter(self.lane.core.unsettled.values()), None)) is None:
+            return
+        age_s, now_s = trio.current_time() - oldest.created_s, self._context.ages.now_s()
+        for member in self.firsts:
+            if (counts := self.shares.counts(member)) and (
+                since_s := self._directory.get(member).away_since_s
+            ) is not None:
+                count, topic = min(sum(counts.values()), self.lane.backlog), next(iter(counts))
+                yield Backlog("absent", self._context.realm_id, count, min(age_s, now_s - since_s), member, topic)
 
     # New messages
 

@@ -44,6 +44,7 @@ from dep2p.node.pubsub.trace_sink import IndirectReader
 from dep2p.node.queues.access import Rights
 from dep2p.node.realm.membership import Membership
 from dep2p.node.realm.topology import PAGE_ROUND_TRIPS
+from dep2p.node.tracing.backlogs import Backlog
 from dep2p.protocols.capture.condition import AsideCondition, CaptureCondition, ChannelTrouble, DeniedCapture
 from dep2p.protocols.capture.wire import (
     CAPTURE_KINDS,
@@ -306,6 +307,20 @@ class Captures:
     def durable_waits(self) -> list[tuple[str, float]]:
         """Return the name of each durable subscription here, and the seconds that it has waited for its program."""
         return [wait for reader in self._readers if (wait := reader.waiting())]
+
+    def backlogs(self) -> list[Backlog]:
+        """List, for a trace, the durable names that are read here and have unhandled messages or keep dying.
+
+        A name whose member is out of reach has no reader that could say so, so each copy lists what waits for it.
+        """
+        unhandled = (reader.backlog() for reader in self._readers)
+        is_reachable = self._membership.topology.is_reachable
+        absent = (
+            Backlog("absent", self._realm_id, info.lag, oldest_s, PeerId(info.member), info.topic, info.name)
+            for _, info, oldest_s, _ in self.durable_lags()
+            if info.lag and info.member and not is_reachable(PeerId(info.member))
+        )
+        return [*absent, *filter(None, unhandled), *self._crash_loops.backlogs(self._realm_id)]
 
     def aside_conditions(self) -> list[AsideCondition]:
         """Describe the durable names that have set messages aside: those that are read here, then those of copies."""

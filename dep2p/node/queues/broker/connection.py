@@ -257,7 +257,7 @@ class ServedQueueLink(Link):
         queue, channel = options.get("q"), options.get("c")
         items, size_bytes, from_start = options.get("n"), options.get("b"), options.get("s", False)
         filter_text, member = options.get("f", ""), options.get("x", b"")
-        of_distributed = options.get("p", False)
+        of_distributed, concurrency = options.get("p", False), options.get("w", 0)
         if (
             not isinstance(queue, str)
             or not isinstance(channel, str)
@@ -267,10 +267,12 @@ class ServedQueueLink(Link):
             or not isinstance(filter_text, str)
             or not isinstance(member, bytes)
             or not isinstance(of_distributed, bool)
+            or not isinstance(concurrency, int)
+            or not 0 <= concurrency <= _IN_FLIGHT_MAX
             or len(member) not in (0, fenced.MEMBER_BYTES)
             or not 0 <= items <= _IN_FLIGHT_MAX
             or not 0 < size_bytes <= _IN_FLIGHT_BYTES_MAX
-            or not all(name in ("q", "c", "n", "b", "s", "f", "x", "p") for name in options)
+            or not all(name in ("q", "c", "n", "b", "s", "f", "x", "p", "w") for name in options)
         ):
             raise ProtocolError("SUBSCRIBE is malformed")
         if req_id in self._subscriptions:
@@ -299,6 +301,8 @@ class ServedQueueLink(Link):
                 from_start=from_start,
                 filter=filter_text,
                 of_distributed=of_distributed,
+                concurrency=concurrency,
+                worker=self.peer,
             ),
             member,
         )

@@ -693,6 +693,7 @@ class QueueEngine:
             raise ChannelNotFoundError(f"the channel {channel!r} was deleted just now")
         if owner == "local" and PROGRAM.get():
             consumer.core.trace_name = f"#{self._consumer_number} {PROGRAM.get()}"
+        consumer.core.worker, consumer.core.concurrency = options.worker, options.concurrency
         found.attach(consumer.core)
         self.stalls.start()
         note_worker(self, queue, found, owner)

@@ -209,6 +209,7 @@ class PushConsumer(BasePushConsumer):
                 bytes_max=settings.cache_bytes,
                 filter=settings.filter,
                 exclusive=settings.mode == "fifo",
+                concurrency=settings.concurrency,
             ),
         )
         consumer.on_lost = self._lost_all

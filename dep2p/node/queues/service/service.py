@@ -620,6 +620,8 @@ class QueueService:
             fields["f"] = options.filter
         if options.of_distributed:
             fields["p"] = True
+        if options.concurrency:
+            fields["w"] = options.concurrency
         consumer: RemoteConsumer
         if options.exclusive:
             member = self._ownership.consumers.name(options, self._rng.randbytes(MEMBER_BYTES))
