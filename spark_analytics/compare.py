@@ -143,6 +143,8 @@ def readings(
             yield FigureReading(path, name.replace("_n_ms", "_n"), labels, float(value))
     elif _is_object(value):
         for key, inner in value.items():
+            if key == "slowest":  # the jobs of a batch are examples, and no figures
+                continue
             yield from readings(inner, f"{path}/{key}" if path else key, (*words, key), labels)
     elif _is_array(value):
         for item in filter(_is_object, value):

@@ -4,7 +4,9 @@ from typing import Final
 
 from dep2p.spark_analytics.findings.apps import count_lost_publishes, of_apps
 from dep2p.spark_analytics.findings.attacks import of_attacks
+from dep2p.spark_analytics.findings.backlogs import with_backlogs
 from dep2p.spark_analytics.findings.dropped_events import with_dropped_events
+from dep2p.spark_analytics.findings.links import of_links
 from dep2p.spark_analytics.findings.loss_periods import with_loss_periods
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.findings.outages import with_outages
@@ -12,13 +14,14 @@ from dep2p.spark_analytics.findings.pubsub import of_pubsub
 from dep2p.spark_analytics.findings.row_bound import of_row_bound
 from dep2p.spark_analytics.findings.trace import of_several_runs, of_trace
 from dep2p.spark_analytics.findings.unacknowledged import of_unacknowledged
+from dep2p.spark_analytics.findings.workers import of_workers
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 
 _ORDER: Final = {"bad": 0, "look": 1, "note": 2}
 _SYMPTOMS: Final = ("partition", "loss-period", "undelivered", "lost-messages")
 """The kinds that count losses whatever caused them."""
-_CAUSES: Final = ("killed", "restarted", "silent", "cut-off", "down", "stalled", "clock")
+_CAUSES: Final = ("killed", "crash-loop", "restarted", "silent", "cut-off", "down", "stalled", "clock")
 """The kinds that say what happened to a machine. They precede others that have cost as much."""
 _LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-letters": "dead", "rejecting": "missing"}
 """The evidence that counts a kind's losses, where that is not ``lost``."""
@@ -26,12 +29,16 @@ _LOSSES: Final = {"slow-subscriber": "dropped", "discarded": "dropped", "dead-le
 
 def findings(found: Analysis, figures: Figures) -> list[Finding]:
     """Findings about an analysis: sentences with their evidence."""
+    links = of_links(found)
     others = [
         *of_pubsub(found, figures),
         *of_apps(found, figures),
         *of_unacknowledged(found),
+        *links,
+        *of_workers(found, {each.subject for each in links}),
         *of_trace(found, figures),
     ]
+    others = with_backlogs(found, figures, others)
     others = _by_losses(with_outages(found, with_loss_periods(found, others)), figures, count_lost_publishes(found))
     # Mixed runs and cut tables come first, since they put all other findings in doubt.
     listed = [*of_several_runs(found), *of_row_bound(found), *of_attacks(found), *with_dropped_events(found, others)]

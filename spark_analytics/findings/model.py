@@ -37,4 +37,7 @@ def capped(items: list[Finding], what: str) -> list[Finding]:
     if len(items) <= _MOST:
         return items
     rest = len(items) - _MOST
-    return [*items[:_MOST], Finding(items[0].level, items[0].kind, f"… and {rest:,} more {what}", evidence={"n": rest})]
+    return [
+        *items[:_MOST],
+        Finding(items[_MOST].level, items[_MOST].kind, f"… and {rest:,} more {what}", evidence={"n": rest}),
+    ]

@@ -21,7 +21,7 @@ _NEIGHBOURS_MIN = 5
 _RANGES: dict[str, tuple[float, float]] = {
     **dict.fromkeys(("size", "reply_size", "message_bytes", "control_bytes", "count"), (0, 1 << 31)),
     **dict.fromkeys(("validation_us", "error_us"), (0, _EDGE_US)),
-    **dict.fromkeys(("duration_us", "bytes_in", "bytes_out"), (0, 1 << 46)),
+    **dict.fromkeys(("duration_us", "service_us", "bytes_in", "bytes_out"), (0, 1 << 46)),
     **dict.fromkeys(("attempt", "ihave"), (0, 1 << 24)),
     "seq": (0, (1 << 40) - 1),
     "position": (0, 1 << 56),

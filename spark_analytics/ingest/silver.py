@@ -52,6 +52,7 @@ NESTED: Final[dict[str, tuple[str, ...]]] = {
     "app": (
         *("name", "side", "outcome", "duration_us", "reply_size", "attempt", "state", "position", "session", "epoch"),
         *("count", "namespace", "queue", "channel", "consumer", "partition", "key", "bytes_in", "bytes_out"),
+        *("service_us", "job"),
     ),
     "node": (
         *("count", "peers", "scores", "depths", "rtts", "version", "offset_us", "error_us", "sample"),

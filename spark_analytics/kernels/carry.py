@@ -70,7 +70,8 @@ def reduce_period(scope: PassScope, end_us: int, rows: Tables) -> Tables:
     carried["push_rows"] = _unreceived(rows["push_rows"], end_us)
     finished = {name: where(rows[name], ~mask) for name, mask in held.items()}
     # What is not carried waits no longer, so the beginnings of its holds do not count.
-    finished["hold_rows"] = where(finished["hold_rows"], numbers(finished["hold_rows"], "held") <= 0)
+    ended = finished["hold_rows"]
+    finished["hold_rows"] = with_columns(ended, held=np.minimum(numbers(ended, "held"), 0))
     found = reduce_partition(scope, rows | finished)
     return found | {CARRIED + name: table.replace_schema_metadata() for name, table in carried.items()}
 

@@ -5,6 +5,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from dep2p.spark_analytics.ingest.keys import keys_of
+from dep2p.spark_analytics.kernels.backlogs import newest_backlogs
 from dep2p.spark_analytics.kernels.partials import (
     COUNT,
     Tables,
@@ -13,6 +14,7 @@ from dep2p.spark_analytics.kernels.partials import (
     lowest,
     mixed,
     numbers,
+    only,
     with_columns,
 )
 from dep2p.spark_analytics.kernels.restated import is_restated
@@ -24,12 +26,15 @@ MESHES_MAX = 64
 """Snapshots of one node's meshes that are compared with its events."""
 _SCORE_MAX = 1e9
 _RTT_US_MAX = 3_600_000_000
+_TRIPS_OF_A_READING = 6
+"""Four exchanges, and the opening of their stream."""
+_LATE_US = 1_000_000
 _DEPTH_MAX = 1 << 48
 
 
 def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
     """Aggregate the part ``node``, and addresses. Scores are in thousandths, so that their sums are exact."""
-    rows = scope.read(split, "node", "reason count peers scores depths rtts sample")
+    rows = scope.read(split, "node", "reason count peers scores depths rtts sample error_us duration_us")
     scores, rtts, depths = (scope.selected(_items(rows, name)) for name in ("scores", "rtts", "depths"))
     scores = scores.filter(np.abs(numbers(scores, "score")) <= _SCORE_MAX)
     milli = np.rint(numbers(scores, "score") * 1000).astype(np.int64)
@@ -46,11 +51,30 @@ def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
         "score_levels": grouped(scores, "bucket level", readings=COUNT),
         "link_scores": grouped(scores, "peer node_id", readings=COUNT, milli=("sum", "milli"), lowest=("min", "score")),
         "round_trips": grouped(rtts, "peer rtt_us", readings=COUNT),
+        "link_readings": _link_readings(scope.selected(of_kinds(rows, "clock"))),
         "depths": grouped(depths, "node_id name bucket", items=("max", "items"), bytes=("max", "bytes")),
+        "backlogs": newest_backlogs(split, scope, rows),
         "mesh_snapshots": _meshes(scope.selected(of_kinds(rows, "mesh"))),
         "samples": grouped(with_columns(starts, share=starts["sample"].fill_null(1.0)), "share node_id"),
         "lost_events": grouped(with_reason(of_kinds(rows, "dropped")), "node_id reason", lost=("sum", "count")),
     }
+
+
+def _link_readings(rows: pa.Table) -> pa.Table:
+    """Count the clock readings of each pair, and those that took far longer than their quickest round trip explains."""
+    rows = rows.filter(rows["duration_us"].is_valid())
+    extra_us = numbers(rows, "duration_us") - _TRIPS_OF_A_READING * 2 * numbers(rows, "error_us")
+    is_late = extra_us >= _LATE_US
+    late_t = only(is_late, rows["t"])
+    return grouped(
+        rows,
+        "node_id peer_id",
+        readings=COUNT,
+        late=("sum", is_late),
+        longest_us=("max", extra_us),
+        first_t=("min", late_t),
+        last_t=("max", late_t),
+    )
 
 
 def _up_to(rows: pa.Table, name: str, high: int) -> pa.Table:

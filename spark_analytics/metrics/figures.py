@@ -19,6 +19,8 @@ class TopicFigures(TypedDict):
     reliability: float | None
     missing_deliveries: int
     waiting_deliveries: int
+    waited_deliveries: int
+    longest_wait_ms: float | None
     unknown_deliveries: int
     inferred_deliveries: int
     dropped_by_subscribers: int
@@ -111,6 +113,52 @@ class QueueFigures(TypedDict):
     wait_ms: Histogram | None
     service_ms: Histogram | None
     order_violations: int
+
+
+class WorkerFigures(TypedDict):
+    """One member's work on a channel, or on the service ``name``. ``typical_ms`` is a geometric mean."""
+
+    namespace: str
+    queue: str
+    channel: str
+    name: str
+    node: str
+    finished: int
+    failed: int
+    typical_ms: float | None
+    longest_ms: float | None
+
+
+class SlowJobFigures(TypedDict):
+    """A job, by its index in its batch, and the member that finished it."""
+
+    job: int
+    node: str | None
+    service_ms: float
+
+
+class BatchFigures(TypedDict):
+    """A batch of jobs. It lasts from the publish of its first job to the last event of any."""
+
+    namespace: str
+    queue: str
+    name: str
+    jobs: int
+    finished: int
+    duration_ms: float
+    slowest: list[SlowJobFigures]
+
+
+class BacklogFigures(TypedDict):
+    """Messages that wait at the end: at ``node`` for the member ``peer``, or for a reader of ``node``."""
+
+    node: str
+    peer: str | None
+    topic: str
+    name: str
+    state: str
+    messages: int
+    age_s: float
 
 
 class RequestFigures(TypedDict):
@@ -226,6 +274,10 @@ class AppFigures(TypedDict):
 
     delivery: NotRequired[DeliveryFigures]
     queues: list[QueueFigures]
+    workers: list[WorkerFigures]
+    batches: list[BatchFigures]
+    backlogs: list[BacklogFigures]
+    unhandled_messages: int
     requests: list[RequestFigures]
     streams: list[StreamFigures]
     notifies: list[NotifyFigures]

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from dep2p.base.text.quantities import seconds_of
+from dep2p.spark_analytics.durations import us_text
 
 ROWS_MAX: Final = 2_000_000
 """Groups of one result. Peers choose their ids and the names of topics, so an attacker can make any number of them."""
@@ -63,7 +64,7 @@ class TraceSelection:
         if since >= until:
             start = datetime.fromtimestamp(first_us / 1e6, UTC)
             raise SelectionError(
-                f"no such time: the trace has {(last_us - first_us) / 1e6:.1f} s from {start:%Y-%m-%dT%H:%M:%S}Z on"
+                f"no such time: the trace has {us_text(last_us - first_us)} from {start:%Y-%m-%dT%H:%M:%S}Z on"
             )
         return since, until
 

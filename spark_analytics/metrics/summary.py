@@ -11,6 +11,7 @@ from dep2p.spark_analytics.kernels.delivery_trees import quantile_of
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import (
     AppFigures,
+    BacklogFigures,
     DeliveryFigures,
     DepthFigures,
     Estimate,
@@ -25,9 +26,10 @@ from dep2p.spark_analytics.metrics.figures import (
     RpcFigures,
     TopicFigures,
 )
+from dep2p.spark_analytics.metrics.workers import batch_figures, worker_figures
 
 LISTED_MAX = 100
-"""Depths and round trips in the summary; the tables have all."""
+"""Depths, round trips, workers, batches and backlogs in the summary; the tables have all."""
 SCHEMA = 1
 """Version of the JSON that `summary` gives."""
 _Columns = dict[str, np.ndarray]
@@ -88,7 +90,7 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
         spread, coverage = spread_of[topic], coverage_of[topic]
         known = _rows(spread, spread["published"] == 1)
         messages, published = int(spread["messages"].sum()), int(known["messages"].sum())
-        delivered = int((known["delivered"] - known["forwarded"]).sum())
+        delivered = int((known["delivered"] - known["forwarded"] - known["waited"]).sum())
         latency = histogram(latency_of[topic], "latency_us", "deliveries")
         if latency is not None:
             latency |= {
@@ -110,6 +112,8 @@ def topic_figures(found: Analysis) -> list[TopicFigures]:
                 "reliability": ratio(int(known["reached"].sum()), int(known["eligible"].sum())),
                 "missing_deliveries": int((known["eligible"] - known["reached"]).sum()),
                 "waiting_deliveries": int(known["waiting"].sum()),
+                "waited_deliveries": int(known["waited"].sum()),
+                "longest_wait_ms": int(known["wait_us"].max()) / 1000 if known["waited"].any() else None,
                 "unknown_deliveries": int(known["unknown"].sum()),
                 "inferred_deliveries": int(known["acknowledged"].sum()),
                 "dropped_by_subscribers": int(known["discarded"].sum()),
@@ -221,8 +225,24 @@ def app_figures(found: Analysis) -> AppFigures:
     """Reliable delivery, queues, requests, streams and sessions."""
     tables = found.tables
     delivery = _delivery_figures(found)
+    waiting = tables["backlogs"][tables["backlogs"]["state"] != "dying"]  # its count is that of its deaths
     rest: AppFigures = {
         "queues": _queue_figures(found),
+        "workers": worker_figures(tables["worker_steps"], LISTED_MAX),
+        "batches": batch_figures(tables["batches"], tables["batch_jobs"], LISTED_MAX),
+        "backlogs": [
+            BacklogFigures(
+                node=row.node,
+                peer=row.peer if isinstance(row.peer, str) else None,
+                topic=row.topic,
+                name=row.name,
+                state=row.state,
+                messages=int(row.messages),
+                age_s=round((found.last_t - int(row.since_t)) / 1e6, 1),
+            )
+            for row in waiting.head(LISTED_MAX).itertuples()
+        ],
+        "unhandled_messages": int(waiting["messages"].sum()),
         "requests": [
             RequestFigures(
                 name=name,

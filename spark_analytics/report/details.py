@@ -6,6 +6,7 @@ from typing import Final
 
 import pandas as pd
 
+from dep2p.spark_analytics.durations import us_text
 from dep2p.spark_analytics.findings.model import Finding, clock_time
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
@@ -100,14 +101,14 @@ class DetailPages:
         runs = [
             (
                 clock_time(row.first_t),
-                f"{(row.last_t - row.first_t) / 1e6:,.1f} s",
+                us_text(row.last_t - row.first_t),
                 f"{row.events:,}",
                 "yes" if row.stopped else "no",
             )
             for row in self._rows("runs", "node", name)
         ]
         checks = [
-            (f"{row.messages:,}", f"{row.sum_us / row.messages / 1000:,.2f} ms")
+            (f"{row.messages:,}", us_text(row.sum_us / row.messages))
             for row in self._rows("node_validation", "node", name)
         ]
         return [
@@ -124,7 +125,7 @@ class DetailPages:
             for row in self._rows("peer_scores", "peer", name)
         ]
         facts += [
-            f"round trip p50 {row.p50_us / 1000:,.1f} ms, p99 {row.p99_us / 1000:,.1f} ms"
+            f"round trip p50 {us_text(row.p50_us)}, p99 {us_text(row.p99_us)}"
             for row in self._rows("round_trips", "peer", name)
         ]
         if control := self._rows("control", "peer", name):

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from dep2p.spark_analytics.durations import duration_text, ms_text
 from dep2p.spark_analytics.findings.dropped_events import count_doubtful
 from dep2p.spark_analytics.findings.model import Finding, clock_time
 from dep2p.spark_analytics.findings.row_bound import cut_warning
@@ -15,11 +16,13 @@ from dep2p.spark_analytics.report.details import DetailPages
 from dep2p.spark_analytics.report.document import document, grid
 from dep2p.spark_analytics.report.query_cards import query_cards
 from dep2p.spark_analytics.report.svg import escape
-from dep2p.spark_analytics.report.tables import ms_text, share_text
+from dep2p.spark_analytics.report.tables import share_text
 
 _OF_A_KIND: Final = 4
 """Findings of a kind that are shown at once: a partition alone makes dozens of nodes lossy."""
 _MARKS_MAX: Final = 6
+_UNITS_S: Final = {"seconds": 1.0, "s": 1.0, "ms": 1e-3, "us": 1e-6}
+"""The ends of the names of evidence that is a duration."""
 
 
 def page(
@@ -34,7 +37,7 @@ def page(
     """Return the whole HTML text."""
     seconds = figures["seconds"]
     sub = (
-        f"{clock_time(found.first_t)} to {clock_time(found.last_t)} UTC ({_duration(seconds)}), "
+        f"{clock_time(found.first_t)} to {clock_time(found.last_t)} UTC ({duration_text(seconds)}), "
         f"{figures['events']:,} events of {figures['nodes']:,} node{'s' * (figures['nodes'] != 1)}"
     )
     sub += f"; only {found.selection}" if found.selection else ""
@@ -45,6 +48,7 @@ def page(
     pages = DetailPages(found, figures, findings)
     parts = (
         ("findings", "Findings", listed(findings, pages.anchors)),
+        ("waiting", "What waits", tables.backlogs(found, figures)),
         ("queries", "Queries", grid(query_cards(found))),
         ("timeline", "Timeline", grid(sections.timeline(found) + sections.losses(found))),
         ("spread", "How messages spread", grid(sections.propagation(found, figures))),
@@ -95,7 +99,9 @@ def _answer(found: Analysis, figures: Figures, findings: Sequence[Finding]) -> s
     if unknown := sum(topic["unknown_deliveries"] for topic in figures["topics"]):
         hidden = f"Holes in the trace leave {unknown:,} {'more' if expected else 'deliveries'} unknown."
         head = f"{head} {hidden}" if expected or warning else hidden
-    if any(item.kind == "unacknowledged" for item in findings):
+    if unhandled := figures["unhandled_messages"]:
+        head = f"{unhandled:,} reliable message{'s are' if unhandled > 1 else ' is'} not handled yet. {head}"
+    elif any(item.kind == "unacknowledged" for item in findings):
         head = f"Reliable messages are not being acknowledged. {head}"
     alarms = [item for item in findings if item.level != "note"]
     if alarms:
@@ -124,12 +130,6 @@ def _input(figures: Figures) -> str:
         f"{read['lines_left_out']:,} lines. Missing: {figures['missing_events']:,} events. Corrected: "
         f"{figures['clocks_corrected']:,} clocks, {read['outliers']:,} outliers.</p>"
     ) + (unknown and f"<p>This trace does not show</p><ul>{unknown}</ul>")
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.1f} s"
-    return f"{seconds / 60:.1f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def _tiles(figures: Figures) -> str:
@@ -166,6 +166,10 @@ def _tiles(figures: Figures) -> str:
     delivery = figures.get("delivery")
     if delivery:
         tiles.append((share_text(delivery["loss"]), f"of {delivery['messages']:,} reliable messages lost"))
+    if figures["unhandled_messages"]:
+        tiles.append((f"{figures['unhandled_messages']:,}", "not handled yet"))
+    if waits_ms := [topic["longest_wait_ms"] for topic in topics if topic["longest_wait_ms"]]:
+        tiles.append((ms_text(max(waits_ms)), "longest wait for an absent member or program"))
     tiles = [tile for tile in tiles if tile[0] != "–"]
     cells = "".join(f"<div class=tile><b>{escape(value)}</b><span>{escape(name)}</span></div>" for value, name in tiles)
     return f"<div class=tiles>{cells}</div>"
@@ -202,9 +206,16 @@ def _finding_table(findings: Sequence[Finding], anchors: Mapping[str, str]) -> s
     return f"<div class=wide><table class=findings><tr><th><th>what<th>finding<th>evidence</tr>{rows}</table></div>"
 
 
+def _fact(name: str, value: object) -> str:
+    what, _, unit = name.rpartition("_")
+    if isinstance(value, int | float) and unit in _UNITS_S:
+        return f"{what or 'duration'}={duration_text(value * _UNITS_S[unit])}"
+    return f"{name}={value:.6g}" if isinstance(value, float) else f"{name}={value}"
+
+
 def _evidence(evidence: dict[str, object]) -> str:
     return ", ".join(
-        f"{name}={value:.6g}" if isinstance(value, float) else f"{name}={value}"
+        _fact(name, value)
         for name, value in evidence.items()
         if name
         not in (

@@ -14,7 +14,7 @@ def exposition(figures: Figures) -> Iterator[str]:
     """Yield the lines of a gauge ``dep2p_trace_<name>`` for each figure, with times in seconds."""
     families: dict[str, dict[str, float]] = {"last_event_timestamp_seconds": {"": figures["to_us"] / 1e6}}
     gauge_of, label_text = cache(_gauge_of), cache(_label_text)  # so all figures of a topic share one text
-    for reading in readings(figures):
+    for reading in readings({**figures, "batches": []}):  # each batch would be a new series
         name, divisor = gauge_of(reading.name)
         families.setdefault(name, {})[label_text(reading.labels)] = reading.value / divisor
     for name, samples in families.items():

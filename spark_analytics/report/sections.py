@@ -6,6 +6,7 @@ from typing import Final
 import numpy as np
 import pandas as pd
 
+from dep2p.spark_analytics.durations import ms_text, unit_of
 from dep2p.spark_analytics.metrics.analysis import Analysis
 from dep2p.spark_analytics.metrics.figures import Figures
 from dep2p.spark_analytics.metrics.mesh_samples import island_labels
@@ -34,6 +35,11 @@ def _cdf(table: pd.DataFrame, value: str, count: str) -> list[tuple[float, float
         keep = np.unique(np.linspace(0, len(points) - 1, 300).astype(int))
         points = [points[n] for n in keep]
     return points
+
+
+def _durations(what: str) -> svg.Axes:
+    """The axes of a `_cdf` of durations."""
+    return svg.Axes("time", f"share of {what}", y_range=(0, 1), log_x=True, x_text=svg.DurationAxis())
 
 
 def time_axis(found: Analysis) -> svg.TimeAxis:
@@ -92,7 +98,7 @@ def propagation(found: Analysis, figures: Figures) -> list[tuple[str, str, str]]
             + shown_of(_TOPICS, len(figures["topics"])),
             svg.plot(
                 [line for line in lines if line.points],
-                svg.Axes("ms", "share of deliveries", y_range=(0, 1), log_x=True),
+                _durations("deliveries"),
             ),
         ),
         ("Latency over time", "percentiles of first deliveries, by publish time", _latency_steps(found)),
@@ -175,7 +181,7 @@ def _delay_map(found: Analysis) -> str:
     high = values[min(len(values) - 1, int(len(values) * 0.98))]
     slowest = [max(((ms, n) for n, ms in enumerate(line) if ms is not None), default=None) for line in cells]
     tips = [
-        "" if link is None else f": at most {link[0]:,.1f} ms, from {found.label(nodes[link[1]])}" for link in slowest
+        "" if link is None else f": at most {ms_text(link[0])}, from {found.label(nodes[link[1]])}" for link in slowest
     ]
     rows = [(found.label(node), found.label(node) + tip) for node, tip in zip(nodes, tips, strict=True)]
     scale = svg.Scale(0, max(high, 0.001), _HOT)
@@ -241,8 +247,8 @@ def meshes(found: Analysis) -> list[tuple[str, str, str]]:
     one_way = [
         (seconds_at(found, bucket + 1), row.one_way / row.links) for bucket, row in sides.iterrows() if row.links
     ]
-    lengths = (tables["mesh_sessions"]["end"] - tables["mesh_sessions"]["begin"]) / 1000
-    session = pd.DataFrame({"ms": lengths.clip(lower=1).round(), "n": 1})
+    lengths = tables["mesh_sessions"]["end"] - tables["mesh_sessions"]["begin"]
+    session = pd.DataFrame({"us": lengths.clip(lower=1_000).round(-3), "n": 1})
     scores = tables["score_spread"].sort_values("bucket")
     xs = [seconds_at(found, bucket) for bucket in scores["bucket"]]
     score_lines = [Series(name, list(zip(xs, map(float, scores[name]), strict=True))) for name in ("p50", "p10", "p90")]
@@ -263,8 +269,8 @@ def meshes(found: Analysis) -> list[tuple[str, str, str]]:
             "How long links last",
             "from GRAFT to PRUNE, open ones to the end of the trace",
             svg.plot(
-                [Series("", _cdf(session, "ms", "n"))] if len(session) else [],
-                svg.Axes("s", "share of mesh links", y_range=(0, 1), log_x=True),
+                [Series("", _cdf(session, "us", "n"))] if len(session) else [],
+                _durations("mesh links"),
             ),
         ),
         (
@@ -310,8 +316,10 @@ def _mesh_graph(found: Analysis, topic: str) -> tuple[str, str, str]:
 def _latency_steps(found: Analysis) -> str:
     steps = found.tables["latency_steps"]
     xs = [seconds_at(found, bucket) for bucket in steps["bucket"]]
-    lines = [Series(name, list(zip(xs, steps[f"{name}_us"] / 1000, strict=True))) for name in ("p50", "p90", "p99")]
-    return svg.plot(lines, svg.Axes("UTC", "ms", x_text=time_axis(found)))
+    unit_s, unit = unit_of(steps["p99_us"].max() / 1e6)
+    values = {name: steps[f"{name}_us"] / 1e6 / unit_s for name in ("p50", "p90", "p99")}
+    lines = [Series(name, list(zip(xs, each, strict=True))) for name, each in values.items()]
+    return svg.plot(lines, svg.Axes("UTC", unit, x_text=time_axis(found)))
 
 
 def load(found: Analysis) -> list[tuple[str, str, str]]:
@@ -339,9 +347,7 @@ def load(found: Analysis) -> list[tuple[str, str, str]]:
             for name in topics["messages"].sum().nlargest(_TOPICS).index
         ]
         words = "time from a message's arrival to its verdict, by topic" + shown_of(len(lines), len(topics))
-        cards.append(
-            ("Validation", words, svg.plot(lines, svg.Axes("ms", "share of messages", y_range=(0, 1), log_x=True)))
-        )
+        cards.append(("Validation", words, svg.plot(lines, _durations("messages"))))
     return cards
 
 
@@ -381,7 +387,7 @@ def apps(found: Analysis) -> list[tuple[str, str, str]]:
                 "time from a reliable send to its acknowledgement",
                 svg.plot(
                     [Series("", _cdf(tables["ack_latency"], "latency_us", "messages"))],
-                    svg.Axes("ms", "share of messages", y_range=(0, 1), log_x=True),
+                    _durations("messages"),
                 ),
             )
         )
@@ -396,7 +402,7 @@ def apps(found: Analysis) -> list[tuple[str, str, str]]:
             (
                 "Pushes of sessions",
                 "time from a push's first sending to its receipt, by server",
-                svg.plot(lines, svg.Axes("ms", "share of pushes", y_range=(0, 1), log_x=True)),
+                svg.plot(lines, _durations("pushes")),
             )
         )
     times = tables["queue_times"]
@@ -409,7 +415,7 @@ def apps(found: Analysis) -> list[tuple[str, str, str]]:
             (
                 "Queues",
                 "wait before the first delivery, and service time",
-                svg.plot(lines, svg.Axes("ms", "share of messages", y_range=(0, 1), log_x=True)),
+                svg.plot(lines, _durations("messages")),
             )
         )
     if len(tables["requests"]):
@@ -421,7 +427,7 @@ def apps(found: Analysis) -> list[tuple[str, str, str]]:
             (
                 "Requests",
                 "duration of answered requests",
-                svg.plot(lines, svg.Axes("ms", "share of requests", y_range=(0, 1), log_x=True)),
+                svg.plot(lines, _durations("requests")),
             )
         )
     return cards

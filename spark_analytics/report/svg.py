@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
+from dep2p.spark_analytics.durations import ms_text, unit_of
+
 COLOURS: Final = ("#2f6fde", "#d9822b", "#2a9d6f", "#b5489c", "#7a68d8", "#c0483f", "#5b8a97", "#8a7a2d")
 WIDTH: Final = 560
 HEIGHT: Final = 270
@@ -92,6 +94,22 @@ _STEPS_S: Final = (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class DurationAxis:
+    """Texts and ticks of a logarithmic axis whose values are milliseconds."""
+
+    def __call__(self, ms: float) -> str:
+        return ms_text(ms).replace(".0 ", " ")
+
+    def ticks(self, low: float, high: float) -> list[float]:
+        """Ticks at round durations, such as a minute or a day."""
+        found = [ms for ms in _DURATIONS_MS if low <= ms <= high]
+        return found[:: math.ceil(len(found) / 7)] if len(found) > 2 else log_ticks(low, high)
+
+
+_DURATIONS_MS: Final = (0.01, 0.1, 1, 10, 100, 1e3, 1e4, 6e4, 6e5, 3.6e6, 2.16e7, 8.64e7, 7 * 8.64e7, 30 * 8.64e7)
+
+
 def log_ticks(low: float, high: float) -> list[float]:
     """1, 2, 5 in each decade between two positive values."""
     decades = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
@@ -148,7 +166,7 @@ def plot(
         return HEIGHT - _BOTTOM - (min(max(y, bottom), top) - bottom) / (top - bottom) * (HEIGHT - _TOP - _BOTTOM)
 
     across = log_ticks(left, right) if axes.log_x else ticks(left, right, 6)
-    if isinstance(axes.x_text, TimeAxis):
+    if isinstance(axes.x_text, TimeAxis | DurationAxis):
         across = axes.x_text.ticks(left, right)
     parts = [_axes(at_x, at_y, across, ticks(bottom, top), axes.x_text)]
     for number_, band in enumerate(bands):
@@ -314,8 +332,9 @@ def tree(rows: Sequence[tuple[str, str | None, int, float]]) -> str:
         if node in places
     }
     parts: list[str] = []
-    for x in ticks(0, right, 6):
-        place = left + x / right * (WIDTH - left - _RIGHT - 10)
+    unit_s, unit = unit_of(right / 1000)
+    for x in ticks(0, right / 1000 / unit_s, 6):
+        place = left + x * 1000 * unit_s / right * (WIDTH - left - _RIGHT - 10)
         parts.append(f'<line class="grid" x1="{place:.1f}" x2="{place:.1f}" y1="{_TOP}" y2="{height - _BOTTOM}"/>')
         parts.append(
             f'<text class="tick" x="{place:.1f}" y="{height - _BOTTOM + 14}" text-anchor="middle">{number(x)}</text>'
@@ -333,7 +352,7 @@ def tree(rows: Sequence[tuple[str, str | None, int, float]]) -> str:
             x, y = at[node]
             parts.append(
                 f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{5 if hops == 0 else 3}" '
-                f'fill="{COLOURS[max(0, hops) % len(COLOURS)]}"><title>{escape(node)}: {number(late)} ms, '
+                f'fill="{COLOURS[max(0, hops) % len(COLOURS)]}"><title>{escape(node)}: {ms_text(late)}, '
                 f"{hops if hops >= 0 else 'unknown'} hop{'s' * (hops != 1)}</title></circle>"
             )
             if len(order) <= 60:
@@ -341,7 +360,7 @@ def tree(rows: Sequence[tuple[str, str | None, int, float]]) -> str:
                     f'<text class="small" x="{left - 8}" y="{y + 3:.1f}" text-anchor="end">'
                     f"{escape(_margin_label(node))}</text>"
                 )
-    parts.append(_labels("ms after the publish", "", height))
+    parts.append(_labels(f"{unit} after the publish", "", height))
     most = max(hops for _, _, hops, _ in rows)
     words = {0: "publisher", 1: "1 hop"}
     named = [(words.get(hops, f"{hops} hops"), COLOURS[hops % len(COLOURS)]) for hops in range(0, most + 1)]

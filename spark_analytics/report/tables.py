@@ -2,10 +2,13 @@
 
 from typing import Final
 
+from dep2p.spark_analytics.durations import duration_text, ms_text, us_text
+from dep2p.spark_analytics.findings.backlogs import reader_label
 from dep2p.spark_analytics.findings.model import clock_time
 from dep2p.spark_analytics.metrics.analysis import Analysis
-from dep2p.spark_analytics.metrics.figures import Figures
+from dep2p.spark_analytics.metrics.figures import Figures, SlowJobFigures
 from dep2p.spark_analytics.metrics.message_ids import printed_id
+from dep2p.spark_analytics.metrics.workers import WORK
 from dep2p.spark_analytics.report.document import html_table
 
 _ROWS: Final = 30
@@ -19,7 +22,10 @@ def all_tables(found: Analysis, figures: Figures) -> list[str]:
         _meshes(figures),
         _rpcs(figures),
         _reliable(found),
+        _waits(figures),
         _queues(figures),
+        _workers(found, figures),
+        _batches(found, figures),
         _sessions(figures),
         _pushes(figures),
         _streams(figures),
@@ -35,11 +41,6 @@ def all_tables(found: Analysis, figures: Figures) -> list[str]:
 def share_text(value: float | None) -> str:
     """``99.987%`` near the whole, ``12.3%`` elsewhere."""
     return "–" if value is None else f"{value:.3%}" if value > 0.99 and value < 1 else f"{value:.1%}"
-
-
-def ms_text(value: float | None) -> str:
-    """``1,234 ms``, or two digits below 10 ms."""
-    return "–" if value is None else f"{value:,.0f} ms" if value >= 10 else f"{value:.2g} ms"
 
 
 def _topics(figures: Figures) -> str:
@@ -106,6 +107,66 @@ def _reliable(found: Analysis) -> str:
         for row in named.head(_ROWS).itertuples()
     ]
     return html_table("Reliable messages", ("for", "sent", "acknowledged", "lost"), rows, len(named)) if rows else ""
+
+
+def backlogs(found: Analysis, figures: Figures) -> str:
+    """The HTML of what is not handled at the end."""
+    states = {"absent": "out of reach", "unhandled": "connected", "behind": "falls behind", "hung": "hangs"}
+    rows = [
+        (
+            found.label(each["peer"]) if each["peer"] else reader_label(each["topic"], each["name"]),
+            states.get(each["state"], each["state"]),
+            found.label(each["node"]),
+            each["topic"] or each["name"],
+            f"{each['messages']:,}",
+            duration_text(each["age_s"]),
+        )
+        for each in figures["backlogs"][:_ROWS]
+    ]
+    heads = ("for", "state", "waiting at", "the oldest is of", "messages", "for how long")
+    return html_table("Not handled yet", heads, rows, int((found.tables["backlogs"]["state"] != "dying").sum()))
+
+
+def _waits(figures: Figures) -> str:
+    rows = [
+        (topic["topic"], f"{topic['waited_deliveries']:,}", ms_text(topic["longest_wait_ms"]))
+        for topic in figures["topics"]
+        if topic["waited_deliveries"]
+    ]
+    title = "Deliveries that waited for an absent member or program, and count for no latency"
+    return html_table(title, ("topic", "deliveries", "longest wait"), rows[:_ROWS], len(rows))
+
+
+def _workers(found: Analysis, figures: Figures) -> str:
+    rows = [
+        (
+            each["name"] or f"{each['queue']}/{each['channel']}",
+            found.label(each["node"]),
+            *(f"{each['finished']:,}", f"{each['failed']:,}"),
+            *(ms_text(each["typical_ms"]), ms_text(each["longest_ms"])),
+        )
+        for each in figures["workers"]
+    ]
+    heads = ("channel or service", "member", "finished", "failed", "typical time", "longest")
+    return html_table("Workers", heads, rows, found.tables["worker_steps"].groupby([*WORK, "node"]).ngroups)
+
+
+def _batches(found: Analysis, figures: Figures) -> str:
+    def slowest(job: SlowJobFigures) -> str:
+        return f"#{job['job']} {ms_text(job['service_ms'])}" + f" at {found.label(job['node'])}" * bool(job["node"])
+
+    rows = [
+        (
+            each["name"].partition("@")[0],
+            each["queue"],
+            f"{each['finished']:,} of {each['jobs']:,}",
+            ms_text(each["duration_ms"]),
+            ", ".join(map(slowest, each["slowest"])),
+        )
+        for each in figures["batches"][:_ROWS]
+    ]
+    heads = ("batch", "queue", "finished", "duration", "slowest jobs")
+    return html_table("Batches", heads, rows, len(found.tables["batches"]))
 
 
 def _queues(figures: Figures) -> str:
@@ -183,7 +244,7 @@ def _worst_messages(found: Analysis, figures: Figures) -> str:
             row.topic,
             clock_time(row.t0),
             f"{row.reached:,} of {row.eligible:,}",
-            ms_text(row.last_us / 1000 if row.delivered else None),
+            ms_text(row.last_us / 1000 if row.last_us >= 0 else None),
         )
         for row in found.tables["spread"].dropna(subset="msg").head(10).itertuples()
     ]
@@ -204,7 +265,7 @@ def _poorest_nodes(found: Analysis) -> str:
             found.label(node),
             f"{int(nodes.eligible[node]):,}",
             share_text(nodes.reached[node] / nodes.eligible[node]),
-            f"{nodes.late_sum[node] / max(1, nodes.reached[node]) / 1000:+.1f} ms",
+            us_text(nodes.late_sum[node] / max(1, nodes.reached[node])),
         )
         for node in order
     ]

@@ -13,10 +13,12 @@ import pandas as pd
 from dep2p.spark_analytics.engines.interface import AnalysisEngine
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.screen import T_END_US
+from dep2p.spark_analytics.kernels.absences import Returns, returns_of
 from dep2p.spark_analytics.kernels.due import NO_GROUP, last_covered
 from dep2p.spark_analytics.kernels.intervals import expanded
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, NothingToAnalyse, RunningSurvey, surveyed
+from dep2p.spark_analytics.metrics.outages import outage_spans
 from dep2p.spark_analytics.metrics.readers import recording_nodes
 from dep2p.spark_analytics.metrics.runs import by_common_clock, columns_of
 from dep2p.spark_analytics.metrics.topics import realm_labels
@@ -33,6 +35,8 @@ ROUTES_DDL = "topic_ids STRING, realm_key BIGINT, id BIGINT, slot_us BIGINT"
 """A name or pattern that has readers, and the keys of its topics, with commas between them."""
 DUE_DDL = "route_id BIGINT, slot BIGINT, node_id BIGINT, begin_t BIGINT, ready_t BIGINT, end_t BIGINT, group BIGINT"
 HOLES_DDL = "node BIGINT, begin BIGINT, running_t BIGINT, end BIGINT"
+RETURNS_DDL = "node_id BIGINT, slot BIGINT, before_t BIGINT, t BIGINT"
+"""Each time that a node came back, for each slot since the time before."""
 _LAST = (1 << 63) - 1
 
 
@@ -50,6 +54,9 @@ class Catalog:
     routes: Rows = ()
     due: Rows = ()
     holes: Rows = ()
+    returns: tuple[Rows, Rows] = ((), ())
+    """Those of publishers, and those of readers."""
+    returns_slot_us: int = 1
     realms: dict[str, str] = field(default_factory=dict[str, str])
     recording: Sequence[int] = ()
     copied_files: Sequence[int] = ()
@@ -91,7 +98,15 @@ def catalog_of(
     spans = tables["reader_spans"]
     spans = _in_slots(spans[spans["route_id"].isin(routes["route_id"])], found.last_t, found.settle_us)
     routes = routes.merge(spans[["route_id", "slot_us"]].drop_duplicates()).groupby(["realm_id", "route_id", "slot_us"])
+    publishers, readers = returns_of(
+        outage_spans(tables["outages"]), *columns_of(tables["reader_spans"], "node_id begin")
+    )
+    # This length of a slot at most doubles the rows.
+    slot_us = (found.last_t - found.first_t) * len(np.unique(readers.node)) // max(1, len(readers.node)) + 1
+    span_us = found.first_t, found.last_t
     return Catalog(
+        returns=(_returns_in_slots(publishers, span_us, slot_us), _returns_in_slots(readers, span_us, slot_us)),
+        returns_slot_us=slot_us,
         nodes=[(key, node, found.names.get(node, node)) for key, node in nodes],
         clocks=clocks,
         runs=_rows(tables["runs"], "node_id run last_t"),
@@ -102,7 +117,7 @@ def catalog_of(
         recording=recording_nodes(tables["runs"]),
         copied_files=survey.excluded,
         ahead_us=(int(ahead.min()), int(ahead.max())),
-        span_us=(found.first_t, found.last_t),
+        span_us=span_us,
         has_groups=bool((spans["group"] != NO_GROUP).any()),
         has_overnight_outage=bool((is_overnight & (outages["end"] - outages["begin"] > SPREAD_US_MAX)).any()),
     )
@@ -120,6 +135,16 @@ def _in_slots(spans: pd.DataFrame, last_t: int, settle_us: int) -> pd.DataFrame:
     begin, last, slot_us = columns_of(spans, "begin last slot_us")
     row, slot = expanded(begin // slot_us, last // slot_us + 1)
     return spans.iloc[row].assign(slot=slot)
+
+
+def _returns_in_slots(returns: Returns, span_us: tuple[int, int], slot_us: int) -> Rows:
+    """Return rows of `RETURNS_DDL`. A publish matches at most one of a node's: that of its next return."""
+    rows = pd.DataFrame({"node_id": returns.node, "t": returns.t}).drop_duplicates()
+    rows = rows[(rows["t"] > span_us[0]) & (rows["t"] <= span_us[1])]
+    rows = rows.assign(before_t=rows.groupby("node_id")["t"].shift(fill_value=span_us[0]))
+    before_t, t = columns_of(rows, "before_t t")
+    row, slot = expanded(before_t // slot_us, t // slot_us + 1)
+    return _rows(rows.iloc[row].assign(slot=slot), "node_id slot before_t t")
 
 
 def _rows(table: pd.DataFrame, columns: str) -> Rows:

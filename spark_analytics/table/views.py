@@ -1,6 +1,6 @@
 """``events`` and the four views, as DataFrame expressions. docs/reference/traces.md describes their columns.
 
-They call no Python function for a row, and use only what Spark 3.5 has. The tests compare them with the kernels.
+They call no Python function for a row. The tests compare them with the kernels.
 """
 
 from collections.abc import Callable
@@ -11,12 +11,13 @@ from pyspark.sql import functions as F
 
 from dep2p.spark_analytics.ingest.dates import DAY_US
 from dep2p.spark_analytics.ingest.silver import KIND_CODES, NESTED
+from dep2p.spark_analytics.kernels.absences import RETURN_SLACK_US, WAIT_US_MIN
 from dep2p.spark_analytics.kernels.due import NO_GROUP, covers, discards_of, is_due, is_forwarded
 from dep2p.spark_analytics.kernels.holds import FAILED_HOLDS, NEUTRAL_HOLDS
 from dep2p.spark_analytics.kernels.holes import TraceHoles, hides_arrival, hides_outcome
 from dep2p.spark_analytics.kernels.scope import SPREAD_US_MAX
 from dep2p.spark_analytics.metrics.message_ids import QUEUE_POSITION_BITS
-from dep2p.spark_analytics.table.catalog import DUE_DDL, HOLES_DDL, ROUTES_DDL, RUNS_DDL
+from dep2p.spark_analytics.table.catalog import DUE_DDL, HOLES_DDL, RETURNS_DDL, ROUTES_DDL, RUNS_DDL
 from dep2p.spark_analytics.table.scan import TraceTable, date_at, is_kind
 from dep2p.traces.schema import FORWARDED_BY, RESTATED
 
@@ -85,6 +86,7 @@ def deliveries(table: TraceTable) -> DataFrame:
     forwarded = is_forwarded(is_published, due, F.col("node_id").isin(0, *table.catalog.recording))
     each = each.where(due | is_traced | is_open).withColumn("publisher_id", F.when(is_published, origin.node_id))
     each = _with_member(table, each, "from_peer", F.when(is_traced, F.col("sender")))
+    each, took_ms = _with_waits(table, each), F.when(is_published & ~forwarded, (F.col("at") - origin.at) / 1000)
     return table.named(table.named(each, "publisher"), "node").select(
         "date",
         _time("origin.at", "publish_time"),
@@ -95,10 +97,27 @@ def deliveries(table: TraceTable) -> DataFrame:
         (arrived | (due & F.col("is_served"))).alias("delivered"),
         (is_traced & F.col("was_discarded")).alias("dropped"),
         _time("at", "delivery_time"),
-        F.when(is_published & ~forwarded, (F.col("at") - origin.at) / 1000).alias("latency_ms"),
+        F.when(~F.col("has_waited"), took_ms).alias("latency_ms"),
         *("from_peer", "times_delivered"),
         F.col("msg_id").alias("message_key"),
         *("from_peer_name", "inferred", "waiting", "unknown"),
+        F.when(F.col("has_waited"), took_ms).alias("waited_ms"),
+    )
+
+
+def _with_waits(table: TraceTable, each: DataFrame) -> DataFrame:
+    """Add ``has_waited``, by the rule of `kernels.absences`."""
+    t0, at, catalog, has_returned = F.col("origin.at"), F.col("at"), table.catalog, F.lit(False)
+    for end, returns in zip(("publisher_id", "node_id"), catalog.returns, strict=True):
+        if returns:
+            node, slot, before_t, t = (F.col(f"{end}_{name}") for name in ("node_id", "slot", "before_t", "t"))
+            is_near = (F.col(end) == node) & (F.expr(f"origin.at DIV {catalog.returns_slot_us}") == slot)
+            each = each.join(
+                table.small(returns, RETURNS_DDL, f"{end}_"), is_near & (before_t <= t0) & (t0 < t), "left"
+            )
+            has_returned |= t <= at + RETURN_SLACK_US
+    return each.withColumn(
+        "has_waited", F.coalesce(F.col("is_kept") & (at - t0 > WAIT_US_MIN) & has_returned, F.lit(False))
     )
 
 
@@ -281,7 +300,7 @@ def requests(table: TraceTable) -> DataFrame:
 def queue_messages(table: TraceTable) -> DataFrame:
     """One row for each queued message and channel; without a channel while none has taken it."""
     message = ["namespace", "queue", "msg_id"]
-    rows = table.of_kinds("queue").select("date", "at", "seq", "node_id", "msg_id", "size", "of_app.*")
+    rows = table.of_kinds("queue").select("date", "at", "seq", "node_id", "peer", "msg_id", "size", "of_app.*")
     state, whole = F.col("state"), Window.partitionBy(*message)
 
     def at(of_state: str) -> Column:
@@ -308,10 +327,14 @@ def queue_messages(table: TraceTable) -> DataFrame:
         (F.count(at("handed_out")) - F.count(at("released"))).alias("attempts"),
         F.count(at("timed_out")).alias("timeouts"),
         F.count(at("requeued")).alias("requeues"),
+        F.max(F.when(state == "finished", F.col("service_us"))).alias("service_us"),
+        F.max_by("peer", F.when(state == "handed_out", latest)).alias("last_worker"),
+        F.substring_index(F.max("name"), "@", 1).alias("batch"),
+        F.max("job").alias("job"),
     )
     first_out = F.col("first_out_t")
     each = each.withColumn("start_t", F.coalesce("published_t", first_out - F.col("waited_us"), "first_t"))
-    return table.named(each, "node").select(
+    return table.named(_with_member(table, each, "worker", F.col("last_worker")), "node").select(
         "date",
         _time("start_t", "publish_time"),
         table.realm_name(_unless_empty("namespace")).alias("realm"),
@@ -319,9 +342,10 @@ def queue_messages(table: TraceTable) -> DataFrame:
         _queue_id(F.col("partition"), F.col("position")).alias("message_id"),
         *("node", "node_name", "size", "state", "attempts", "timeouts", "requeues"),
         (F.coalesce(first_out - F.col("published_t"), "waited_us") / 1000).alias("wait_ms"),
-        ((F.col("finished_t") - F.col("last_out_t")) / 1000).alias("service_ms"),
+        (F.coalesce("service_us", F.col("finished_t") - F.col("last_out_t")) / 1000).alias("service_ms"),
         _time("finished_t", "finish_time"),
         F.col("msg_id").alias("message_key"),
+        *("worker", "worker_name", "batch", "job"),
     )
 
 
@@ -330,7 +354,7 @@ def _time(column: str, name: str) -> Column:
 
 
 def _unless_empty(column: str) -> Column:
-    return F.when(F.col(column) != "", F.col(column))  # ``F.nullif`` fails in Spark 3.5.0
+    return F.nullif(column, F.lit(""))
 
 
 def _hex(base64: Column) -> Column:

@@ -1,6 +1,7 @@
 """``dep2p trace``: what needs no Spark."""
 
 import json
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -140,3 +141,11 @@ def test_wrong_options_for_all_members_are_refused_before_any_call(cli, words, a
 @pytest.mark.parametrize(("keep", "warns"), [("7", True), ("7s", False), ("7d", False), ("3600", False)])
 def test_a_retention_that_looks_like_days_but_is_seconds_gets_a_warning(cli, tmp_path, keep, warns):
     assert ("for days, write 7d" in cli("trace", "collect", str(tmp_path), "--once", "--keep", keep).err) == warns
+
+
+@pytest.mark.parametrize(("command", "has_spark"), [("pipeline", True), ("analyze", False)])
+def test_a_missing_library_advises_the_extra_that_can_run_the_command(cli, tmp_path, monkeypatch, command, has_spark):
+    monkeypatch.setitem(sys.modules, "dep2p.spark_analytics.launch", None)
+    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "1")
+    done = cli("trace", command, str(tmp_path), "--out", str(tmp_path / "out"))
+    assert "D7002" in done.err and ("pyspark" in done.err) == has_spark

@@ -61,6 +61,22 @@ def write_apps(directory: Path, seed: int) -> None:
         write_node(directory, node, events[node], start_us=START_US)
 
 
+def write_held_work(directory: Path, node: str, peer: str) -> None:
+    """A batch with a finished, a held and a released job; a backlog; a reading of a clock."""
+    t, events = START_US + 1_000_000, list[TraceEvent]()
+    for job, states in enumerate((["finished"], [], ["released"])):
+        for step, state in enumerate(["handed_out", *states]):
+            event = schema.QueueEvent(V, node, 0, t + step, "", "renders", state, b"job-%d" % job, "one", partition=0)
+            event.position, event.attempt, event.peer = job, 1, peer
+            event.name, event.count, event.job = "film", 3, job
+            event.duration_us = 400_000_000 if state == "released" else 1
+            events.append(event)
+    events.append(schema.DepthsEvent(V, node, 0, t, [], reason=schema.BACKLOGS, count=1))
+    events.append(schema.DepthsEvent(V, node, 0, t, [], reason="absent", duration_us=1, peer=peer, topic="t", count=2))
+    events.append(schema.ClockEvent(V, node, 0, t, peer, 0, 500, duration_us=4_000))
+    write_node(directory, node, events)
+
+
 def _reliable(rng: Random, events: dict[str, list[TraceEvent]], number: int) -> None:
     node, peer = rng.sample(NODES, 2)
     msg, t = b"reliable-%d" % number, START_US + rng.randrange(18_000_000)

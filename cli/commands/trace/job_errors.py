@@ -8,7 +8,7 @@ from dep2p.cli.framework.errors import CliError
 
 
 @contextlib.contextmanager
-def job_errors() -> Generator[None]:
+def job_errors(*, needs_spark: bool = False) -> Generator[None]:
     """Raise `CliError` for the error of a job, and for a missing extra."""
     from dep2p.spark_analytics.request import AnalysisError
 
@@ -17,6 +17,7 @@ def job_errors() -> Generator[None]:
     except AnalysisError as error:
         raise CliError(str(error), error.code, cause=error.cause, tries=error.tries) from None
     except ImportError as error:
-        tries = (extra_advice("analysis"), "for large traces and clusters, install the extra spark in its place")
+        larger = "for large traces and clusters, install the extra spark in its place"
+        tries = (extra_advice("spark"),) if needs_spark else (extra_advice("analysis"), larger)
         text = f"the analysis needs {error.name or 'a library'}, which is not installed"
         raise CliError(text, "D7002", tries=tries) from None
