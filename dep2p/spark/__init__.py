@@ -12,12 +12,9 @@ __all__ = ["read", "register"]
 
 
 def register(spark: "SparkSession") -> None:
-    """Add ``format("dep2p")`` to a session. Raises ConfigError on Spark 3.5, or if pyarrow is missing."""
-    if int(spark.version.partition(".")[0]) < 4:
-        raise ConfigError(
-            f'format("dep2p") needs the Python data sources of Spark 4, and this is Spark {spark.version}: upgrade it, '
-            "or read a queue as a batch with dep2p.spark.read(spark, queue=...)"
-        )
+    """Add ``format("dep2p")`` to a session. Raises ConfigError before Spark 4.3, or if pyarrow is missing."""
+    if tuple(map(int, spark.version.split(".")[:2])) < (4, 3):
+        raise ConfigError(f'format("dep2p") needs Spark 4.3, and this is Spark {spark.version}: upgrade it')
     _require_arrow()
     from dep2p.spark.data_source import QueueDataSource
     from dep2p.spark.late_rows import log_late_rows
@@ -29,7 +26,7 @@ def register(spark: "SparkSession") -> None:
 def read(spark: "SparkSession", **options: object) -> "DataFrame":
     """Return the messages that a queue stores, with the options and columns of ``spark.read.format("dep2p")``.
 
-    It also works on Spark 3.5. Raises ConfigError for a wrong option, and the errors of a call to the queue.
+    It needs no `register`. Raises ConfigError for a wrong option, and the errors of a call to the queue.
     """
     _require_arrow()
     from dep2p.spark.batches import schema_of, task_batches

@@ -7,22 +7,22 @@ import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
-from importlib.util import find_spec
-from typing import Any, Final
+from typing import Final
 
 import pyarrow as pa
 from pyspark import TaskContext
-from pyspark.sql import Row, datasource
 from pyspark.sql.datasource import (
     DataSource,
     DataSourceArrowWriter,
     DataSourceReader,
+    DataSourceStreamArrowWriter,
     DataSourceStreamReader,
     DataSourceStreamWriter,
     DataSourceWriter,
     InputPartition,
     WriterCommitMessage,
 )
+from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 from pyspark.sql.types import StructType
 
 from dep2p.errors import ConfigError
@@ -34,7 +34,6 @@ from dep2p.spark.publishing import SinkBatch, discard_batch
 from dep2p.spark.sink import Cells, WrittenTask, commit_tasks, find_stage, write_task
 from dep2p.spark.stream import QueueStream
 
-_HAS_READ_LIMITS: Final = find_spec("pyspark.sql.streaming.datasource") is not None
 _SINK_TYPES: Final = {
     "value": ("string", "binary"),
     "key": ("string", "binary", "void"),
@@ -66,12 +65,7 @@ class QueueDataSource(DataSource):
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:
         self._require_own(schema)
-        options = parse_options(StreamReadOptions, self.options)
-        if _HAS_READ_LIMITS:
-            return _LimitedStreamReader(options)
-        if options.max_offsets_per_trigger:
-            raise ConfigError("the option maxOffsetsPerTrigger needs Spark 4.2: upgrade Spark, or leave it out")
-        return _UnlimitedStreamReader(options)
+        return _QueueStreamReader(parse_options(StreamReadOptions, self.options))
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         if overwrite:
@@ -102,7 +96,7 @@ class _QueueBatchReader(DataSourceReader):
             yield from task_batches(self._options, partition.value)
 
 
-class _QueueStreamReader(DataSourceStreamReader):
+class _QueueStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def __init__(self, options: StreamReadOptions) -> None:
         self._stream = QueueStream(options)
 
@@ -118,33 +112,18 @@ class _QueueStreamReader(DataSourceStreamReader):
     def stop(self) -> None:
         self._stream.close()
 
+    def getDefaultReadLimit(self) -> ReadLimit:
+        rows_max = self._stream.options.max_offsets_per_trigger
+        return ReadMaxRows(rows_max) if rows_max else ReadAllAvailable()
 
-class _UnlimitedStreamReader(_QueueStreamReader):
-    """For Spark 4.0 and 4.1."""
+    def reportLatestOffset(self) -> Mapping[str, object] | None:
+        return self._stream.latest_offset()
 
-    def latestOffset(self) -> Mapping[str, object]:
-        return self._stream.last_offset()
+    def prepareForTriggerAvailableNow(self) -> None:
+        self._stream.end_here()
 
-    def commit(self, end: Mapping[str, object]) -> None:
-        self._stream.report_position(end)
-
-
-if _HAS_READ_LIMITS:
-    from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
-
-    class _LimitedStreamReader(_QueueStreamReader, SupportsTriggerAvailableNow):
-        def getDefaultReadLimit(self) -> ReadLimit:
-            rows_max = self._stream.options.max_offsets_per_trigger
-            return ReadMaxRows(rows_max) if rows_max else ReadAllAvailable()
-
-        def reportLatestOffset(self) -> Mapping[str, object] | None:
-            return self._stream.latest_offset()
-
-        def prepareForTriggerAvailableNow(self) -> None:
-            self._stream.end_here()
-
-        def latestOffset(self, start: Mapping[str, object], limit: ReadLimit) -> Mapping[str, object]:
-            return self._stream.next_offset(start, limit.max_rows if isinstance(limit, ReadMaxRows) else None)
+    def latestOffset(self, start: Mapping[str, object], limit: ReadLimit) -> Mapping[str, object]:
+        return self._stream.next_offset(start, limit.max_rows if isinstance(limit, ReadMaxRows) else None)
 
 
 @dataclass
@@ -191,7 +170,7 @@ class _SinkWriter:
         with closing(QueueConnection(options)) as connection:
             self._daemon = find_stage(connection) if options.queue else None
 
-    def write(self, iterator: Iterator[pa.RecordBatch | Row]) -> WriterCommitMessage:
+    def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
         context, query_id, batch_id = TaskContext.get(), self._write_id, self._options.txn_version or 0
         if query_id is None:
             query_id, batch_id = map(context.getLocalProperty, ("sql.streaming.queryId", "streaming.sql.batchId"))
@@ -202,9 +181,7 @@ class _SinkWriter:
         cells = (row for each in iterator for row in self._cells(each))
         return _TaskResult(write_task(self._options, batch, cells))
 
-    def _cells(self, rows: pa.RecordBatch | Row) -> Iterable[Cells]:
-        if isinstance(rows, Row):
-            return [[None if each is None else rows[each] for each in self._columns]]
+    def _cells(self, rows: pa.RecordBatch) -> Iterable[Cells]:
         value, key, headers, order, topic = (
             [None] * len(rows) if each is None else rows.column(each).to_pylist() for each in self._columns
         )
@@ -223,8 +200,5 @@ class _BatchWriter(_SinkWriter, DataSourceArrowWriter):
     pass
 
 
-_StreamWriterBase: Any = getattr(datasource, "DataSourceStreamArrowWriter", DataSourceStreamWriter)
-
-
-class _StreamWriter(_SinkWriter, _StreamWriterBase):
-    """It gets single rows from Spark 4.0, and Arrow batches from later versions."""
+class _StreamWriter(_SinkWriter, DataSourceStreamArrowWriter):
+    pass

@@ -76,14 +76,6 @@ class QueueStream:
     def _origin(self) -> list[ReadMark]:
         return self._planner.locate(self._start)
 
-    @cached_property
-    def _possible_origin(self) -> list[ReadMark]:
-        """Options that no longer fit the queue are no error if a checkpoint overrides them. `slices` knows that."""
-        try:
-            return self._origin
-        except ConfigError, QueueMessageNotFoundError:
-            return []
-
     def _copy(self) -> CaptureCopy:
         """Describing a distributed queue asks each shard, so only a capture is described again."""
         if self._described is None or self._described.topics:
@@ -186,23 +178,13 @@ class QueueStream:
             first, end = end.marks, replace(end, marks=self._planner.advance(end.marks, rows_max, self._end))
         return fields_of(replace(end, origin=[] if first == before.marks else first))
 
-    def last_offset(self) -> Mapping[str, object]:
-        """Return the end of the queue, for a Spark that does not tell where the batch begins."""
-        time.sleep(_IDLE_S)
-        self._report(self._reported)
-        return fields_of(_StreamOffset(version=1, origin=self._possible_origin, marks=self._planner.locate(LATEST)))
-
     def latest_offset(self) -> Mapping[str, object] | None:
         """Return the ends that the last plan has seen, in the form of ``startingOffsets``."""
         ends = {str(partition): end for partition, end in self._planner.latest.items()}
         return {self.options.queue: ends} if ends else None
 
-    def report_position(self, offset: Mapping[str, object]) -> None:
-        """Tell the queue that the job has finished all messages before this offset, if the job has a name."""
-        self._report(_parsed(offset).marks)
-
     def report_start(self) -> None:
-        """Do `report_position` for the starting position, at the copy to which its offsets belong."""
+        """Report the starting position of a named job, at the copy to which its offsets belong."""
         start = _parsed(self.initial_offset)
         copy = self._at_a_live_copy(replace(start, capture=None), lambda copy: copy)
         if copy.log in (None, start.marks[0].log):

@@ -92,18 +92,6 @@ def _read(path: str, schema: pa.Schema) -> Iterator[pa.Table]:
         texts &= set(footer.schema.to_arrow_schema().names)
         with pq.ParquetFile(path, metadata=footer, read_dictionary=list(texts)) as file:
             for group in range(file.num_row_groups):
-                rows = file.read_row_group(group, use_threads=False)
-                names = [name for name in rows.column_names if name in schema.names]
-                yield filled(pa.table({name: _widened(rows[name], schema.field(name).type) for name in names}), schema)
+                yield filled(file.read_row_group(group, use_threads=False), schema)
     except pa.ArrowInvalid as error:
         raise damaged_file(path, error) from None
-
-
-def _widened(column: pa.ChunkedArray, wanted: pa.DataType) -> pa.Array | pa.ChunkedArray:
-    """Give a struct the fields that later releases have added. The cast of pyarrow 18 cannot."""
-    if not pa.types.is_struct(wanted) or column.type == wanted:
-        return column
-    structs = column.combine_chunks()
-    fields = filled(pa.table(structs.flatten(), [field.name for field in structs.type]), pa.schema(list(wanted)))
-    arrays = [values.combine_chunks() for values in fields.columns]
-    return pa.StructArray.from_arrays(arrays, fields=list(wanted), mask=structs.is_null())

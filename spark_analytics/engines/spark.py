@@ -1,7 +1,6 @@
 """The engine on Spark: its tasks run the kernels, and its shuffle carries their tables."""
 
 import contextlib
-import itertools
 import math
 import os
 import queue
@@ -92,7 +91,7 @@ class SparkEngine:
         stored = f"{silver[0].rstrip('/')}/_survey/{SURVEY_VERSION}-{work.rows_max}"
         if silver[0] not in self._unsurveyed:
             with contextlib.suppress(AnalysisException):  # there is none
-                if tables := dict(unpacked(_collected(self.session.read.schema(DDL).parquet(stored)))):
+                if tables := dict(unpacked(self.session.read.schema(DDL).parquet(stored).toArrow().to_batches())):
                     return tables
             return self._computed(silver, work)
         tables = self._computed(silver, work)
@@ -131,12 +130,12 @@ class SparkEngine:
         rows = given.mapInArrow(map_stage(work, partitions, splits if local else None), DDL)
         if work.reducer is not None:
             tasks = partitions
-            rows = _shuffled(rows, partitions).mapInArrow(reduce_stage(work), DDL)
+            rows = rows.repartitionById(partitions, "partition").mapInArrow(reduce_stage(work), DDL)
         while tasks > MERGED_HERE_MAX:
             tasks = math.ceil(tasks / FAN_IN)
             rows = rows.withColumn("partition", F.spark_partition_id() % tasks)
-            rows = _shuffled(rows, tasks).mapInArrow(reduce_stage(work), DDL)
-        return merged(unpacked(_collected(rows)), work.rows_max)
+            rows = rows.repartitionById(tasks, "partition").mapInArrow(reduce_stage(work), DDL)
+        return merged(unpacked(rows.toArrow().to_batches()), work.rows_max)
 
     def each(self, call: Callable[[Sequence[str]], str], tasks: Sequence[Sequence[str]]) -> list[str]:
         """Call a kernel in a task for each list of files."""
@@ -192,38 +191,6 @@ class SparkEngine:
         return reader.load([pattern_of(path) for place in silver for path in self._snapshots.get(place, [place])])
 
 
-def _shuffled(rows: DataFrame, count: int) -> DataFrame:
-    """Send each row to the task that its ``partition`` names. ``repartitionById`` does so only from Spark 4.1 on."""
-    keys = ", ".join(map(str, partition_keys(count)))
-    return rows.repartition(count, F.expr(f"element_at(array({keys}), `partition` + 1)"))
-
-
-def partition_keys(count: int) -> list[int]:
-    """Return, for each of ``count`` partitions, an integer that Spark's hash partitioning sends to it."""
-    found: dict[int, int] = {}
-    for key in itertools.takewhile(lambda _: len(found) < count, itertools.count()):
-        found.setdefault(_murmur3(key) % count, key)
-    return [found[partition] for partition in range(count)]
-
-
-def _murmur3(value: int) -> int:
-    """Spark's ``hash`` of an INT: MurmurHash3 (x86, 32 bits) with the seed 42."""
-    mask = 0xFFFFFFFF
-    word = value * 0xCC9E2D51 & mask
-    state = 42 ^ ((word << 15 | word >> 17) * 0x1B873593 & mask)
-    state = (((state << 13 | state >> 19) * 5 + 0xE6546B64) & mask) ^ 4
-    for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35), (16, 1)):
-        state = (state ^ state >> shift) * factor & mask
-    return state - (state >> 31 << 32)
-
-
-def _collected(rows: DataFrame) -> list[pa.RecordBatch]:
-    """Bring rows of `DDL` to the driver. ``toArrow``, which copies less, is new in Spark 4.0."""
-    if hasattr(type(rows), "toArrow"):
-        return list(rows.toArrow().to_batches())
-    return [pa.record_batch({"name": [row["name"]], "rows": [bytes(row["rows"])]}) for row in rows.collect()]
-
-
 def raw_files(spark: SparkSession, places: Sequence[str]) -> RawFiles:
     """Return the trace files in these directories or URLs, for `write_silver`."""
     return TraceSource(spark).of_places(places)
@@ -267,6 +234,6 @@ def _foreign_behind(spark: SparkSession, place: str) -> str:
         paths = there.load(place).select("path").where(~F.col("path").rlike(r"/part=\w+/(date=[\d-]+/)?[^/]*$"))
         return foreign_of(place, [row["path"] for row in paths.limit(4).collect()])
     except AnalysisException as error:
-        if "PATH_NOT_FOUND" in str(error):  # the method that gives it differs between Spark 3.5 and 4.0
+        if error.getCondition() == "PATH_NOT_FOUND":
             return ""
         raise

@@ -10,7 +10,6 @@ import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, closing
-from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -53,7 +52,6 @@ from tests.spark.queue_hub import Hub, hub, rows_of
 __all__ = ["cli", "home", "hub"]
 
 pytestmark = pytest.mark.real
-needs_limits = pytest.mark.skipif(not find_spec("pyspark.sql.streaming.datasource"), reason="needs Spark 4.2")
 
 
 @pytest.fixture
@@ -122,18 +120,15 @@ def test_every_batch_is_bounded_and_repeatable_also_after_a_restart_and_an_expan
 def test_a_stream_starts_at_the_end_and_available_now_leaves_later_messages(hub):
     hub.queues.create("ends")
     hub.put("ends", [0])
-    stream, before_4_2 = hub.stream("ends"), hub.stream("ends")
+    stream = hub.stream("ends")
     start, got = step(stream, INITIAL_OFFSET)
-    assert got == [] and before_4_2.last_offset() == start
+    assert got == []
     hub.put("ends", [1])
     stream.end_here()
     hub.put("ends", [2])
     end, got = step(stream, start)
     assert got == [1] and step(stream, end) == (end, [])
-    assert numbers(rows_of(stream.options, hub.stream("ends").slices(INITIAL_OFFSET, before_4_2.last_offset()))) == [
-        1,
-        2,
-    ]
+    assert step(hub.stream("ends"), end)[1] == [2]
 
 
 def test_a_batch_read_lies_between_offsets_or_times(hub):
@@ -413,7 +408,6 @@ def test_the_last_row_of_a_topic_is_retained_whichever_task_ends_last(hub, has_o
     assert [each.body for each in hub.client.retained("valve")] == [last]
 
 
-@needs_limits
 @pytest.mark.long
 def test_spark_replays_a_batch_from_another_copy_after_its_own_has_died(registered, tmp_path):
     with ExitStack() as stack:
@@ -606,10 +600,10 @@ def test_a_queue_shows_the_lag_of_a_named_job_whose_checkpoint_overrides_its_sta
         hub.put(name, [each], key=str(each))
     end, _ = step(hub.stream(name, startingOffsets="earliest"), INITIAL_OFFSET, 3)
     again = hub.stream(name, groupId="job", startingOffsets=json.dumps({name: {"0": 2**50}}))
-    assert len(step(again, end)[1]) == len(rows_of(again.options, again.slices(end, again.last_offset()))) == 7
+    assert len(step(again, end)[1]) == 7
     assert [(each.name, each.lag) for each in hub.queues.info(name).readers] == [("job", 7)]
     with pytest.raises(ConfigError, match="has 0 to 1"):
-        again.slices(INITIAL_OFFSET, again.last_offset())
+        step(again, INITIAL_OFFSET)
 
 
 @pytest.mark.parametrize("again", [[1, 2, 5, 6], [1]], ids=["more", "fewer"])
@@ -711,7 +705,6 @@ def test_a_write_logs_once_why_it_retries(hub, monkeypatch, caplog):
     assert "retrying a call to the queue 'q'" in line and "fingerprint or caFile" in line
 
 
-@needs_limits
 @pytest.mark.long
 @pytest.mark.parametrize("reuse", ["", "1"])
 def test_only_a_reused_worker_leaves_its_modules_out_of_garbage_collection(reuse, monkeypatch):
@@ -720,12 +713,11 @@ def test_only_a_reused_worker_leaves_its_modules_out_of_garbage_collection(reuse
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=100).strip() == str(bool(reuse))
 
 
-def test_spark_3_is_pointed_to_the_batch_read():
-    with pytest.raises(ConfigError, match=r"Spark 3\.5\.0.*dep2p\.spark\.read"):
-        dep2p.spark.register(SimpleNamespace(version="3.5.0"))
+def test_an_older_spark_is_refused():
+    with pytest.raises(ConfigError, match=r"needs Spark 4\.3, and this is Spark 4\.1\.0"):
+        dep2p.spark.register(SimpleNamespace(version="4.1.0"))
 
 
-@needs_limits
 def test_spark_copies_a_queue_once_although_it_replays_a_batch_and_shows_no_token(hub, registered, tmp_path, capsys):
     for name in ("from", "to"):
         hub.queues.create(name)
@@ -778,7 +770,6 @@ def test_spark_writes_and_reads_a_batch(hub, registered, capsys):
     assert frame.count() == 6
 
 
-@needs_limits
 @pytest.mark.long
 def test_foreach_batch_writes_a_replayed_batch_once_and_sets_retained_values(hub, registered, tmp_path):
     for name in ("each", "once"):
@@ -906,7 +897,6 @@ def test_an_ending_script_waits_for_the_last_events_of_its_query(registered, mon
     assert query.id in ended
 
 
-@needs_limits
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_readings_count_once_through_kills_on_a_cluster(monkeypatch):

@@ -21,7 +21,6 @@ from tests.compatibility.data_directories.daemons import until
 from tests.history.capture import test_chains
 from tests.spark.queue_hub import Hub, hub, rows_of
 from tests.spark.test_connector import numbers, step
-from tests.spark.test_landing import needs_limits
 
 __all__ = ["hub"]
 
@@ -282,7 +281,6 @@ def landed(lake):
     return sorted(row[0] for row in duckdb.read_parquet(files).select("reading").fetchall()) if files else []
 
 
-@needs_limits
 @pytest.mark.long
 def test_a_landing_job_goes_on_when_its_copy_ends_within_a_batch(hub, other, spark, tmp_path, monkeypatch):
     def write_too_late(batch, table):
@@ -299,7 +297,6 @@ def test_a_landing_job_goes_on_when_its_copy_ends_within_a_batch(hub, other, spa
     assert landed(tmp_path) == [1, 2]
 
 
-@needs_limits
 @pytest.mark.long
 @pytest.mark.timeout(1_500)
 def test_readings_land_once_while_every_machine_is_replaced(tmp_path):

@@ -143,7 +143,7 @@ def test_sql_gives_each_figure_of_the_report(spark, resumed, tmp_path, shown):
         "forwarded": lambda: _through_a_mesh(place),
     }
     report = analyze(scenes[shown](), silver=str(table))
-    rows = dataframes.deliveries(spark, table).toPandas()
+    rows = dataframes.deliveries(spark, table).toArrow().to_pandas()
     rows["forwarded"] = rows["from_peer"].notna() & (rows["from_peer"] != rows["publisher"])
     assert rows[shown].any()
     for topic in report.figures["topics"]:

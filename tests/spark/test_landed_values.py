@@ -5,7 +5,6 @@ import math
 import os
 from datetime import UTC, date, datetime, timedelta
 from decimal import ROUND_HALF_UP, Decimal
-from importlib.util import find_spec
 from random import Random
 
 import pytest
@@ -13,7 +12,6 @@ from pyspark.sql import types
 
 from dep2p.spark.landing.rows import table_rows
 
-pytestmark = pytest.mark.skipif(not find_spec("pyspark.sql.streaming.datasource"), reason="needs Spark 4.2")
 both_modes = pytest.mark.parametrize("is_lenient", [False, True], ids=["strict", "lenient"])
 
 FIELDS = "n int, b byte, `wärme` float, price decimal(30,2), day date, note string, meta struct<at:timestamp>"

@@ -208,7 +208,6 @@ def test_where_no_retention_fits_the_advice_is_an_option_of_the_pipeline(tmp_pat
     "text",
     [
         "[FAILED_READ_FILE.FILE_NOT_EXIST] Encountered error while reading file file:///r/checkpoint/pending/1",
-        "SparkFileNotFoundException: File file:/r/checkpoint/pending/1 does not exist",
         "workers wrote 5 files below /r/compacted that others cannot see: use a location that all workers share",
     ],
 )

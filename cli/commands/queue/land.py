@@ -198,6 +198,6 @@ def register_land(queue: typer.Typer) -> None:
             ("dep2p queue land readings s3://farm/lake --realm team --once --every 1d", "from a nightly timer"),
         ],
         notes="The table has the job's position, so the job can resume on any machine (docs/howto/spark.md). Needs "
-        "Spark 4.2, which the extra spark has (docs/howto/install.md).",
+        "Spark 4.3, which the extra spark has (docs/howto/install.md).",
     )(land)
     command(queue, "forget-job", examples=[("dep2p queue forget-job readings lake --realm team", "")])(forget_job)
