@@ -11,6 +11,7 @@ from pathlib import Path
 import trio
 
 from bench.apps.benchmark import apps
+from bench.apps.folders import folders
 from bench.apps.last_values import last_values
 from bench.apps.subjects import subjects
 from bench.devices.benchmark import devices
@@ -83,6 +84,7 @@ BENCHES: Mapping[str, tuple[Callable[[Run], Awaitable[list[Result]]], str]] = {
     "soak": (soak, "20 daemons behind routers for 30 minutes, killed and moved: nothing is lost, nothing grows"),
     "upgrade": (upgrade, "five daemons under traffic go from the previous release to this tree, one at a time"),
     "stream": (stream, "bulk one way, against a py-libp2p stream"),
+    "folders": (folders, "3,000 and 30,000 small files, new and unchanged, and ten large ones, against rsync"),
     "dial": (dial, "a fresh node to a usable connection, against py-libp2p host.connect"),
     "memory": (memory, "resident memory, idle and for each connected peer, against a py-libp2p host"),
     "footprint": (footprint, "the start of a daemon and of commands; a daemon's memory before and after a burst"),

@@ -19,7 +19,7 @@ _TIMEOUT_S = 400
 _FIGURES = {"value", "peer_value", "ratio"}
 _ALWAYS = {"name", "unit", "peer", *_FIGURES}
 _DETAILS = {"p50_ms", "p99_ms", "cpu_us", "fsyncs", "target", "is_reached", "grown_mb", "site_kb", "hub_kb", "readings"}
-_DETAILS |= {"sent_per_s", "sent_bytes", "writes", "connections", "signature_checks", "cpu_ms"}
+_DETAILS |= {"sent_per_s", "sent_bytes", "writes", "connections", "signature_checks", "cpu_ms", "receiver_peak_mb"}
 _MAY_BE_ZERO = ("memory/peer", "growth/hub/idle/10")
 """Two peers can fit in memory that the process had already, and a tiny run into one tick of its CPU time."""
 _REALM_PUBLISHES = ("first-publish", "mesh", "publish", "first-reliable-publish", "reliable-publish")
@@ -59,6 +59,11 @@ NAMES = {
     "mqtt": {"mqtt/local/qos0", "mqtt/sites/qos0", "mqtt/sites/qos1", "mqtt/sites/bytes", "mqtt/client-memory"},
     "notify": {"notify"},
     "stream": {"stream"},
+    "folders": {
+        f"folders/{case}{unit}"
+        for case in ("3000", "3000/unchanged", "30000", "30000/unchanged", "large")
+        for unit in ("", "/cpu")
+    },
     "dial": {"dial", "dial/request"},
     "memory": {"memory/idle", "memory/peer"},
     "footprint": {
