@@ -23,7 +23,7 @@ class Progress:
     def __init__(self, label: str, total: int, *, shown: bool = True, unit: str = "") -> None:
         self._unit = unit
         self._label = label if len(label) <= 30 else label[:29] + "…"
-        self._total = total
+        self.total: int = total
         self._done = 0
         self.started_s: float = time.monotonic()
         self._marks: deque[tuple[float, int]] = deque([(self.started_s, 0)])
@@ -31,6 +31,8 @@ class Progress:
         self._moved_s = self.started_s
         self.state: str = ""
         """Words that take the place of the rate and the time left."""
+        self.remark: str = ""
+        """Words that follow the count."""
         self._next_s = 0.0
         self._shown = shown and sys.stderr.isatty()
         self._drawn = False
@@ -64,11 +66,12 @@ class Progress:
 
     def line(self, now: float) -> str:
         """The line for the time ``now`` (monotonic seconds)."""
-        share = 1.0 if not self._total else self._done / self._total
+        share = 1.0 if not self.total else self._done / self.total
         bar = "#" * int(share * _BAR_CELLS)
         return (
-            f"{self._label}  [{bar:<{_BAR_CELLS}}] {share:4.0%}  {self._text(self._done)} of {self._text(self._total)}"
-            f"{' ' + self._unit if self._unit else ''}  {self.state or self._pace(now)}"
+            f"{self._label}  [{bar:<{_BAR_CELLS}}] {share:4.0%}  {self._text(self._done)} of {self._text(self.total)}"
+            f"{' ' + self._unit if self._unit else ''}{', ' + self.remark if self.remark else ''}"
+            f"  {self.state or self._pace(now)}"
         )
 
     def _pace(self, now: float) -> str:
@@ -77,7 +80,7 @@ class Progress:
         until_s = self._moved_s if now - self._moved_s < _STEP_S else now
         since_s, before = self._marks[0]
         rate = (self._done - before) / max(until_s - since_s, 1e-6)
-        left = duration((self._total - self._done) / rate) if rate > 0 else "?"
+        left = duration((self.total - self._done) / rate) if rate > 0 else "?"
         return f"{self._text(rate)}/s  {left} left"
 
     def _text(self, count: float) -> str:

@@ -332,11 +332,14 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         timeout_s: float = SEND_TIMEOUT_S,
         progress: "Callable[[FileTransfer], object] | None" = None,
     ) -> "FileTransfer":
-        """Send a file to a member that runs :meth:`receive_files` or ``dep2p stream receive``. Returns when the
-        receiver has verified its SHA-256 and stored it.
+        """Send a file or a folder to a member that runs :meth:`receive_files` or ``dep2p stream receive``. Returns when
+        the receiver has verified each file's SHA-256 and stored it.
+
+        Of a folder, only the new and changed files travel, and the result has its totals. An entry that cannot travel
+        is skipped: the others arrive, and FileTransferError then lists it in ``skipped``.
 
         ``name`` is the stream's name, if the receiver does not use the default. ``progress`` is a plain function that
-        is called in the event loop, at the start and after every 2 MiB.
+        is called in the event loop, at the start and after every 2 MiB, or whenever a folder's totals change.
 
         An interrupted transfer continues by itself, and a relayed one moves to a direct path when that pays. The
         receiver takes four files at a time; further calls wait while one of them moves.
@@ -380,9 +383,11 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
     ) -> "AbstractAsyncContextManager[AsyncIterator[FileTransfer]]":
         """Store the files that members send while the block runs, and yield each once it is verified and on disk.
 
-        The directory is created if needed. A sender chooses only a plain file name. A transfer that fails is logged,
+        The directory is created if needed. A sender chooses only a plain name in it. A transfer that fails is logged,
         and what arrived is kept for the sender's next attempt. A file that is sent twice is yielded twice. Senders wait
-        while the loop is 1,024 files behind. ``name`` and ``progress`` are as for :meth:`send_file`.
+        while the loop is 1,024 single files behind. ``name`` and ``progress`` are as for :meth:`send_file`.
+
+        Of a folder, each new or changed file is yielded. Its sender does not wait for the loop.
 
         Files that an earlier run with the same directory, ``name`` and ``sender`` has not finished come first.
 

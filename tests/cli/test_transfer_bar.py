@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dep2p import FileTransfer, StreamClosedError
+from dep2p import FileTransfer, FolderTotals, StreamClosedError
 from dep2p.cli.commands.stream.display import TransferBar
 from dep2p.cli.framework import progress
 from dep2p.cli.framework.command import Invocation
@@ -60,3 +60,12 @@ async def test_the_rate_is_that_of_the_last_seconds(autojump_clock, monkeypatch)
         await trio.sleep(1)
         bar.show(report((2 << 20) + 16 * KIB * second))
     assert "16.0 KiB/s" in line()
+
+
+async def test_a_folder_shows_its_files_and_a_rate_without_the_unchanged_ones(autojump_clock, monkeypatch):
+    bar, line = terminal_bar(monkeypatch)
+    for sent, unchanged in ((0, 0), (0, 2_048), (10, 2_048), (20, 2_048)):
+        totals = FolderTotals(4_096, sent, unchanged, 0)
+        bar.show(FileTransfer(Path("scans"), "", SIZE, (sent + unchanged) * KIB, unchanged * KIB, folder=totals))
+        await trio.sleep(1)
+    assert "2.0 MiB of 4.0 MiB, 2,068 of 4,096 files  10.0 KiB/s" in line()

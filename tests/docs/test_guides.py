@@ -19,8 +19,8 @@ from tests.docs.programs import daemon_in_a_realm, wanted_lines
 ROOT = Path(__file__).resolve().parents[2]
 HOWTO = ROOT / "docs/howto"
 GUIDES = ("services", "embedding", "testing-an-app", "blocking-programs", "typed-payloads")
-WITH_FRAGMENTS = ("services", "embedding")
-"""Their other blocks run in howto/test_fragments.py."""
+WITH_FRAGMENTS = ("README", "services", "embedding")
+"""Their other blocks run in test_readme.py and howto/test_fragments.py."""
 
 
 def is_program(page: str, block: str) -> bool:

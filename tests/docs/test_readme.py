@@ -1,12 +1,18 @@
 """The commands of the README run as written."""
 
+import os
 import re
 import shlex
+import tempfile
+from contextlib import chdir
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.cli.test_real_daemons import Person, wait_for
+from tests.docs.howto.fragments import run, running, until, with_clients
+from tests.files.folders import written
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
@@ -59,3 +65,15 @@ def test_the_commands_of_two_people_run_as_written(tmp_path: Path, monkeypatch: 
         bob.background(*subscribe)
         wait_for("the subscription", lambda: bob.peer_id in ann.run("topic", "peers", "chat", "--json").stdout)
         assert ann.json(*publish)["sent_to"] == [bob.peer_id]
+
+
+@with_clients
+async def test_a_folder_is_sent_and_its_batch_returns_the_results(ann, bob):
+    printed, worker = [], await ann.peer_id()
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        written(Path("scans"), {"a.png": b"abc"})
+        async with running("../../README", "receive_files", client=ann, anyio=anyio):
+            await until(
+                lambda: run("../../README", "send_file", client=bob, worker=worker, os=os, print=printed.append)
+            )
+    assert printed == [[3]]

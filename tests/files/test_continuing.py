@@ -226,21 +226,10 @@ async def test_a_name_is_resolved_once(opened, autojump_clock):
 
 @pytest.mark.parametrize(("size_bytes", "moves"), [(12 * MIB, True), (3 * MIB, False)])
 async def test_a_transfer_leaves_the_relay_when_that_pays(opened, autojump_clock, caplog, size_bytes, moves):
-    async def open_direct_path():
-        host = world.hosts["ann"]
-
-        def overlook_once(_peer):  # or the dial would return the relayed connection
-            del host.connections
-            return []
-
-        await trio.sleep(0.0123)  # no other task runs at this instant
-        host.connections = overlook_once
-        await host.dial(world.ids["bob"], world.hosts["bob"].listen_addrs())
-
     async with opened() as world:
         world.mark_as_relayed()
         path = world.file(size_bytes)
-        (sent,) = await world.send_during(open_direct_path, path)
+        (sent,) = await world.send_during(world.open_direct_path, path)
         world.assert_arrived_once(path)
     assert sent.started_at_bytes == 0 and (world.arrived[0].started_at_bytes > 0) == moves
     assert "not received" not in caplog.text

@@ -124,6 +124,17 @@ class World:
                 end.circuit = CircuitUse(self.ids["hub"], False)
                 end.remote_addr = f"{self.hosts['hub'].addr}/p2p-circuit"
 
+    async def open_direct_path(self):
+        host = self.hosts["ann"]
+
+        def overlook_once(_peer):  # or the dial would return the relayed connection
+            del host.connections
+            return []
+
+        await trio.sleep(0.0123)  # no other task runs at this instant
+        host.connections = overlook_once
+        await host.dial(self.ids["bob"], self.hosts["bob"].listen_addrs())
+
     def assert_arrived_once(self, *paths):
         assert sorted(each.path.name for each in self.arrived) == sorted(path.name for path in paths)
         assert {each.name: each.read_bytes() for each in self.inbox.iterdir()} == {

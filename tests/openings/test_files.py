@@ -6,7 +6,7 @@ import os
 import pytest
 import trio
 
-from dep2p import FileTransferError, NoHandlerError
+from dep2p import FileTransferError, FolderTotals, NoHandlerError
 from tests.openings.world import covers, until
 
 CONTENT = os.urandom(5_000_000)
@@ -31,6 +31,19 @@ async def test_a_sent_file_reports_its_progress_and_replaces_no_other(program, p
         with pytest.raises(FileTransferError, match=r"out\.bin already exists") as refused:
             await program.send_file(peer.peer_id, written(folder, "out.bin", b"other"))
         assert refused.value.reason == "exists"
+
+
+@covers(Node="send_file receive_files")
+async def test_a_folder_travels_both_ways_and_only_once(program, me, peer, folder):
+    (folder / "scans" / "plate").mkdir(parents=True)
+    written(folder / "scans", "plate/0.png")
+    for name, sender, receiver, address in (("out", program, peer, peer.peer_id), ("in", peer, program, me)):
+        async with receiver.receive_files(folder / name, name=name) as files:
+            sent = await sender.send_file(address, folder / "scans", name=name)
+            assert (sent.size_bytes, sent.folder) == (len(CONTENT), FolderTotals(1, 1, 0, 0))
+            assert (await anext(files)).path == folder / name / "scans/plate/0.png"
+            assert (await sender.send_file(address, folder / "scans", name=name)).folder == FolderTotals(1, 0, 1, 0)
+        assert (folder / name / "scans/plate/0.png").read_bytes() == CONTENT
 
 
 @covers(Node="receive_files")
@@ -79,8 +92,8 @@ async def test_the_options_choose_what_is_accepted(program, me, peer, folder):
 async def test_wrong_arguments_are_refused_before_any_transfer(program, me, folder):
     with pytest.raises(FileNotFoundError):
         await program.send_file(me, folder / "missing")
-    with pytest.raises(FileTransferError, match="is a directory"):
-        await program.send_file(me, folder)
+    with pytest.raises(FileTransferError, match="not a regular file"):
+        await program.send_file(me, os.devnull)
     with pytest.raises(ValueError, match=r"'\.hidden'.*start with a dot; rename"):
         await program.send_file(me, written(folder, ".hidden", b""))
     with pytest.raises(ValueError, match="timeout_s"):

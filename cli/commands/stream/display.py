@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from dep2p.cli.framework.command import Invocation
@@ -17,11 +18,13 @@ _TICK_S: Final = 1.0
 
 
 class TransferBar:
-    """The progress bar of one file. At the sender it is also a `WireWatcher`, whose counts it prefers."""
+    """The progress bar of one file or folder. At the sender it is also a `WireWatcher`, whose counts it prefers."""
 
     def __init__(self, run: Invocation) -> None:
         self.is_shown: bool = not run.quiet and not run.json and sys.stderr.isatty()
         self._bar: Progress | None = None
+        self.folder: FileTransfer | None = None
+        """The latest report, if it is a folder's."""
         self._done_bytes = self._size_bytes = self._taken_bytes = 0
         self._looks: int | None = None
         """The counts from the wire since the sender's stream began; None at the receiver."""
@@ -61,11 +64,17 @@ class TransferBar:
         """Take the next report of the transfer."""
         if self._bar is None:
             self._bar = Progress(printable(transfer.path.name), transfer.size_bytes, shown=self.is_shown)
-            self._size_bytes = transfer.size_bytes
             self._restart(transfer.done_bytes, "")
-        elif self._looks is None:
+        if (totals := transfer.folder) is not None:
+            # Unchanged files cross no link, so they must not raise the rate.
+            present_bytes = transfer.started_at_bytes - (self.folder.started_at_bytes if self.folder else 0)
+            if present_bytes > 0:
+                self._restart(self._done_bytes + present_bytes, "")
+            self.folder, self._bar.state, self._bar.total = transfer, "", transfer.size_bytes
+            self._bar.remark = f"{totals.sent_files + totals.unchanged_files:,} of {totals.files:,} files"
+        if self._looks is None:
             self._advance(transfer.done_bytes)
-        self._taken_bytes = transfer.done_bytes
+        self._size_bytes, self._taken_bytes = transfer.size_bytes, transfer.done_bytes
 
     def began(self, done_bytes: int) -> None:
         """See `WireWatcher`."""
@@ -108,7 +117,19 @@ class TransferBar:
 
 
 def result_fields(done: "FileTransfer") -> dict[str, object]:
-    """Return the JSON object of a finished file."""
+    """Return the JSON object of a finished file or folder."""
+    if (totals := done.folder) is not None:
+        return {
+            "folder": str(done.path),
+            "name": done.path.name,
+            "peer": done.peer,
+            "ok": not totals.skipped,
+            **asdict(totals),
+            "size_bytes": done.size_bytes,
+            "sent_bytes": done.size_bytes - done.started_at_bytes,
+            "seconds": round(done.seconds, 3),
+            "bytes_per_s": round(_bytes_per_s(done)),
+        }
     return {
         "file": str(done.path),
         "name": done.path.name,
@@ -123,7 +144,15 @@ def result_fields(done: "FileTransfer") -> dict[str, object]:
 
 
 def result_line(done: "FileTransfer", label: str, origin: str = "") -> str:
-    """Return the line of a finished file. ``origin`` is text that names the sender."""
+    """Return the line of a finished file or folder. ``origin`` is text that names the sender."""
+    if (totals := done.folder) is not None:
+        skipped = f", {totals.skipped:,} skipped" if totals.skipped else ""
+        return (
+            f"{printable(label)}/  {totals.files:,} {'file' if totals.files == 1 else 'files'}, "
+            f"{byte_count(done.size_bytes)}: {totals.sent_files:,} sent "
+            f"({byte_count(done.size_bytes - done.started_at_bytes)} in {duration(done.seconds)}), "
+            f"{totals.unchanged_files:,} unchanged{skipped}{origin}"
+        )
     head = f"{done.sha256}  {printable(label)}  {byte_count(done.size_bytes)}"
     if origin and not done.seconds:
         return f"{head}, already present{origin}"

@@ -1,7 +1,5 @@
 """One attempt to send a file, over one stream."""
 
-import logging
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Protocol
@@ -14,7 +12,7 @@ from dep2p.base.seams import time
 from dep2p.calls.files.partial_file import SourceFile
 from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.calls.files.turns import FileLine
-from dep2p.control.replies import StreamFlow
+from dep2p.calls.files.watching import LOOK_S, AnnounceMove, StreamMotion, flow_of, stall_limit_s, watch_path
 from dep2p.errors import Dep2pError, FileTransferError, ProtocolError, RequestTimeoutError, StreamClosedError
 from dep2p.protocols.messaging.file_transfer import FileOfferAnswer, FileReady, FileSender, FileVerdict
 
@@ -22,15 +20,6 @@ _IN_FLIGHT_BYTES: Final = 2_097_152
 """The most bytes that the daemon and the transport hold when the last one was given to them."""
 _FLIGHT_BYTES_PER_S_MIN: Final = 4_096
 """The slowest rate at which those bytes arrive."""
-_LOOK_S: Final = 1.0
-_RECOVERY_S: Final = 15.0
-"""Added to the timeout of a stall, which it at most doubles. After an outage TCP can stay silent for as long again,
-unless the node's pings have ended the connection by then."""
-_PATH_LOOK_S: Final = 3.0
-_MOVE_S: Final = 10.0
-"""A transfer that has less time left stays on its relay."""
-
-_logger = logging.getLogger("dep2p.messaging")
 
 
 class MaybeStoredError(Exception):
@@ -61,6 +50,7 @@ class TransferCourse:
         self.watcher = watcher
         self._progress = progress
         self._resumed_at_bytes = 0
+        self._reached = 0, 0
         self.started_s: float = time.monotonic()
         self.shown: FileTransfer | None = None
         """The furthest report; None until the receiver has accepted the file."""
@@ -74,6 +64,8 @@ class TransferCourse:
     def begin(self, begun: FileTransfer) -> None:
         """Note that the receiver has accepted the file on a new stream."""
         self.accepted_at_s, self.line.is_under_way = anyio.current_time(), True
+        if begun.folder is not None:
+            return self.report_folder(begun)
         if begun.started_at_bytes > self._resumed_at_bytes:
             self._resumed_at_bytes = begun.started_at_bytes
             self.advances += 1
@@ -88,10 +80,22 @@ class TransferCourse:
             if self._progress is not None:
                 self._progress(self.shown)
 
+    def report_folder(self, now: FileTransfer) -> None:
+        """Pass on the totals of a folder, if they are news. They come from the receiver, so no stream repeats them."""
+        if now == self.shown:
+            return
+        self.shown = now
+        assert now.folder is not None
+        reached = now.folder.sent_files + now.folder.unchanged_files + now.folder.skipped, now.done_bytes
+        if reached > self._reached:
+            self._reached = reached
+            self.advances += 1
+        if self._progress is not None:
+            self._progress(now)
+
 
 class SendAttempt:
-    """The sender's side of one stream. ``announce_move`` tells the receiver, on a new stream, that this one will end,
-    and returns whether it has."""
+    """The sender's side of one stream."""
 
     def __init__(
         self,
@@ -100,7 +104,7 @@ class SendAttempt:
         core: FileSender,
         course: TransferCourse,
         timeout_s: float,
-        announce_move: Callable[[], Awaitable[bool]],
+        announce_move: AnnounceMove,
     ) -> None:
         self._stream = stream
         self._source = source
@@ -149,7 +153,9 @@ class SendAttempt:
 
     async def _seek_start(self, answer: FileOfferAnswer) -> int:
         """Return the offset from which to send, and leave the source there."""
-        mine = await run_sync(self._source.seek_hashed, answer.offset)
+        # A switch of threads costs more than a small file does.
+        seek = self._source.seek_hashed
+        mine = await run_sync(seek, answer.offset) if answer.offset else seek(0)
         start = answer.offset if mine == answer.sha256 else 0
         is_continued = start > 0 if self._source.size else answer.is_resumed
         if self._course.may_be_stored and not is_continued:
@@ -169,7 +175,7 @@ class SendAttempt:
                 if self._course.watcher is not None:
                     tasks.start_soon(self._watch_wire, begun, self._course.watcher)
                 if may_move:
-                    tasks.start_soon(self._watch_path, begun)
+                    tasks.start_soon(watch_path, self._stream, lambda: self._left_and_held(begun), self._announce_move)
                 verdict = await self._verdict()
                 tasks.cancel_scope.cancel()
                 return verdict
@@ -180,20 +186,27 @@ class SendAttempt:
     async def _send_all(self, begun: FileTransfer) -> None:
         stream = self._stream
         left: int = begun.size_bytes - begun.done_bytes
+        if not left:
+            await run_sync(self._source.check_unchanged)
         while left:
-            batch: list[bytes] = await run_sync(self._source.read_batch, left)
+            batch: list[bytes] = await run_sync(self._read_batch, left)
             for data in batch:
                 await stream.send(self._core.data_item(data))
             left -= sum(map(len, batch))
             self._course.report(replace(begun, done_bytes=begun.size_bytes - left))
         awaits_ready = self._core.awaits_ready
-        await run_sync(self._source.check_unchanged)
         self._is_handed_over = True
         if awaits_ready:
             await self._ready.wait()
         self._course.may_be_stored = True
         await stream.send(self._core.end_item(self._source.digest()))
         await stream.send_eof()
+
+    def _read_batch(self, left: int) -> list[bytes]:
+        batch = self._source.read_batch(left)
+        if sum(map(len, batch)) == left:
+            self._source.check_unchanged()
+        return batch
 
     async def _verdict(self) -> FileVerdict:
         async for item in self._stream:
@@ -207,48 +220,24 @@ class SendAttempt:
 
     async def _watch_progress(self) -> None:
         """Tell the files that wait when this one moves. Raise RequestTimeoutError when it does not."""
-        limit_s = self._timeout_s + min(self._timeout_s, _RECOVERY_S)
         confirm_s = self._timeout_s + self._hash_s + _IN_FLIGHT_BYTES / _FLIGHT_BYTES_PER_S_MIN
-        sent_bytes, progress, moved_at_s = self._stream.sent_bytes, 0, anyio.current_time()
+        motion = StreamMotion(self._stream, self._timeout_s, self._course.line.note_progress)
         while True:
-            await anyio.sleep(min(_LOOK_S, self._timeout_s / 2))
-            has_moved = self._stream.sent_bytes != sent_bytes
-            sent_bytes = self._stream.sent_bytes
-            # A daemon takes data in large pieces, and holds the last of them, so on a slow link it knows better.
-            if not has_moved and (flow := await self._flow()) is not None:
-                has_moved, progress = flow.progress != progress, flow.progress
-            if has_moved:
-                moved_at_s = anyio.current_time()
-                self._course.line.note_progress()
-            elif self._is_handed_over:
-                if anyio.current_time() - moved_at_s >= confirm_s:
+            still_s = await motion.look()
+            if self._is_handed_over:
+                if still_s >= confirm_s:
                     raise RequestTimeoutError("the receiver did not confirm")
-            elif anyio.current_time() - moved_at_s >= limit_s:
+            elif still_s >= stall_limit_s(self._timeout_s):
                 raise RequestTimeoutError(f"no data was transferred for {self._timeout_s:g} s")
 
     async def _watch_wire(self, begun: FileTransfer, watcher: WireWatcher) -> None:
         watcher.began(begun.done_bytes)
         while True:
-            await anyio.sleep(_LOOK_S)
-            flow = await self._flow()
+            await anyio.sleep(LOOK_S)
+            flow = await flow_of(self._stream)
             sent_bytes = None if flow is None else flow.sent_bytes
             watcher.moved(None if sent_bytes is None else min(begun.size_bytes, begun.done_bytes + sent_bytes))
 
-    async def _watch_path(self, begun: FileTransfer) -> None:
-        """End the attempt when a direct path has come, if the next attempt gains more than its hashing costs."""
-        while True:
-            before_bytes = self._stream.sent_bytes
-            await anyio.sleep(_PATH_LOOK_S)
-            done_bytes = begun.done_bytes + self._stream.sent_bytes
-            bytes_per_s = max(1, self._stream.sent_bytes - before_bytes) / _PATH_LOOK_S
-            if (begun.size_bytes - done_bytes) / bytes_per_s < _MOVE_S + done_bytes / HASH_BYTES_PER_S_MIN:
-                continue
-            flow = await self._flow()
-            if flow is not None and flow.has_better_path and await self._announce_move():
-                raise StreamClosedError("the transfer left the relay, and could not continue on the direct path")
-
-    async def _flow(self) -> StreamFlow | None:
-        # If the stream has ended, its reader learns why.
-        with anyio.move_on_after(END_S), suppress(Dep2pError):
-            return await self._stream.flow()
-        return None
+    def _left_and_held(self, begun: FileTransfer) -> tuple[int, int]:
+        done_bytes = begun.done_bytes + self._stream.sent_bytes
+        return begun.size_bytes - done_bytes, done_bytes

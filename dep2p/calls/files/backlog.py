@@ -33,7 +33,7 @@ _LIST_BYTES: Final = 262_144
 _logger = logging.getLogger("dep2p.messaging")
 
 
-class _ListedFile(msgspec.Struct):
+class ListedFile(msgspec.Struct):
     name: str
     mtime_ns: int
     peer: PeerId
@@ -70,7 +70,7 @@ class FileBacklog:
         self.has_predecessor: bool = False
         """Whether `inherit` has last met the list of a receiver that still runs."""
         self._directory = directory
-        self._suffix = f"-{hashlib.sha256(key.encode(errors='replace')).hexdigest()[:8]}.unread"
+        self._suffix = f"-{key_digest(key)}.unread"
         self._lists: dict[Path, _UnreadList] = {}
         self._latest: dict[Path, UnreadFile] = {}
         """The last unread file of each name."""
@@ -98,13 +98,8 @@ class FileBacklog:
 
     def _take_over(self, path: Path) -> list[UnreadFile]:
         with ExitStack() as stack:
-            descriptor = os.open(path, os.O_RDWR | NO_FOLLOW | NO_WAIT)
-            stack.callback(os.close, descriptor)
-            lock_file(descriptor, wait=False)
-            if not is_at(descriptor, path):
+            if (descriptor := take_list(path, stack)) is None:
                 return []
-            if not is_own_part(descriptor, self._directory):
-                raise OSError("this user has not written it; run the receiver as its owner, or delete it")
             content = os.read(descriptor, 2 * _LIST_BYTES)
             UNREAD_FILES.check_mark("the list", content.decode(errors="replace"), _MARK)
             stack.pop_all()
@@ -121,7 +116,7 @@ class FileBacklog:
 
     def _parse(self, line: bytes, listed: _UnreadList) -> UnreadFile | None:
         try:
-            entry = msgspec.json.decode(line.removeprefix(b"+"), type=_ListedFile)
+            entry = msgspec.json.decode(line.removeprefix(b"+"), type=ListedFile)
             check_file_name(entry.name)
         except ValueError, msgspec.DecodeError, RecursionError:
             _logger.warning("%s has a damaged line: look for unhandled files in its directory", _shown(listed.path))
@@ -146,7 +141,7 @@ class FileBacklog:
 
     def _write(self, file: FileTransfer) -> UnreadFile:
         mtime_ns = file.path.stat().st_mtime_ns
-        entry = _ListedFile(
+        entry = ListedFile(
             file.path.name, mtime_ns, file.peer, file.size_bytes, file.started_at_bytes, file.seconds, file.sha256
         )
         line = b"+" + msgspec.json.encode(entry) + b"\n"
@@ -162,17 +157,9 @@ class FileBacklog:
         for listed in self._lists.values():
             if not listed.is_inherited and listed.size_bytes < _LIST_BYTES:  # an inherited one may end in a torn line
                 return listed
-        while True:
-            path = self._directory / f".dep2p-{time.time_ns():016x}{entropy.token_bytes(4).hex()}{self._suffix}"
-            with ExitStack() as stack:
-                descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-                stack.callback(os.close, descriptor)
-                with suppress(BlockingIOError):  # a starting receiver has found the list empty, and deletes it
-                    lock_file(descriptor, wait=False)
-                    if is_at(descriptor, path):
-                        stack.pop_all()
-                        self._lists[path] = _UnreadList(path, descriptor, is_inherited=False)
-                        return self._lists[path]
+        path, descriptor = create_list(self._directory, self._suffix)
+        self._lists[path] = _UnreadList(path, descriptor, is_inherited=False)
+        return self._lists[path]
 
     def take(self, unread: UnreadFile) -> bool:
         """Note that the loop gets a file. Return False for one of an earlier run that was since moved or replaced."""
@@ -231,10 +218,49 @@ class FileBacklog:
 
     def _release(self, listed: _UnreadList) -> None:
         del self._lists[listed.path]
-        with suppress(OSError):
-            unlock_file(listed.descriptor)  # a forked worker may have a copy of the descriptor
-        with suppress(OSError):
-            os.close(listed.descriptor)
+        release_list(listed.descriptor)
+
+
+def key_digest(key: str) -> str:
+    """Return the part of a list's name that tells whose it is."""
+    return hashlib.sha256(key.encode(errors="replace")).hexdigest()[:8]
+
+
+def create_list(directory: Path, suffix: str) -> tuple[Path, int]:
+    """Create and lock a list, and return its path and descriptor. Raises ``OSError``."""
+    while True:
+        path = directory / f".dep2p-{time.time_ns():016x}{entropy.token_bytes(4).hex()}{suffix}"
+        with ExitStack() as stack:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+            stack.callback(os.close, descriptor)
+            with suppress(BlockingIOError):  # a starting receiver has found the list empty, and deletes it
+                lock_file(descriptor, wait=False)
+                if is_at(descriptor, path):
+                    stack.pop_all()
+                    return path, descriptor
+
+
+def take_list(path: Path, stack: ExitStack) -> int | None:
+    """Open and lock another run's list until ``stack`` closes. Return None if it is gone.
+
+    Raises ``BlockingIOError`` while that run lasts, and other ``OSError``.
+    """
+    descriptor = os.open(path, os.O_RDWR | NO_FOLLOW | NO_WAIT)
+    stack.callback(os.close, descriptor)
+    lock_file(descriptor, wait=False)
+    if not is_at(descriptor, path):
+        return None
+    if not is_own_part(descriptor, path.parent):
+        raise OSError("this user has not written it; run the receiver as its owner, or delete it")
+    return descriptor
+
+
+def release_list(descriptor: int) -> None:
+    """Leave a list to the next run."""
+    with suppress(OSError):
+        unlock_file(descriptor)  # a forked worker may have a copy of the descriptor
+    with suppress(OSError):
+        os.close(descriptor)
 
 
 def _write_at(listed: _UnreadList, offset: int, data: bytes) -> int:

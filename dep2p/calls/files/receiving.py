@@ -4,7 +4,7 @@ import errno
 import logging
 import os
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,11 +18,14 @@ from dep2p.base.concurrency.exception_groups import unwrap_single
 from dep2p.base.own_loop import OwnLoop
 from dep2p.base.seams import time
 from dep2p.base.system.process import IS_WINDOWS
-from dep2p.base.text.quantities import byte_count
 from dep2p.calls.files.backlog import FileBacklog, UnreadFile
+from dep2p.calls.files.folders.backlog import FolderBacklog, UnreadEntry
+from dep2p.calls.files.folders.receiving import FolderListeners, FolderReception, Storing
+from dep2p.calls.files.folders.store import FolderStore, InboxRules
 from dep2p.calls.files.options import ReceiveFileOptions
-from dep2p.calls.files.partial_file import BATCH_ITEMS, Declined, PartialFile, already_there
+from dep2p.calls.files.partial_file import BATCH_ITEMS, PartialFile, already_there
 from dep2p.calls.files.parts import KnownParts
+from dep2p.calls.files.storing import Declined, ReceiveBounds, check_encodable, refusal_for
 from dep2p.calls.files.transfer import (
     END_S,
     HASH_BYTES_PER_S_MIN,
@@ -44,6 +47,7 @@ from dep2p.protocols.messaging.file_transfer import (
     FileVerdict,
     FileVerdictCode,
 )
+from dep2p.protocols.messaging.folder_transfer import AbortRecord, packed
 from dep2p.types import parse_peer_id
 
 TRANSFERS_MAX: Final = 16
@@ -65,15 +69,6 @@ _PRESENT: Final = "the file is already present"
 _logger = logging.getLogger("dep2p.messaging")
 
 
-@dataclass(frozen=True, slots=True)
-class ReceiveBounds:
-    """How much a receiver takes. Members choose what they send, so that one could fill the disk."""
-
-    file_bytes_max: int = 64 << 30
-    free_bytes_min: int = 256 << 20
-    """Bytes that stay free on the disk, for other programs that write there."""
-
-
 class FailedTransfer(NamedTuple):
     """A file that did not arrive. ``name`` is None if the sender's offer was not read."""
 
@@ -86,12 +81,15 @@ class FailedTransfer(NamedTuple):
 class _ArrivingFiles:
     """The files that an earlier run has left, and then the new ones."""
 
-    def __init__(self, backlog: FileBacklog, new: AsyncIterator[UnreadFile]) -> None:
+    def __init__(
+        self, backlog: FileBacklog, folders: FolderBacklog, new: AsyncIterator[UnreadFile | UnreadEntry]
+    ) -> None:
         self.left: deque[UnreadFile] = deque()
         self.has_loop = False
         self._backlog = backlog
+        self._folders = folders
         self._new = new
-        self._in_work: list[UnreadFile] = []
+        self._in_work: list[UnreadFile | UnreadEntry] = []
         self._own_loop = OwnLoop()
 
     def __aiter__(self) -> Self:
@@ -105,14 +103,17 @@ class _ArrivingFiles:
             if self.left:
                 await anyio.lowlevel.checkpoint()
             unread = self.left.popleft() if self.left else await anext(self._new)
-            if self._backlog.take(unread):
+            if self._backlog.take(unread) if isinstance(unread, UnreadFile) else self._folders.take(unread):
                 self._in_work.append(unread)
                 return unread.file
 
     def finish(self) -> None:
         """Strike off what the loop has got: it asks for more, or its block has ended without an error."""
         while self._in_work:
-            self._backlog.finish(self._in_work.pop())
+            if isinstance(unread := self._in_work.pop(), UnreadFile):
+                self._backlog.finish(unread)
+            else:
+                self._folders.finish(unread)
 
 
 @asynccontextmanager
@@ -125,21 +126,30 @@ async def received_files(
 ) -> AsyncGenerator[AsyncIterator[FileTransfer]]:
     """See `Client.receive_files`."""
     inbox, room = _prepared_inbox(directory, options), anyio.Semaphore(_UNREAD_MAX)
-    arrived, files = anyio.create_memory_object_stream[UnreadFile]()
-    backlog = FileBacklog(directory, f"{name} {options.get('sender') or ''}")
-    arrivals = _ArrivingFiles(backlog, files)
+    arrived, files = anyio.create_memory_object_stream[UnreadFile | UnreadEntry]()
+    key = f"{name} {options.get('sender') or ''}"
+    backlog, folders = FileBacklog(directory, key), FolderBacklog(directory, key)
+    arrivals = _ArrivingFiles(backlog, folders, files)
 
     async def take(stream: TransferStream) -> None:
         listed: list[UnreadFile] = []
-        await inbox.take(stream, progress or _ignore, _log_failure, lambda file: listed.append(backlog.add(file)))
+        await inbox.take(
+            stream, progress or _ignore, _log_failure, lambda file: listed.append(backlog.add(file)), folders.storing
+        )
         for unread in listed:
             await arrived.send(unread)
         room.release()
 
     async def follow_predecessor() -> None:
-        while backlog.has_predecessor:
+        while backlog.has_predecessor or folders.has_predecessor:
             await anyio.sleep(_PREDECESSOR_S)
+            await folders.inherit()
             for unread in backlog.inherit(await run_sync(backlog.find_lists)):
+                await arrived.send(unread)
+
+    async def read_folders() -> None:
+        while True:
+            for unread in await folders.next_files():
                 await arrived.send(unread)
 
     async def take_all(streams: AsyncIterator[TransferStream]) -> None:
@@ -151,6 +161,8 @@ async def received_files(
         with arrived, files, unwrap_single():
             async with accepting as streams, anyio.create_task_group() as group:
                 arrivals.left += backlog.inherit(await run_sync(backlog.find_lists))
+                await folders.inherit()
+                group.start_soon(read_folders)
                 group.start_soon(follow_predecessor)
                 group.start_soon(take_all, streams)
                 yield arrivals
@@ -158,9 +170,10 @@ async def received_files(
                 group.cancel_scope.cancel()
         if not arrivals.has_loop:  # the program only wants the files stored
             backlog.discard_own()
+            folders.discard_own()
     finally:
         arrivals.left.clear()
-        if (count := backlog.close()) and arrivals.has_loop:
+        if (count := backlog.close() + folders.close()) and arrivals.has_loop:
             _logger.warning("files in %s wait for the next receive_files: %d", one_line(str(directory)), count)
 
 
@@ -188,6 +201,11 @@ def _prepared_inbox(directory: Path, options: ReceiveFileOptions) -> "FileInbox"
 
 def _ignore(_progress: FileTransfer) -> None:
     pass
+
+
+@asynccontextmanager
+async def _unlisted(_files: Sequence[tuple[FileTransfer, int]]) -> AsyncGenerator[set[int]]:
+    yield set()
 
 
 def _log_failure(failed: FailedTransfer) -> None:
@@ -230,11 +248,12 @@ class FileInbox:
         progress: OnProgress,
         on_failure: Callable[[FailedTransfer], None],
         on_stored: OnProgress = _ignore,
+        storing: Storing = _unlisted,
     ) -> FileTransfer | None:
-        """Receive one file. An error goes to ``on_failure``, ends only this transfer, and makes the result None.
+        """Receive a file or a folder. An error goes to ``on_failure``, ends only this transfer, and returns None.
 
         The result is also None if the transfer goes on over another stream, or has ended on an earlier one.
-        ``on_stored`` gets the result before its sender is confirmed.
+        ``on_stored`` gets a single file before its sender is confirmed, and ``storing`` those of a folder.
         """
         peer = str(stream.peer)
         core = FileReceiver()
@@ -243,22 +262,25 @@ class FileInbox:
         def report(reason: str, detail: str) -> None:
             on_failure(FailedTransfer(peer, None if core.offer is None else core.offer.name, reason, detail))
 
+        def report_entry(name: str, reason: str, detail: str) -> None:
+            on_failure(FailedTransfer(peer, name, reason, detail))
+
+        listeners = FolderListeners(progress, report_entry, storing)
         try:
             try:
                 if self._only is not None and peer != self._only:
                     raise Declined(FileVerdictCode.REFUSED, "files from this peer are not accepted here")
-                return await self._serve(stream, core, progress, on_stored)
+                return await self._serve(stream, core, listeners, on_stored)
             except Declined as reason:
-                asks_again = (
-                    reason.code is FileVerdictCode.EXISTS and core.offer is not None and core.offer.sha256 is None
-                )
+                is_unproven = core.offer is not None and core.offer.sha256 is None and core.offer.folder is None
+                asks_again = reason.code is FileVerdictCode.EXISTS and is_unproven
                 if not asks_again:  # a sender without checksum asks again with it, since this may be the same file
                     report(reason.code.value, str(reason))
                 await _conclude(stream, core, FileVerdict(reason.code, str(reason)))
             except OSError as error:
-                text = f"cannot write: {error.strerror or error}"
-                report(FileVerdictCode.FAILED.value, text)
-                await _conclude(stream, core, FileVerdict(FileVerdictCode.FAILED, text))
+                refusal = refusal_for(error)
+                report(refusal.code.value, str(refusal))
+                await _conclude(stream, core, FileVerdict(refusal.code, str(refusal)))
         except Dep2pError as error:
             interrupted = isinstance(error, StreamClosedError)
             report("interrupted" if interrupted else "failed", str(error))
@@ -272,7 +294,7 @@ class FileInbox:
         return None
 
     async def _serve(
-        self, stream: TransferStream, core: FileReceiver, progress: OnProgress, on_stored: OnProgress
+        self, stream: TransferStream, core: FileReceiver, listeners: FolderListeners, on_stored: OnProgress
     ) -> FileTransfer | None:
         peer = str(stream.peer)
         first = core.on_item(await _next(stream, _OFFER_S))
@@ -293,8 +315,38 @@ class FileInbox:
             raise Declined(FileVerdictCode.BUSY, f"{TRANSFERS_PER_PEER_MAX} of your transfers are already running")
         with self._registered(peer, first.transfer_id, on_stored) as attempt, attempt.scope:
             async with self._slots:
-                return await self._receive(stream, core, first, attempt, progress)
+                check_encodable(first.name)
+                if first.folder is not None:
+                    return await self._receive_folder(stream, core, first, attempt, listeners)
+                return await self._receive(stream, core, first, attempt, listeners.progress)
         return None
+
+    async def _receive_folder(
+        self,
+        stream: TransferStream,
+        core: FileReceiver,
+        offer: FileOffer,
+        attempt: _Attempt,
+        listeners: FolderListeners,
+    ) -> FileTransfer | None:
+        assert offer.folder is not None
+        rules = InboxRules(self._directory, self._bounds, self._force, self._parts)
+        store, totals = await run_sync(FolderStore, rules, stream.peer, offer.name), None
+        try:
+            await stream.send(core.folder_answer_item())
+            reception = FolderReception(stream, store, self._directory / offer.name, offer.folder, listeners)
+            totals = await reception.run(lambda hash_s: _next(stream, _IDLE_S + _ITEM_S + hash_s))
+            attempt.is_storing = True
+        except (Declined, OSError) as error:
+            reason = refusal_for(error)
+            listeners.on_refusal(offer.name, reason.code.value, str(reason))
+            await stream.send(next(packed([AbortRecord(reason.code.value, str(reason))])))
+        finally:
+            with anyio.CancelScope(shield=True):
+                await run_sync(lambda: store.close(is_complete=totals is not None))
+        with suppress(Dep2pError):
+            await _end_stream(stream)
+        return totals
 
     async def _end_attempt(self, peer: str, transfer_id: bytes) -> None:
         """End a transfer's earlier stream, which its sender has left. After an outage this side may not know yet."""
@@ -328,21 +380,12 @@ class FileInbox:
     async def _receive(
         self, stream: TransferStream, core: FileReceiver, offer: FileOffer, attempt: _Attempt, progress: OnProgress
     ) -> FileTransfer:
-        try:
-            os.fsencode(offer.name)
-        except UnicodeEncodeError as error:
-            text = f"the receiver's locale ({error.encoding}) cannot write this name: run it with PYTHONUTF8=1"
-            raise Declined(FileVerdictCode.BAD_NAME, text) from None
         if not self._force and offer.sha256 is not None and await run_sync(already_there, self._directory, offer):
             await _agree_on_present(stream, core, offer, offer.sha256)
             attempt.is_storing = True
             present = self._result(stream, offer, offer.size, 0.0, offer.sha256)
             return await self._confirm(stream, core, attempt, present, _PRESENT)
-        if offer.size > self._bounds.file_bytes_max:
-            raise Declined(
-                FileVerdictCode.REFUSED,
-                f"a file of {byte_count(offer.size)} exceeds the limit of {byte_count(self._bounds.file_bytes_max)}",
-            )
+        self._bounds.check_size(offer.size)
         started_s = time.monotonic()
         partial = await run_sync(
             _open, self._directory, stream.peer, offer, self._force, self._bounds.free_bytes_min, self._parts

@@ -1,20 +1,26 @@
-"""Sends one file: from where an earlier attempt stopped, across interruptions, and verified at the end."""
+"""Sends a file or a folder: from where an earlier attempt stopped, across interruptions, and verified at the end."""
 
 import math
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import anyio
 from anyio.to_thread import run_sync
 
+from dep2p.base.files.presence import is_dir
 from dep2p.base.seams import entropy
 from dep2p.calls.files.attempt import MaybeStoredError, SendAttempt, TransferCourse, WireWatcher
+from dep2p.calls.files.folders.attempt import FolderAttempt, patience_s
+from dep2p.calls.files.folders.pages import FolderPages
+from dep2p.calls.files.folders.steps import next_step
 from dep2p.calls.files.partial_file import SourceFile
 from dep2p.calls.files.transfer import END_S, HASH_BYTES_PER_S_MIN, FileTransfer, OnProgress, TransferStream
 from dep2p.calls.files.turns import FileLine
+from dep2p.calls.files.watching import AnnounceMove
 from dep2p.control.defaults import SEND_TIMEOUT_S
 from dep2p.control.errors import DaemonUnreachableError
 from dep2p.errors import (
@@ -40,6 +46,7 @@ from dep2p.protocols.messaging.file_transfer import (
     FileVerdictCode,
     move_item,
 )
+from dep2p.protocols.messaging.folder_transfer import SenderRecord
 from dep2p.protocols.timing.backoff import Backoff
 from dep2p.types import PeerId
 
@@ -68,13 +75,18 @@ _REMOVED: Final = "was removed from the realm"
 """Only these words tell a removal, which is final, from a node that has started and not yet joined the realm."""
 
 
+def sent_name(path: Path) -> str:
+    """Return the name under which a path arrives. For ``.`` and ``..``, that is the folder's own."""
+    return Path(os.path.abspath(path)).name
+
+
 def check_source(path: Path) -> None:
-    """Raise what `send_over` would raise for the file itself, so that the call does not wait for its turn first."""
-    SourceFile(path).close()
+    """Raise what `send_over` would raise for the path itself, so that the call does not wait for its turn first."""
+    (os.scandir(path) if is_dir(path) else SourceFile(path)).close()
     try:
-        check_file_name(path.name)
+        check_file_name(sent_name(path))
     except ValueError as error:
-        raise ValueError(f"cannot send {path.name!r}: {error}; rename or copy the file first") from None
+        raise ValueError(f"cannot send {sent_name(path)!r}: {error}; rename or copy it first") from None
 
 
 async def send_over(
@@ -86,39 +98,109 @@ async def send_over(
     watcher: WireWatcher | None = None,
 ) -> FileTransfer:
     """See `Client.send_file`."""
-    with closing(SourceFile(path)) as source:
-        outcome = await _Sending(open_stream, source, timeout_s, TransferCourse(line, progress, watcher)).run()
+    course = TransferCourse(line, progress, watcher)
+    send = _send_folder if is_dir(path) else _send_file
+    outcome = await send(open_stream, path, timeout_s, course)
     if isinstance(outcome, FileVerdict):
         cause = printable(outcome.text) or outcome.code.value
-        raise FileTransferError(f"the receiver did not accept {path.name}: {cause}", outcome.code.value)
+        raise FileTransferError(f"the receiver did not accept {sent_name(path)}: {cause}", outcome.code.value)
     return outcome
+
+
+async def _send_file(
+    open_stream: OpenStream, path: Path, timeout_s: float, course: TransferCourse
+) -> FileTransfer | FileVerdict:
+    with closing(SourceFile(path)) as source:
+        cargo = _FileCargo(source, timeout_s, course)
+        sending = _Sending(open_stream, cargo, timeout_s, course)
+        outcome = await sending.run()
+        if isinstance(outcome, FileVerdict) and outcome.code is FileVerdictCode.EXISTS:
+            # It may be this same file, from a transfer whose end we did not see: send the digest and ask again.
+            cargo.offer = replace(cargo.offer, sha256=await run_sync(source.seek_hashed, source.size))
+            course.may_be_stored = False  # the verdict says that this transfer has stored nothing
+            outcome = await sending.run()
+        return outcome
+
+
+async def _send_folder(
+    open_stream: OpenStream, path: Path, timeout_s: float, course: TransferCourse
+) -> FileTransfer | FileVerdict:
+    with closing(FolderPages(path)) as pages:
+        measuring: Iterator[SenderRecord | None] = pages.measure()
+        while not (await next_step(measuring))[1]:
+            course.line.note_progress()
+        outcome = await _Sending(open_stream, _FolderCargo(pages, timeout_s, course), timeout_s, course).run()
+    if isinstance(outcome, FileTransfer):
+        course.report_folder(outcome)
+        if (error := pages.error()) is not None:
+            raise error
+    return outcome
+
+
+class _Cargo(Protocol):
+    """What a transfer carries."""
+
+    idle_timeout_s: float | None
+    """For its streams; None for the node's own."""
+
+    async def check(self) -> None:
+        """Raise if a further attempt is of no use."""
+        ...
+
+    async def attempt(
+        self, stream: TransferStream, transfer_id: bytes, announce_move: AnnounceMove
+    ) -> FileTransfer | FileVerdict: ...
+
+
+class _FileCargo:
+    def __init__(self, source: SourceFile, timeout_s: float, course: TransferCourse) -> None:
+        self._source, self._timeout_s, self._course = source, timeout_s, course
+        self.offer = FileOffer(check_file_name(source.path.name), source.size, source.mtime_ns)
+        # The nodes' own default would cut short a longer timeout, or the time in which both sides hash their part.
+        hash_s = source.size / HASH_BYTES_PER_S_MIN
+        is_usual = timeout_s <= SEND_TIMEOUT_S and hash_s <= _QUICK_HASH_S
+        self.idle_timeout_s: float | None = None if is_usual else max(timeout_s, SEND_TIMEOUT_S) + hash_s
+
+    async def check(self) -> None:
+        await run_sync(self._source.check_unchanged)
+
+    async def attempt(
+        self, stream: TransferStream, transfer_id: bytes, announce_move: AnnounceMove
+    ) -> FileTransfer | FileVerdict:
+        core = FileSender(replace(self.offer, transfer_id=transfer_id))
+        return await SendAttempt(stream, self._source, core, self._course, self._timeout_s, announce_move).run()
+
+
+class _FolderCargo:
+    def __init__(self, pages: FolderPages, timeout_s: float, course: TransferCourse) -> None:
+        self._pages, self._timeout_s, self._course = pages, timeout_s, course
+        self.idle_timeout_s: float | None = patience_s(pages, timeout_s)
+
+    async def check(self) -> None:
+        """A file that has changed is skipped, and stops no other."""
+
+    async def attempt(
+        self, stream: TransferStream, transfer_id: bytes, announce_move: AnnounceMove
+    ) -> FileTransfer | FileVerdict:
+        attempt = FolderAttempt(stream, self._pages, self._course, self._timeout_s)
+        return await attempt.run(sent_name(self._pages.folder), transfer_id, announce_move)
 
 
 class _Sending:
     """One transfer, over as many streams as it takes."""
 
-    def __init__(self, open_stream: OpenStream, source: SourceFile, timeout_s: float, course: TransferCourse) -> None:
+    def __init__(self, open_stream: OpenStream, cargo: _Cargo, timeout_s: float, course: TransferCourse) -> None:
         self._open_stream = open_stream
-        self._source = source
+        self._cargo = cargo
         self._timeout_s = timeout_s
         self._course = course
         self._id = entropy.token_bytes(TRANSFER_ID_BYTES)
-        self._offer = FileOffer(source.path.name, source.size, source.mtime_ns, transfer_id=self._id)
         self._peer: PeerId | None = None
         self._is_opening = False
         """Whether the latest attempt has got no stream."""
 
     async def run(self) -> FileTransfer | FileVerdict:
         """Return the result, or the receiver's refusal."""
-        outcome = await self._offer_file()
-        if isinstance(outcome, FileVerdict) and outcome.code is FileVerdictCode.EXISTS:
-            # It may be this same file, from a transfer whose end we did not see: send the digest and ask again.
-            self._offer = replace(self._offer, sha256=await run_sync(self._source.seek_hashed, self._source.size))
-            self._course.may_be_stored = False  # the verdict says that this transfer has stored nothing
-            outcome = await self._offer_file()
-        return outcome
-
-    async def _offer_file(self) -> FileTransfer | FileVerdict:
         line = self._course.line
         try:
             return await self._attempt(math.inf)
@@ -149,7 +231,7 @@ class _Sending:
             # since a dial that began during an outage can hang beyond the outage's end.
             is_last = left_s <= pause_s
             await anyio.sleep(min(left_s, pause_s))
-            await run_sync(self._source.check_unchanged)
+            await self._cargo.check()
             advances, course.accepted_at_s = course.advances, None
             try:
                 outcome = await self._attempt(deadline_s + min(window_s, _LAST_OPEN_S) if is_last else deadline_s)
@@ -182,17 +264,14 @@ class _Sending:
         return isinstance(error, StreamClosedError | NotMemberError)
 
     async def _attempt(self, open_by_s: float) -> FileTransfer | FileVerdict:
-        core, outcome = FileSender(self._offer), None
+        outcome = None
         self._is_opening = True
         try:
             with anyio.CancelScope(deadline=open_by_s) as opening:
-                async with self._open_stream(self._peer, self._idle_timeout_s()) as stream:
+                async with self._open_stream(self._peer, self._cargo.idle_timeout_s) as stream:
                     opening.deadline, self._is_opening, self._peer = math.inf, False, stream.peer
                     self._course.line.note_receiver(stream.peer)
-                    attempt = SendAttempt(
-                        stream, self._source, core, self._course, self._timeout_s, self._announce_move
-                    )
-                    outcome = await attempt.run()
+                    outcome = await self._cargo.attempt(stream, self._id, self._announce_move)
         except StreamClosedError, NotMemberError:
             if outcome is None:  # otherwise the verdict has come, and only the stream's end was lost
                 raise
@@ -200,13 +279,6 @@ class _Sending:
             self._is_opening = True
             raise RequestTimeoutError("the receiver was not reached in time")
         return outcome
-
-    def _idle_timeout_s(self) -> float | None:
-        """The nodes' own default would cut short a longer timeout, or the time in which both sides hash their part."""
-        hash_s = self._source.size / HASH_BYTES_PER_S_MIN
-        if self._timeout_s <= SEND_TIMEOUT_S and hash_s <= _QUICK_HASH_S:
-            return None
-        return max(self._timeout_s, SEND_TIMEOUT_S) + hash_s
 
     async def _announce_move(self) -> bool:
         # Not on the stream that will end: there the news would wait behind all data that the relay has yet to carry.

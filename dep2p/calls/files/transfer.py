@@ -20,8 +20,22 @@ HASH_BYTES_PER_S_MIN: Final = 20_000_000
 
 
 @dataclass(frozen=True, slots=True)
+class FolderTotals:
+    """The files of a folder's transfer."""
+
+    files: int
+    """All files, apart from the skipped ones."""
+    sent_files: int
+    """Those that have been sent and stored so far."""
+    unchanged_files: int
+    """Those that the receiver had already."""
+    skipped: int
+    """The files and directories that do not arrive."""
+
+
+@dataclass(frozen=True, slots=True)
 class FileTransfer:
-    """The progress or the result of the transfer of one file."""
+    """The progress or the result of the transfer of one file, or of a whole folder."""
 
     path: Path
     """The file on this machine. At the receiver it appears only when the transfer is complete."""
@@ -33,11 +47,13 @@ class FileTransfer:
     """The bytes sent or received so far, including those of earlier attempts."""
     started_at_bytes: int
     """The offset at which this call, or the receiver's last stream, began.
-    It equals ``size_bytes`` if the receiver already had the file."""
+    It equals ``size_bytes`` if the receiver already had the file. Of a folder: the bytes that needed no sending."""
     seconds: float = 0.0
     """In a result: how long this call, or the receiver's last stream, took."""
     sha256: str = ""
-    """In a result: the verified checksum, in hex."""
+    """In a result: the verified checksum, in hex. A folder has none."""
+    folder: FolderTotals | None = None
+    """Of a folder, whose bytes are those of all its files; None for a file."""
 
 
 OnProgress = Callable[[FileTransfer], object]

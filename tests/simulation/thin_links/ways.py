@@ -388,6 +388,19 @@ async def file(world, data):
     world.is_partial = True
 
 
+@way("up")
+async def folder(world, data):
+    await world.pair()
+    path = Path(world.folder(), "scans")
+    for number, body in enumerate(data):
+        (path / str(number // 100)).mkdir(parents=True, exist_ok=True)
+        (path / str(number // 100) / f"{number}.png").write_bytes(body)
+    async with world.near.receive_files(world.folder()) as files:
+        await world.meet()
+        await world.far.send_file(world.near_id, path)
+        world.got += [(await anext(files)).path.read_bytes()[:8] for _ in data]
+
+
 @way("up", is_sized=False)
 async def trace(world, _):
     await world.pair()

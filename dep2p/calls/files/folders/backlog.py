@@ -1,0 +1,301 @@
+"""The stored files of folders that a program's loop has yet to finish (docs/reference/formats.md).
+
+They wait in lists on disk, and only a few are in memory. So a folder of a million files neither waits for a slow loop
+nor fills the memory.
+
+A file is listed *before* it gets its name. The next transfer finds a named file unchanged and does not send it, so a
+kill between the two steps would otherwise hide it from the loop for good. The first byte of a line is its state:
+
+    ?   about to get its name        +   unread        (a space)   yielded        -   finished, or never stored
+"""
+
+import hashlib
+import logging
+import os
+import re
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import anyio
+import msgspec
+from anyio.to_thread import run_sync
+
+from dep2p.base.files.formats import UNREAD_FOLDERS, LaterReleaseError
+from dep2p.base.system.files import NO_FOLLOW, NO_WAIT
+from dep2p.calls.files.backlog import ListedFile, create_list, key_digest, release_list, take_list
+from dep2p.calls.files.transfer import FileTransfer
+from dep2p.errors.outside_text import one_line
+from dep2p.protocols.messaging.file_names import check_entry_path, check_file_name
+
+_MARK: Final = "dep2p-unread-folders-v"
+_FIRST_LINE: Final = f"{_MARK}{UNREAD_FOLDERS.version}\n".encode()
+_PENDING, _UNREAD, _TAKEN, _FINISHED = b"?", b"+", b" ", b"-"
+_LIST_BYTES: Final = 32 << 20
+"""A longer list gets no further line. Each list holds a descriptor, and has over 100,000 files."""
+_READ_BYTES: Final = 65_536
+_LINE: Final = re.compile(rb"[^\n]*\n")
+
+_logger = logging.getLogger("dep2p.messaging")
+
+
+@dataclass(eq=False, slots=True)
+class _FolderList:
+    path: Path
+    descriptor: int
+    is_inherited: bool
+    size_bytes: int = 0
+    """Up to the end of the last line that is not pending."""
+    read_bytes: int = 0
+    unread: int = 0
+
+
+class UnreadEntry(NamedTuple):
+    """A file, and the place of its line."""
+
+    file: FileTransfer
+    listed_in: _FolderList
+    offset: int
+    mtime_ns: int
+    state: bytes
+
+
+class FolderBacklog:
+    """Receivers with the same directory and ``key`` succeed one another."""
+
+    def __init__(self, directory: Path, key: str) -> None:
+        self.has_predecessor: bool = False
+        """Whether `inherit` has last met the list of a receiver that still runs."""
+        self._directory = directory
+        self._suffix = f"-{key_digest(key)}.entries"
+        self._lists: dict[Path, _FolderList] = {}
+        self._appending: _FolderList | None = None
+        self._storing = anyio.Lock()
+        self._grown = anyio.Event()
+
+    async def inherit(self) -> None:
+        """Take over the lists that ended receivers have left."""
+        self.has_predecessor = False
+        for path in await run_sync(lambda: sorted(self._directory.glob(f".dep2p-*{self._suffix}"))):
+            try:
+                if path not in self._lists and (listed := await run_sync(self._take_over, path)) is not None:
+                    self._lists[path] = listed
+                    self._delete_if_finished(listed)
+                    self._grown.set()
+            except BlockingIOError:
+                self.has_predecessor = True
+            except FileNotFoundError:  # its receiver has just finished it
+                continue
+            except (OSError, LaterReleaseError) as error:
+                _logger.warning("the files that %s lists are not yielded: %s", _shown(path), one_line(str(error)))
+
+    def _take_over(self, path: Path) -> _FolderList | None:
+        with ExitStack() as stack:
+            if (descriptor := take_list(path, stack)) is None:
+                return None
+            UNREAD_FOLDERS.check_mark("the list", os.pread(descriptor, 64, 0).decode(errors="replace"), _MARK)
+            listed, end = _FolderList(path, descriptor, is_inherited=True), os.fstat(descriptor).st_size
+            # A last line without its end was being written at a kill, so its file has not got its name.
+            while lines := list(_lines(listed, listed.size_bytes, end)):
+                listed.unread += sum(self._is_unread(listed, offset, line) for offset, line in lines)
+                listed.size_bytes += sum(len(line) for _, line in lines)
+            if end - listed.size_bytes >= _READ_BYTES:
+                _warn_of_damage(listed)
+            stack.pop_all()
+            return listed
+
+    def _is_unread(self, listed: _FolderList, offset: int, line: bytes) -> bool:
+        """Settle a pending line now: later, its file may be there because it was sent again, with a line of its own."""
+        if not line.startswith(_PENDING):
+            return line[:1] != _FINISHED and line != _FIRST_LINE
+        entry = self._parse(listed, offset, line)
+        is_stored = entry is not None and _is_there(entry)
+        _set_state(listed, offset, _UNREAD if is_stored else _FINISHED)
+        return is_stored
+
+    def _parse(self, listed: _FolderList, offset: int, line: bytes) -> UnreadEntry | None:
+        try:
+            entry = msgspec.json.decode(line[1:], type=ListedFile)
+            folder, _, path = entry.name.partition("/")
+            target = self._directory / check_file_name(folder) / check_entry_path(path)
+        except ValueError, msgspec.DecodeError, RecursionError:
+            _warn_of_damage(listed)
+            return None
+        size_bytes = entry.size_bytes
+        file = FileTransfer(
+            target, entry.peer, size_bytes, size_bytes, entry.started_at_bytes, entry.seconds, entry.sha256
+        )
+        return UnreadEntry(file, listed, offset, entry.mtime_ns, line[:1])
+
+    @asynccontextmanager
+    async def storing(self, files: Sequence[tuple[FileTransfer, int]]) -> AsyncGenerator[set[int]]:
+        """See `Storing`."""
+        lines = [self._line(*each) for each in files]
+        stored: set[int] = set()
+        async with self._storing:
+            listed = self._list_with_room()
+            listed.unread += 1  # the loop must not delete the list meanwhile
+            try:
+                self._announce(listed, lines)
+                try:
+                    yield stored
+                finally:
+                    self._settle(listed, lines, stored)
+            finally:
+                listed.unread -= 1
+                self._delete_if_finished(listed)
+
+    def _line(self, file: FileTransfer, mtime_ns: int) -> bytes:
+        name = "/".join(file.path.parts[len(self._directory.parts) :])
+        entry = ListedFile(name, mtime_ns, file.peer, file.size_bytes, file.started_at_bytes, file.seconds, file.sha256)
+        return msgspec.json.encode(entry) + b"\n"
+
+    def _list_with_room(self) -> _FolderList:
+        listed = self._appending
+        if listed is None or listed.path not in self._lists or listed.size_bytes >= _LIST_BYTES:
+            listed = _FolderList(*create_list(self._directory, self._suffix), is_inherited=False)
+            self._appending = self._lists[listed.path] = listed
+        return listed
+
+    def _announce(self, listed: _FolderList, lines: list[bytes]) -> None:
+        try:
+            _write(listed, b"".join(_PENDING + line for line in lines))
+        except OSError:
+            self._appending = None
+            with suppress(OSError):  # or the next run would take these lines for those of the files' next transfer
+                os.ftruncate(listed.descriptor, listed.size_bytes)
+            raise
+
+    def _settle(self, listed: _FolderList, lines: list[bytes], stored: set[int]) -> None:
+        data = b"".join((_UNREAD if number in stored else _FINISHED) + line for number, line in enumerate(lines))
+        end = (listed.size_bytes or len(_FIRST_LINE)) + len(data)
+        count = len(stored)
+        try:
+            _write(listed, data)
+        except OSError:  # a disk that copies on write is full. The reader decides about the lines that stay pending
+            count = sum(line[:1] != _FINISHED for line in _reread(listed, end))
+        listed.size_bytes = end
+        listed.unread += count
+        self._grown.set()
+
+    async def next_files(self) -> list[UnreadEntry]:
+        """Wait for unread files, and return the oldest few. One task calls this."""
+        while (listed := next((each for each in self._lists.values() if _has_lines(each)), None)) is None:
+            self._grown = anyio.Event()
+            await self._grown.wait()
+        found: list[UnreadEntry] = []
+        lines = list(_lines(listed, listed.read_bytes, listed.size_bytes))
+        listed.read_bytes += sum(len(line) for _, line in lines) or listed.size_bytes
+        for offset, line in lines:
+            if line[:1] == _FINISHED or line == _FIRST_LINE:
+                continue
+            if (entry := self._parse(listed, offset, line)) is None:
+                self._strike_off(listed, offset)
+            else:
+                found.append(entry)
+        return await run_sync(lambda: [_with_new_time(each) for each in found]) if listed.is_inherited else found
+
+    def take(self, entry: UnreadEntry) -> bool:
+        """Note that the loop gets a file. Return False for one of an earlier run that was since moved or replaced."""
+        listed, path = entry.listed_in, entry.file.path
+        if (listed.is_inherited or entry.state == _PENDING) and not _is_there(entry):
+            if listed.is_inherited and os.path.lexists(path):
+                _logger.warning("%s has changed since an earlier run received it, and is not yielded", _shown(path))
+            self._strike_off(listed, entry.offset)
+            return False
+        if entry.state == _TAKEN:  # a file that always ends the program must not keep it from the others
+            _logger.warning("an earlier run ended while it had %s: it is yielded for the last time", _shown(path))
+            self._strike_off(listed, entry.offset)
+        elif listed.path in self._lists:
+            _set_state(listed, entry.offset, _TAKEN)
+        return True
+
+    def finish(self, entry: UnreadEntry) -> None:
+        """Strike a file off."""
+        if entry.state != _TAKEN:
+            self._strike_off(entry.listed_in, entry.offset)
+
+    def _strike_off(self, listed: _FolderList, offset: int) -> None:
+        if listed.path in self._lists:  # or else the block has ended
+            _set_state(listed, offset, _FINISHED)
+            listed.unread -= 1
+            self._delete_if_finished(listed)
+
+    def _delete_if_finished(self, listed: _FolderList) -> None:
+        if not listed.unread:
+            self._delete(listed)
+
+    def discard_own(self) -> None:
+        """Delete the lists of this run."""
+        for listed in [each for each in self._lists.values() if not each.is_inherited]:
+            self._delete(listed)
+
+    def _delete(self, listed: _FolderList) -> None:
+        with suppress(OSError):
+            listed.path.unlink()
+        release_list(self._lists.pop(listed.path).descriptor)
+
+    def close(self) -> int:
+        """Leave the unread files to the next run, and return their number."""
+        count = sum(each.unread for each in self._lists.values())
+        while self._lists:
+            release_list(self._lists.popitem()[1].descriptor)
+        return count
+
+
+def _write(listed: _FolderList, lines: bytes) -> None:
+    """Write behind the settled lines."""
+    data, written = lines if listed.size_bytes else _FIRST_LINE + lines, 0
+    while written < len(data):
+        written += os.pwrite(listed.descriptor, data[written:], listed.size_bytes + written)
+
+
+def _reread(listed: _FolderList, end: int) -> list[bytes]:
+    start = listed.size_bytes or len(_FIRST_LINE)
+    return _LINE.findall(os.pread(listed.descriptor, end - start, start))
+
+
+def _has_lines(listed: _FolderList) -> bool:
+    return listed.read_bytes < listed.size_bytes
+
+
+def _lines(listed: _FolderList, start: int, end: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the next whole lines with their offsets."""
+    for line in _LINE.finditer(os.pread(listed.descriptor, min(_READ_BYTES, end - start), start)):
+        yield start + line.start(), line[0]
+
+
+def _set_state(listed: _FolderList, offset: int, state: bytes) -> None:
+    with suppress(OSError):  # at worst, the next run yields the file again
+        os.pwrite(listed.descriptor, state, offset)
+
+
+def _is_there(entry: UnreadEntry) -> bool:
+    try:
+        status = entry.file.path.lstat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    except OSError:  # the program meets this error itself
+        return True
+    return (status.st_size, status.st_mtime_ns) == (entry.file.size_bytes, entry.mtime_ns)
+
+
+def _with_new_time(entry: UnreadEntry) -> UnreadEntry:
+    """A later transfer may have given the same content another time, which must not hide the file."""
+    with suppress(OSError):
+        status = entry.file.path.lstat()
+        if status.st_size == entry.file.size_bytes and status.st_mtime_ns != entry.mtime_ns:
+            with open(os.open(entry.file.path, os.O_RDONLY | NO_FOLLOW | NO_WAIT), "rb") as file:
+                if hashlib.file_digest(file, "sha256").hexdigest() == entry.file.sha256:
+                    return entry._replace(mtime_ns=status.st_mtime_ns)
+    return entry
+
+
+def _warn_of_damage(listed: _FolderList) -> None:
+    _logger.warning("%s has a damaged line: look for unhandled files in its directory", _shown(listed.path))
+
+
+def _shown(path: Path) -> str:
+    return one_line(str(path))

@@ -1,0 +1,87 @@
+"""Which directories of an inbox a sender may enter: only those that a transfer has created.
+
+A hidden mark in the inbox records each (docs/reference/formats.md). Without it, a member could write into a
+directory of the receiving program, such as ``inbox/done``.
+"""
+
+import hashlib
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+
+from dep2p.base.files.formats import FOLDER_MARK, LaterReleaseError
+from dep2p.base.seams import entropy
+from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, label_of, set_label, sync_open_directory
+from dep2p.base.system.locks import lock_file
+from dep2p.calls.files.parts import is_own_part
+from dep2p.calls.files.storing import Declined
+from dep2p.protocols.messaging.file_transfer import FileVerdictCode
+
+_MARK: Final = "dep2p-folder-v"
+
+
+def open_directory(name: str, parent: int) -> int:
+    """Open a directory in an open one, and follow no link. Raises ``OSError``."""
+    return os.open(name, os.O_RDONLY | os.O_DIRECTORY | NO_FOLLOW, dir_fd=parent)
+
+
+def hidden_name(key: str, suffix: str) -> str:
+    """Return the name of a hidden file in the inbox."""
+    return f".dep2p-{hashlib.sha256(key.encode()).hexdigest()[:16]}.{suffix}"
+
+
+def claim_folder(inbox: Path, opened_inbox: int, name: str) -> int:
+    """Open the top directory of a folder, which is created if needed. Raises `Declined` and ``OSError``."""
+    mark_name = hidden_name(name, "folder")
+    taken = Declined(
+        FileVerdictCode.EXISTS,
+        f"{name} already exists, and no transfer has created it: the receiver must move it away, or the folder needs "
+        "another name",
+    )
+    if _is_taken(name, opened_inbox) and not _is_taken(mark_name, opened_inbox):
+        raise taken
+    with ExitStack() as closing, ExitStack() as on_error:
+        mark = os.open(mark_name, os.O_RDWR | os.O_CREAT | NO_FOLLOW | NO_WAIT, 0o600, dir_fd=opened_inbox)
+        closing.callback(os.close, mark)
+        if not is_own_part(mark, inbox):
+            raise Declined(FileVerdictCode.REFUSED, f"{name} belongs to another user of the receiving directory")
+        lock_file(mark, wait=True)  # another member may begin to send the same folder just now
+        content = os.read(mark, 64).decode(errors="replace")
+        try:
+            FOLDER_MARK.check_mark(name, content, _MARK)
+        except LaterReleaseError as error:
+            raise Declined(FileVerdictCode.REFUSED, str(error)) from None
+        if not _is_taken(name, opened_inbox):
+            os.ftruncate(mark, 0)  # an empty mark says that the directory is being created
+            content = ""
+            os.mkdir(name, dir_fd=opened_inbox)
+        try:
+            top = open_directory(name, opened_inbox)
+        except NotADirectoryError:
+            raise taken from None
+        on_error.callback(os.close, top)
+        # The program may have deleted the folder, and made its own. Inode numbers are reused, and so cannot tell.
+        if label_of(top) != label_of(mark) if content else os.listdir(top):
+            raise taken
+        if not content:
+            _record(mark, top, opened_inbox, name)
+        on_error.pop_all()
+        return top
+
+
+def _is_taken(name: str, parent: int) -> bool:
+    with suppress(FileNotFoundError):
+        os.stat(name, dir_fd=parent, follow_symlinks=False)
+        return True
+    return False
+
+
+def _record(mark: int, top: int, inbox: int, name: str) -> None:
+    label = entropy.token_bytes(8)
+    set_label(top, label)
+    set_label(mark, label)
+    sync_open_directory(top)
+    os.pwrite(mark, f"{_MARK}{FOLDER_MARK.version}\n{name}\n".encode(), 0)
+    os.fsync(mark)
+    sync_open_directory(inbox)

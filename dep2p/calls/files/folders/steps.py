@@ -1,0 +1,32 @@
+"""Runs the work on a disk in short steps, so that a transfer can report, and be cancelled, between them."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from anyio.to_thread import run_sync
+
+from dep2p.base.seams import time
+from dep2p.protocols.messaging.folder_transfer import FolderRecord, weight
+
+STEP_S: Final = 0.5
+STEP_BYTES: Final = 2 << 20
+
+
+async def next_step[R: FolderRecord](work: Iterator[R | None]) -> tuple[list[R], bool]:
+    """Advance ``work`` in a thread. Return its records, and whether it has ended. It yields None where it may pause.
+
+    A switch of threads costs more than a small file does, so one step takes many.
+    """
+
+    def step() -> tuple[list[R], bool]:
+        records: list[R] = []
+        size_bytes, deadline_s = 0, time.monotonic() + STEP_S
+        for record in work:
+            if record is not None:
+                records.append(record)
+                size_bytes += weight(record)
+            if size_bytes >= STEP_BYTES or time.monotonic() >= deadline_s:
+                return records, False
+        return records, True
+
+    return await run_sync(step)
