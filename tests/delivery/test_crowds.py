@@ -119,3 +119,32 @@ async def test_a_publish_stores_the_same_for_a_hundred_as_for_ten(tmp_path, auto
                     await publisher.publish_reliably("orders", b"order", ttl_s=ttl_s)
         nursery.cancel_scope.cancel()
     assert 0 < written[1] <= written[0] + 2
+
+
+async def test_a_flush_waits_for_those_that_have_just_left_also_after_a_restart(tmp_path, autojump_clock, monkeypatch):
+    monkeypatch.setattr(crowds, "OWN_COPIES_MAX", 2)
+    crowd, dead, got = Crowd(tmp_path), identities(1), []
+    crowd.store("publisher", dead, DEVICE)
+
+    async def publish(node, task_status):
+        crowd.declare(node, dead, "orders")
+        await switched_off(crowd, nursery, node, NAMES)
+        for body in (b"1", b"2"):
+            await node.publish_reliably("orders", body)
+        task_status.started()
+
+    async def come_back(publisher):
+        for name in NAMES:
+            await trio.sleep(20)
+            await crowd.start(nursery, name, publisher, partial(read, got), leaf=True)
+
+    async with trio.open_nursery() as nursery:
+        await (await crowd.start(nursery, "publisher", None, publish))()
+        async with crowd.open("publisher") as publisher:
+            assert await publisher.outbox.flush(timeout_s=60) == 2
+            assert [(each.peer, each.backlog) for each in publisher.outbox.listing().items] == [("absent", 2)]
+            nursery.start_soon(come_back, publisher)
+            with trio.fail_after(300):
+                assert await publisher.outbox.flush() == 0
+            assert got == [b"1", b"2"] * 3 and not publisher.outbox.listing().items
+            nursery.cancel_scope.cancel()

@@ -13,6 +13,7 @@ from dep2p.node.delivery.migrations.inferred_readers import InferredReaders
 from dep2p.node.delivery.migrations.misplaced import move_misplaced
 from dep2p.node.delivery.readers.absent import AbsentReaders
 from dep2p.node.delivery.readers.audience import ReaderLanes
+from dep2p.node.delivery.readers.awaited_crowd import AwaitedCrowd
 from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.readers.capture_replacement import CaptureReplacement
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
@@ -85,6 +86,8 @@ class RealmReaders:
         self._backfill = Backfill(log, self.lanes.clients, lambda topic: sent_to_marks(known.directory.of_topic(topic)))
         self.vanished: VanishedReaders = VanishedReaders(log, known, self.lanes, self._backfill)
         self.absent: AbsentReaders = AbsentReaders(log, known, self.lanes, self._backfill)
+        self.crowd: AwaitedCrowd = AwaitedCrowd(log, self.absent)
+        log.crowd = self.crowd
         self.eviction: Eviction = Eviction(log, known, self.absent, lambda each: self.spare.has_other_copy(each))
         absences = self.vanished.absences
         self._unaddressed = OfflinePublishes(log, known, self.discovery, self.lanes, self._backfill, absences)
@@ -138,6 +141,7 @@ class RealmReaders:
         self._unaddressed.restore()
         self.vanished.restore()
         self.absent.restore()
+        self.crowd.restore()
         self._backfill.resume()
         move_misplaced(self._log, self._backfill)
         self.seen.restore()

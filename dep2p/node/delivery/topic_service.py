@@ -452,6 +452,7 @@ class DeliveryTopics:
             equals = [by_peer[peer] for peer in audience.capturing] if has_equals else []
             self._log.moving_receipts.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
         if audience.crowd:
+            self.readers.crowd.add(audience.crowd)
             shared, needs_all = of_lanes[-2 if audience.is_provisional else -1], audience.wait_for == "all"
             receipts.append(self.readers.absent.receipt_for(shared, audience.crowd, needs_all=needs_all))
         if audience.groups and not isinstance(audience.wait_for, int):

@@ -59,7 +59,8 @@ class Outbox:
         items: list[OutboxMessage] = []
         is_durable, lost = False, 0
         for name, delivery in self._chosen(realm):
-            items += [_summary(item, name) for item in (delivery.lost() if failed else delivery.outbox())]
+            listed = delivery.lost() if failed else [*delivery.outbox(), *delivery.log.crowd.listed()]
+            items += [_summary(item, name) for item in listed]
             stats = delivery.stats()
             is_durable, lost = stats.is_durable, lost + stats.lost_items
         return OutboxList(items=tuple(items), is_durable=is_durable, lost=lost)
@@ -73,8 +74,9 @@ class Outbox:
             delivery.retry_now()
         with trio.move_on_after(float("inf") if timeout_s is None else timeout_s):
             for delivery in chosen:
+                await delivery.log.crowd.flush()  # first, since a member that returns gets copies of its own
                 await delivery.flush()
-        return sum(lane.backlog for delivery in chosen for lane in delivery.log.own_lanes())
+        return sum(each.backlog for delivery in chosen for each in (delivery.log.crowd, *delivery.log.own_lanes()))
 
     def drop(self, message_id: str | None = None, *, peer: str | None = None, realm: RealmChoice = None) -> int:
         """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many."""
