@@ -76,7 +76,8 @@ class Outbox:
             for delivery in chosen:
                 await delivery.log.crowd.flush()  # first, since a member that returns gets copies of its own
                 await delivery.flush()
-        return sum(each.backlog for delivery in chosen for each in (delivery.log.crowd, *delivery.log.own_lanes()))
+        shared = sum(delivery.log.crowd.backlog for delivery in chosen)
+        return shared + sum(lane.backlog for delivery in chosen for lane in delivery.log.own_lanes())
 
     def drop(self, message_id: str | None = None, *, peer: str | None = None, realm: RealmChoice = None) -> int:
         """Drop one message, all messages for a peer, or all messages; they end as failed. Returns how many."""
