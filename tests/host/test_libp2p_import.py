@@ -164,3 +164,9 @@ runpy.run_module("dep2p.cli.main", run_name="__main__")
     command = [sys.executable, "-c", program, "--data-dir", tmp_path / "node", "config", "check"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("module", ["transports.client_websocket", "noise.handshake"])
+def test_a_part_of_the_host_can_be_imported_first_as_the_simulation_and_the_benchmarks_do(module):
+    run(f"import sys; sys.modules['coincurve'] = None; import dep2p.host.{module}")
