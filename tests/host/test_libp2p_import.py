@@ -14,7 +14,7 @@ from libp2p.peer.peer_record import PeerRecord
 from multiaddr import Multiaddr
 
 from dep2p.host.connections.signed_records import seal_signed_record
-from dep2p.host.libp2p_import import IpCodec
+from dep2p.host.ip_codec import IpCodec
 from dep2p.host.noise.handshake import peer_of
 
 STAND_INS = "import sys, types\nsys.modules['coincurve'] = types.SimpleNamespace(PublicKey=None, PrivateKey=None)\n"

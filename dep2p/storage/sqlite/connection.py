@@ -3,6 +3,7 @@
 import sqlite3
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 _LOCK_WAIT_S: Final = 0.5
 _CHECKPOINT_PAGES: Final = 512
@@ -14,7 +15,9 @@ def connect(path: Path | None, *, is_immutable: bool = False) -> sqlite3.Connect
 
     The connection keeps each lock until it closes. With ``is_immutable``, it ignores the log and never writes.
     """
-    name = ":memory:" if path is None else path.absolute().as_uri() + ("?immutable=1" if is_immutable else "")
+    query = "?immutable=1" if is_immutable else ""
+    # `Path.as_uri` would load an HTTP client and TLS into every node.
+    name = ":memory:" if path is None else f"file:{quote(bytes(path.absolute()), safe='')}{query}"
     db = sqlite3.connect(name, uri=True, isolation_level=None, check_same_thread=False, timeout=_LOCK_WAIT_S)
     db.execute("pragma locking_mode=exclusive")
     db.execute("pragma cell_size_check=on")
