@@ -24,7 +24,7 @@ def test_both_codecs_agree_also_on_damaged_headers(previous, at_us, decoy, data)
     indexes = data.draw(st.binary(min_size=8, max_size=8) | st.just(_HOLE))
     made = chained_headers(message_headers({"unit": "K"}, {13: decoy}), b"member", previous, indexes, at_us)
     assert made == message_headers({"unit": "K"}, {7: indexes, 8: b"member", 9: previous, 13: decoy, 16: at_us})
-    if data.draw(st.booleans(), "as 0.5.0 has stored it"):
+    if data.draw(st.booleans(), label="as 0.5.0 has stored it"):
         made = message_headers(made, {key: value for key, value in made.own.items() if key != 7})
     assert outcome(decoded_chained_headers, made.encoded) == (dict(made), made.own, made.encoded)
     assert origin_in(made.encoded) == (published_us_of(made), made.own.get(OwnHeader.MQTT_CLIENT))

@@ -4,6 +4,8 @@ import os
 import shutil
 import sqlite3
 import stat
+import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -290,26 +292,15 @@ def test_what_may_not_be_written_is_reported(what: str, tmp_path: Path) -> None:
     for above in (folder, *folder.parents):
         if above.stat().st_uid == os.getuid() and above != Path("/tmp") and above != Path("/"):
             above.chmod(stat.S_IMODE(above.stat().st_mode) | 0o055)
-    read_end, write_end = os.pipe()
-    child = os.fork()
-    if child == 0:
-        text = "nothing was raised"
-        try:
-            if os.getuid() == 0:
-                os.setuid(65_534)
-            SqliteStore(path).open()
-        except StoreError as error:
-            text = str(error)
-        except BaseException as error:
-            text = repr(error)
-        os.write(write_end, text.encode())
-        os._exit(0)
-    os.close(write_end)
-    with os.fdopen(read_end) as said_by_child:
-        said = said_by_child.read()
-    os.waitpid(child, 0)
+    program = (
+        "import os, sys; from pathlib import Path\n"
+        f"from {SqliteStore.__module__} import SqliteStore\n"
+        "if os.getuid() == 0: os.setuid(65_534)\n"
+        "SqliteStore(Path(sys.argv[1])).open()"
+    )
+    said = subprocess.run([sys.executable, "-c", program, path], capture_output=True, text=True).stderr.splitlines()[-1]
     folder.chmod(0o700)
-    assert str(path) in said
+    assert "StoreError" in said and str(path) in said
     assert "permissions" in said
     assert sorted(each.name for each in folder.iterdir()) == (
         [] if what == "folder" else ["queues.sqlite", "queues.sqlite-spare", "queues.sqlite-tally"]
