@@ -118,7 +118,7 @@ def _print_version(wanted: bool) -> None:
 def _root(
     run: Invocation,
     version: Annotated[
-        bool, typer.Option("--version", help="Print the version.", callback=_print_version, is_eager=True)
+        bool, typer.Option("--version", description="Print the version.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
     """Talk to your peers, with no server in between: run a node, join a realm, send messages and files.

@@ -31,11 +31,11 @@ _CALL_S: Final = 30.0
 _BAR_COLUMNS: Final = 40
 _Call = Callable[[], Awaitable[object]]
 
-PeerArgument = Annotated[str, typer.Argument(help="A peer that runs `dep2p bench serve`.", metavar="PEER")]
-SizeOption = Annotated[int, typer.Option("--size", "-s", help="Payload size in bytes.", min=0, max=1_000_000)]
-CountOption = Annotated[int, typer.Option("--count", "-n", help="Number of operations.", min=1, max=10_000_000)]
+PeerArgument = Annotated[str, typer.Argument(description="A peer that runs `dep2p bench serve`.", metavar="PEER")]
+SizeOption = Annotated[int, typer.Option("--size", "-s", description="Payload size in bytes.", ge=0, le=1_000_000)]
+CountOption = Annotated[int, typer.Option("--count", "-n", description="Number of operations.", ge=1, le=10_000_000)]
 ConcurrencyOption = Annotated[
-    int, typer.Option("--concurrency", "-c", help="Number of concurrent operations.", min=1, max=1024)
+    int, typer.Option("--concurrency", "-c", description="Number of concurrent operations.", ge=1, le=1024)
 ]
 
 
@@ -286,7 +286,9 @@ def _report(
 def bench_stream(
     run: Invocation,
     peer_text: PeerArgument,
-    megabytes: Annotated[int, typer.Option("--megabytes", "-m", help="Megabytes to send.", min=1, max=1_000_000)] = 256,
+    megabytes: Annotated[
+        int, typer.Option("--megabytes", "-m", description="Megabytes to send.", ge=1, le=1_000_000)
+    ] = 256,
     realm: RealmOption = None,
 ) -> None:
     """Time a stream of data to the peer."""

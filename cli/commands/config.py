@@ -11,13 +11,13 @@ from dep2p.cli.framework.command import Invocation, command, group
 from dep2p.cli.framework.render import table
 from dep2p.config.environment import CHECK_FILE_ONLY
 
-FileOption = Annotated[Path | None, typer.Option("--config", help="Read this file instead of the default one.")]
+FileOption = Annotated[Path | None, typer.Option("--config", description="Read this file instead of the default one.")]
 
 
 def show_config(
     run: Invocation,
     file: FileOption = None,
-    origin: Annotated[bool, typer.Option("--origin", help="Also show where each value comes from.")] = False,
+    origin: Annotated[bool, typer.Option("--origin", description="Also show where each value comes from.")] = False,
 ) -> None:
     """Print the configuration that the daemon would start with, as TOML."""
     config = run.config(file=file)
@@ -36,14 +36,14 @@ def show_config(
 def check_config(
     run: Invocation,
     given: Annotated[
-        Path | None, typer.Argument(help="The file; by default the one the daemon reads.", metavar="[FILE]")
+        Path | None, typer.Argument(description="The file; by default the one the daemon reads.", metavar="[FILE]")
     ] = None,
     file_only: Annotated[
         bool,
         typer.Option(
             "--file-only",
             envvar=CHECK_FILE_ONLY,
-            help="Check only the keys and their values, not whether a daemon could start on this machine.",
+            description="Check only the keys and their values, not whether a daemon could start on this machine.",
         ),
     ] = False,
 ) -> None:

@@ -16,41 +16,48 @@ _CLOSING_MAX_S = 60.0
 
 def daemon(
     run: Invocation,
-    config_file: Annotated[Path | None, typer.Option("--config", help="Configuration file.", metavar="FILE")] = None,
+    config_file: Annotated[
+        Path | None, typer.Option("--config", description="Configuration file.", metavar="FILE")
+    ] = None,
     listen: Annotated[
         AddrsOption,
-        typer.Option("--listen", help="Address to listen on, port 0 for any; may be repeated.", metavar="ADDR"),
+        typer.Option("--listen", description="Address to listen on, port 0 for any; may be repeated.", metavar="ADDR"),
     ] = None,
     advertise: Annotated[
         AddrsOption,
-        typer.Option("--advertise", help="Additional address to announce to peers; may be repeated.", metavar="ADDR"),
+        typer.Option(
+            "--advertise", description="Additional address to announce to peers; may be repeated.", metavar="ADDR"
+        ),
     ] = None,
     bootstrap: Annotated[
         AddrsOption,
         typer.Option(
-            "--bootstrap", help="Peer to dial at start, ending in /p2p/PEER; may be repeated.", metavar="ADDR"
+            "--bootstrap", description="Peer to dial at start, ending in /p2p/PEER; may be repeated.", metavar="ADDR"
         ),
     ] = None,
     mdns: Annotated[
-        bool | None, typer.Option("--mdns/--no-mdns", help="Find peers on the local network.", show_default=False)
+        bool | None,
+        typer.Option("--mdns/--no-mdns", description="Find peers on the local network.", show_default=False),
     ] = None,
-    mqtt: Annotated[bool, typer.Option("--mqtt", help="Serve MQTT clients on 127.0.0.1:1883.")] = False,
+    mqtt: Annotated[bool, typer.Option("--mqtt", description="Serve MQTT clients on 127.0.0.1:1883.")] = False,
     log_level: Annotated[
-        str | None, typer.Option("--log-level", help="debug, info, warning or error.", metavar="LEVEL")
+        str | None, typer.Option("--log-level", description="debug, info, warning or error.", metavar="LEVEL")
     ] = None,
-    log_format: Annotated[str | None, typer.Option("--log-format", help="text or json.", metavar="FORMAT")] = None,
+    log_format: Annotated[
+        str | None, typer.Option("--log-format", description="text or json.", metavar="FORMAT")
+    ] = None,
     trace_json: Annotated[
         Path | None,
         typer.Option(
             "--trace-json",
-            help="Append pub/sub's trace events to this file, in the format of libp2p's JSON tracer.",
+            description="Append pub/sub's trace events to this file, in the format of libp2p's JSON tracer.",
             metavar="FILE",
         ),
     ] = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", help="Any configuration key, for example limits.peers_known_max=100.", metavar="KEY=VALUE"
+            "--set", description="Any configuration key, for example limits.peers_known_max=100.", metavar="KEY=VALUE"
         ),
     ] = None,
 ) -> int | None:
@@ -85,7 +92,8 @@ def daemon(
 def shutdown(
     run: Invocation,
     wait: Annotated[
-        bool, typer.Option("--wait", help="Return only when the daemon has stopped, so that a new one can start.")
+        bool,
+        typer.Option("--wait", description="Return only when the daemon has stopped, so that a new one can start."),
     ] = False,
 ) -> None:
     """Stop the running daemon. It drains first, so that work in flight can finish."""

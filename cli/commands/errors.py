@@ -33,7 +33,7 @@ def _code_of_name(name: str) -> str:
 def show_error(
     run: Invocation,
     code: Annotated[
-        str, typer.Argument(help="A code such as D3001, or an exception such as NotMemberError.", metavar="CODE")
+        str, typer.Argument(description="A code such as D3001, or an exception such as NotMemberError.", metavar="CODE")
     ],
 ) -> None:
     """Explain an error code and say what to try."""

@@ -17,9 +17,12 @@ if TYPE_CHECKING:
 def events(
     run: Invocation,
     types: Annotated[
-        list[str] | None, typer.Option("--type", help="Only events of this kind; may be repeated.", metavar="KIND")
+        list[str] | None,
+        typer.Option("--type", description="Only events of this kind; may be repeated.", metavar="KIND"),
     ] = None,
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many events.", min=1)] = None,
+    count: Annotated[
+        int | None, typer.Option("--count", "-n", description="Exit after this many events.", ge=1)
+    ] = None,
 ) -> None:
     """Print connection and membership events as JSON, one object per line."""
 

@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 def listen(
     run: Invocation,
-    name: Annotated[str, typer.Argument(help="The name that the sender uses.", metavar="NAME")],
+    name: Annotated[str, typer.Argument(description="The name that the sender uses.", metavar="NAME")],
     count: Annotated[
-        int | None, typer.Option("--count", "-n", help="Exit after this many notifications.", min=1)
+        int | None, typer.Option("--count", "-n", description="Exit after this many notifications.", ge=1)
     ] = None,
-    raw: Annotated[bool, typer.Option("--raw", help="Write only the raw payload bytes.")] = False,
-    nul: Annotated[bool, typer.Option("-0", "--null", help="End each payload with a NUL byte.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", description="Write only the raw payload bytes.")] = False,
+    nul: Annotated[bool, typer.Option("-0", "--null", description="End each payload with a NUL byte.")] = False,
     realm: RealmOption = None,
 ) -> None:
     """Print the notifications that members send under a name."""

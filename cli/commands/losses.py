@@ -11,7 +11,7 @@ from dep2p.errors.outside_text import one_line
 
 def losses(
     run: Invocation,
-    acknowledge: Annotated[bool, typer.Option("--acknowledge", help="Stop reporting these losses.")] = False,
+    acknowledge: Annotated[bool, typer.Option("--acknowledge", description="Stop reporting these losses.")] = False,
 ) -> None:
     """List the accepted messages that the node has dropped, and what it has lost to damaged or missing files."""
     from dep2p.control.losses import DataLosses

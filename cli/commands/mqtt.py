@@ -57,10 +57,12 @@ def _backlog_cells(receiver: "MqttClientSummary | MqttSiteSummary") -> list[str]
 
 def end_session(
     run: Invocation,
-    client_id: Annotated[str, typer.Argument(help="The client id.", metavar="CLIENT")],
+    client_id: Annotated[str, typer.Argument(description="The client id.", metavar="CLIENT")],
     login: Annotated[
         str | None,
-        typer.Option("--login", metavar="LOGIN", help="Its TOKEN in `mqtt clients`, if several sessions have the id."),
+        typer.Option(
+            "--login", metavar="LOGIN", description="Its TOKEN in `mqtt clients`, if several sessions have the id."
+        ),
     ] = None,
     yes: YesOption = False,
 ) -> None:
@@ -77,7 +79,7 @@ def end_session(
 
 
 def import_settings(
-    run: Invocation, file: Annotated[Path, typer.Argument(help="Mosquitto's configuration.", metavar="FILE")]
+    run: Invocation, file: Annotated[Path, typer.Argument(description="Mosquitto's configuration.", metavar="FILE")]
 ) -> None:
     """Print the settings for a mosquitto.conf, and name each line that they do not carry over."""
     from dep2p.cli.commands.mosquitto_conf import import_mosquitto

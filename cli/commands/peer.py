@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from dep2p.client import BlockedPeer, Client
     from dep2p.control.replies import ConnectedPeer, ConnectionSummary, PeerSummary
 
-PeerArgument = Annotated[str, typer.Argument(help="Peer id, or an abbreviation of a known one.", metavar="PEER")]
+PeerArgument = Annotated[str, typer.Argument(description="Peer id, or an abbreviation of a known one.", metavar="PEER")]
 
 
 def list_peers(
-    run: Invocation, full: Annotated[bool, typer.Option("--full", help="Print whole peer ids.")] = False
+    run: Invocation, full: Annotated[bool, typer.Option("--full", description="Print whole peer ids.")] = False
 ) -> None:
     """List connected peers."""
 
@@ -75,7 +75,7 @@ def connect(
     addr: Annotated[
         str,
         typer.Argument(
-            help="An address ending in /p2p/PEER, as printed by `dep2p id`, or a known peer.", metavar="ADDR"
+            description="An address ending in /p2p/PEER, as printed by `dep2p id`, or a known peer.", metavar="ADDR"
         ),
     ],
     timeout: Annotated[float, time_option("--timeout", "-t", help="Time to wait.", min=0.1, max=100)] = 10.0,
@@ -105,7 +105,7 @@ def connect(
 def ping(
     run: Invocation,
     peer_text: PeerArgument,
-    count: Annotated[int, typer.Option("--count", "-n", help="Number of pings to send.", min=1, max=1000)] = 4,
+    count: Annotated[int, typer.Option("--count", "-n", description="Number of pings to send.", ge=1, le=1000)] = 4,
     timeout: Annotated[
         float, time_option("--timeout", "-t", help="Time to wait for each ping.", min=0.1, max=60)
     ] = 5.0,
@@ -166,7 +166,7 @@ def disconnect(run: Invocation, peer_text: PeerArgument) -> None:
 def block(
     run: Invocation,
     peer_text: PeerArgument,
-    reason: Annotated[str, typer.Option("--reason", help="A note to show in `dep2p peer blocked`.")] = "",
+    reason: Annotated[str, typer.Option("--reason", description="A note to show in `dep2p peer blocked`.")] = "",
 ) -> None:
     """Block a peer at this node, now and after restarts."""
 

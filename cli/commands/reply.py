@@ -53,39 +53,44 @@ def reply(
     run: Invocation,
     name: Annotated[
         str | None,
-        typer.Argument(help="The request name to answer; omit it with --topic.", metavar="[NAME]"),
+        typer.Argument(description="The request name to answer; omit it with --topic.", metavar="[NAME]"),
     ] = None,
     program: Annotated[
         str | None,
         typer.Option(
-            "--command", "-c", help="Run this shell command for each request: payload on stdin, answer on stdout."
+            "--command",
+            "-c",
+            description="Run this shell command for each request: payload on stdin, answer on stdout.",
         ),
     ] = None,
-    file: Annotated[Path | None, typer.Option("--file", "-f", help="Answer with this file's content.")] = None,
+    file: Annotated[Path | None, typer.Option("--file", "-f", description="Answer with this file's content.")] = None,
     script: Annotated[
         str | None,
-        typer.Option("--script", help="Call this Python function.", metavar="MODULE.py:function"),
+        typer.Option("--script", description="Call this Python function.", metavar="MODULE.py:function"),
     ] = None,
-    echo: Annotated[bool, typer.Option("--echo", help="Answer with the request's payload.")] = False,
-    count: Annotated[int | None, typer.Option("--count", "-n", help="Exit after this many answers.", min=1)] = None,
+    echo: Annotated[bool, typer.Option("--echo", description="Answer with the request's payload.")] = False,
+    count: Annotated[
+        int | None, typer.Option("--count", "-n", description="Exit after this many answers.", ge=1)
+    ] = None,
     concurrency: Annotated[
-        int, typer.Option("--concurrency", help="Maximum number of requests to handle at once.", min=1, max=1024)
+        int, typer.Option("--concurrency", description="Maximum number of requests to handle at once.", ge=1, le=1024)
     ] = 8,
     topic: Annotated[
         str | None,
-        typer.Option("--topic", help="Answer requests to the subscribers of this topic; omit NAME."),
+        typer.Option("--topic", description="Answer requests to the subscribers of this topic; omit NAME."),
     ] = None,
     group: Annotated[
         str | None,
         typer.Option(
             "--group",
-            help="Offer NAME as a service to all members, sharing its requests with other programs in this group. "
+            description="Offer NAME as a service to all members, sharing its requests with other "
+            "programs in this group. "
             "With --topic, one program in the group answers each message.",
         ),
     ] = None,
-    version: Annotated[str | None, typer.Option("--version", help="The version of the service.")] = None,
+    version: Annotated[str | None, typer.Option("--version", description="The version of the service.")] = None,
     schema: Annotated[
-        str | None, typer.Option("--schema", help="The schema of the service's requests and answers.")
+        str | None, typer.Option("--schema", description="The schema of the service's requests and answers.")
     ] = None,
     realm: RealmOption = None,
 ) -> None:

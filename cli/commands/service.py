@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from dep2p.control.replies import ServiceAnswer
     from dep2p.types import PeerId
 
-NameArgument = Annotated[str, typer.Argument(help="The name of the service.", metavar="NAME", autocompletion=services)]
+NameArgument = Annotated[
+    str, typer.Argument(description="The name of the service.", metavar="NAME", autocompletion=services)
+]
 
 
 def list_services(run: Invocation, realm: RealmOption = None) -> None:

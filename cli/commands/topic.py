@@ -55,7 +55,7 @@ def peers(
     run: Invocation,
     topic: TopicArgument,
     watch: Annotated[
-        bool, typer.Option("--watch", help="Keep running, and print + or - for each peer that comes or goes.")
+        bool, typer.Option("--watch", description="Keep running, and print + or - for each peer that comes or goes.")
     ] = False,
     realm: RealmOption = None,
     public: PublicOption = False,

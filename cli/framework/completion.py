@@ -27,7 +27,7 @@ complete -o default -F _dep2p_completion dep2p"""
 answers with the piece that bash replaces."""
 
 ShellArgument = Annotated[
-    str | None, typer.Argument(help=f"{', '.join(_SHELLS)}; by default the shell in use.", metavar="[SHELL]")
+    str | None, typer.Argument(description=f"{', '.join(_SHELLS)}; by default the shell in use.", metavar="[SHELL]")
 ]
 
 

@@ -122,7 +122,7 @@ def register(app: typer.Typer) -> None:
     def help_page(
         run: Invocation,
         words: Annotated[
-            list[str] | None, typer.Argument(help="The command, for example: realm join.", metavar="COMMAND")
+            list[str] | None, typer.Argument(description="The command, for example: realm join.", metavar="COMMAND")
         ] = None,
     ) -> None:
         """Show the manual page of a command."""

@@ -82,4 +82,4 @@ class TimeParser:
 
 def time_option(*names: str, help: str, min: float = 0.0, max: float = math.inf, unit_s: float = 1.0) -> object:
     """Declare a ``float`` option that also takes units. ``unit_s`` is the unit of its value and of a plain number."""
-    return typer.Option(*names, help=help, metavar="TIME", parser=TimeParser(min, max, unit_s))
+    return typer.Option(*names, description=help, metavar="TIME", parser=TimeParser(min, max, unit_s))

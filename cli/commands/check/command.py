@@ -26,15 +26,15 @@ def check(
     run: Invocation,
     ignore: Annotated[
         list[str] | None,
-        typer.Option("--ignore", help="A kind of finding to ignore; may be repeated.", metavar="KIND"),
+        typer.Option("--ignore", description="A kind of finding to ignore; may be repeated.", metavar="KIND"),
     ] = None,
     prometheus: Annotated[
-        bool, typer.Option("--prometheus", help="Print metrics for node_exporter's textfile collector.")
+        bool, typer.Option("--prometheus", description="Print metrics for node_exporter's textfile collector.")
     ] = False,
     timeout: Annotated[float, time_option("--timeout", help="Time to wait for the daemon's answer.", min=2)] = 9.0,
     realm: Annotated[
         str | None,
-        typer.Option("--realm", help="Add the findings that the members of this realm report.", metavar="NAME"),
+        typer.Option("--realm", description="Add the findings that the members of this realm report.", metavar="NAME"),
     ] = None,
 ) -> int:
     """Report whether the node needs attention. Exit status: 0 ok, 1 warning, 2 critical, 3 unknown."""

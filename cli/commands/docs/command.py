@@ -15,9 +15,9 @@ from dep2p.cli.framework.errors import CliError
 def docs(
     run: Invocation,
     port: Annotated[
-        int, typer.Option("--port", help="The loopback port to listen on; 0 picks a free one.", min=0, max=65_535)
+        int, typer.Option("--port", description="The loopback port to listen on; 0 picks a free one.", ge=0, le=65_535)
     ] = 0,
-    no_open: Annotated[bool, typer.Option("--no-open", help="Only print the address.")] = False,
+    no_open: Annotated[bool, typer.Option("--no-open", description="Only print the address.")] = False,
 ) -> None:
     """Read and search the tutorial, the how-tos and the reference in a browser. Press Ctrl-C to stop."""
     import threading

@@ -16,7 +16,7 @@ _STYLES: Final = {"ok": "green", "warn": "yellow", "fail": "red"}
 def doctor(
     run: Invocation,
     realm: Annotated[
-        str | None, typer.Option("--realm", help="Check every member of this realm instead.", metavar="NAME")
+        str | None, typer.Option("--realm", description="Check every member of this realm instead.", metavar="NAME")
     ] = None,
 ) -> int:
     """Check the installation, the data directory and the daemon. Exit status 1 when something fails."""

@@ -13,7 +13,7 @@ from dep2p.control.defaults import NETCHECK_TIMEOUT_S
 
 def netcheck(
     run: Invocation,
-    realm: Annotated[str | None, typer.Option("--realm", help="Check only this realm, by name or id.")] = None,
+    realm: Annotated[str | None, typer.Option("--realm", description="Check only this realm, by name or id.")] = None,
     timeout: Annotated[
         float,
         time_option("--timeout", "-t", help="Timeout for each step with each member.", min=0.1, max=60),

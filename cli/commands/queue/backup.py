@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def backup(
     run: Invocation,
-    file: Annotated[Path, typer.Argument(help="The file to write; it must not exist yet.", metavar="FILE")],
+    file: Annotated[Path, typer.Argument(description="The file to write; it must not exist yet.", metavar="FILE")],
 ) -> None:
     """Back up all of the daemon's queues to a file while they are in use, and verify the backup."""
     from dep2p.errors import Dep2pError
@@ -37,8 +37,8 @@ def backup(
 
 def restore(
     run: Invocation,
-    file: Annotated[Path, typer.Argument(help="A file written by `queue backup`.", metavar="FILE")],
-    check: Annotated[bool, typer.Option("--check", help="Only check the file.")] = False,
+    file: Annotated[Path, typer.Argument(description="A file written by `queue backup`.", metavar="FILE")],
+    check: Annotated[bool, typer.Option("--check", description="Only check the file.")] = False,
     yes: YesOption = False,
 ) -> None:
     """Verify a backup and restore its queues into this data directory. The daemon must be stopped."""

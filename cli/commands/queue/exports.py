@@ -40,7 +40,7 @@ def export(
     queue: QueueArgument,
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", help="Write to this file, which must not exist yet.", metavar="FILE"),
+        typer.Option("--output", "-o", description="Write to this file, which must not exist yet.", metavar="FILE"),
     ] = None,
     *,
     at: QueueTarget,
@@ -133,19 +133,27 @@ def import_messages(
     run: Invocation,
     queue: QueueArgument,
     file: Annotated[
-        Path, typer.Argument(help="The output of `export` or `browse --json`; - reads standard input.", metavar="FILE")
+        Path,
+        typer.Argument(
+            description="The output of `export` or `browse --json`; - reads standard input.", metavar="FILE"
+        ),
     ],
     finished: Annotated[
-        bool, typer.Option("--finished/--unfinished", help="Whether finished messages, such as history, come too.")
+        bool,
+        typer.Option("--finished/--unfinished", description="Whether finished messages, such as history, come too."),
     ] = False,
     dead_of: Annotated[
         str | None,
         typer.Option(
-            "--dead-letters", help="Publish only this channel's dead letters, as new jobs.", metavar="CHANNEL"
+            "--dead-letters", description="Publish only this channel's dead letters, as new jobs.", metavar="CHANNEL"
         ),
     ] = None,
-    skip: Annotated[int, typer.Option("--skip", help="Skip this many messages, to resume after an error.", min=0)] = 0,
-    partial: Annotated[bool, typer.Option("--partial", help="Accept an export whose last lines are missing.")] = False,
+    skip: Annotated[
+        int, typer.Option("--skip", description="Skip this many messages, to resume after an error.", ge=0)
+    ] = 0,
+    partial: Annotated[
+        bool, typer.Option("--partial", description="Accept an export whose last lines are missing.")
+    ] = False,
     *,
     at: QueueTarget,
 ) -> None:

@@ -33,35 +33,44 @@ _CONNECTOR_ERROR: Final = r"dep2p\.[\w.]+Error: (.*)"
 def land(
     run: Invocation,
     queue: QueueArgument,
-    place: Annotated[str, typer.Argument(help="The table: a directory, or s3://BUCKET/PREFIX.", metavar="TABLE")],
+    place: Annotated[
+        str, typer.Argument(description="The table: a directory, or s3://BUCKET/PREFIX.", metavar="TABLE")
+    ],
     at: QueueTarget,
     schema: Annotated[
-        str, typer.Option("--schema", help="The fields of JSON bodies, or the type of bare ones.", metavar="DDL")
+        str, typer.Option("--schema", description="The fields of JSON bodies, or the type of bare ones.", metavar="DDL")
     ] = "string",
     lenient: Annotated[
         bool,
-        typer.Option("--lenient", help="Match names in any case, convert all spellings, and let --schema gain fields."),
+        typer.Option(
+            "--lenient", description="Match names in any case, convert all spellings, and let --schema gain fields."
+        ),
     ] = False,
-    once: Annotated[bool, typer.Option("--once", help="End when the stored messages are in the table.")] = False,
+    once: Annotated[bool, typer.Option("--once", description="End when the stored messages are in the table.")] = False,
     every: Annotated[
         float, time_option("--every", help="The time between commits; with --once, between your runs.", max=30 * 86_400)
     ] = 30.0,
     since: Annotated[
-        str | None, typer.Option("--since", help="Begin a new table with messages of this age.", metavar="DURATION")
+        str | None,
+        typer.Option("--since", description="Begin a new table with messages of this age.", metavar="DURATION"),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--name", help="The job's name; by default the table's.", metavar="NAME")
+        str | None, typer.Option("--name", description="The job's name; by default the table's.", metavar="NAME")
     ] = None,
-    mqtt_topics: Annotated[bool, typer.Option("--mqtt-topics", help="Store topics in MQTT's spelling.")] = False,
-    accept_loss: Annotated[bool, typer.Option("--accept-loss", help="Go on if unread messages are gone.")] = False,
+    mqtt_topics: Annotated[bool, typer.Option("--mqtt-topics", description="Store topics in MQTT's spelling.")] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", description="Go on if unread messages are gone.")
+    ] = False,
     master: Annotated[
-        str | None, typer.Option("--master", help="Spark's master: local[2], spark://host:7077, …")
+        str | None, typer.Option("--master", description="Spark's master: local[2], spark://host:7077, …")
     ] = None,
-    memory: Annotated[str, typer.Option("--memory", help="The heap size of the local JVM.", metavar="SIZE")] = "1g",
+    memory: Annotated[
+        str, typer.Option("--memory", description="The heap size of the local JVM.", metavar="SIZE")
+    ] = "1g",
     conf: Annotated[
-        list[str] | None, typer.Option("--conf", help="A Spark setting (may be repeated).", metavar="KEY=VALUE")
+        list[str] | None, typer.Option("--conf", description="A Spark setting (may be repeated).", metavar="KEY=VALUE")
     ] = None,
-    verbose: Annotated[bool, typer.Option("--verbose", help="Show Spark's own log.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", description="Show Spark's own log.")] = False,
 ) -> None:
     """Keep a queue's messages in a Delta Lake table, each exactly once, until stopped."""
     from dep2p.cli.commands.trace.job_errors import job_errors
@@ -163,7 +172,7 @@ def _connection_options(run: Invocation, at: QueueTarget, queue: str) -> dict[st
 def forget_job(
     run: Invocation,
     queue: QueueArgument,
-    name: Annotated[str, typer.Argument(help="The job's name, as `queue info` shows it.", metavar="JOB")],
+    name: Annotated[str, typer.Argument(description="The job's name, as `queue info` shows it.", metavar="JOB")],
     at: QueueTarget,
 ) -> None:
     """Stop watching a Spark job that has ended for good. Its table or checkpoint is not touched."""

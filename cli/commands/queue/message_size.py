@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def message_size(
     run: Invocation,
     queue: QueueArgument,
-    size: Annotated[str, typer.Argument(help="The size of the largest body, like 8M.", metavar="SIZE")],
+    size: Annotated[str, typer.Argument(description="The size of the largest body, like 8M.", metavar="SIZE")],
     *,
     at: QueueTarget,
 ) -> None:

@@ -28,11 +28,15 @@ if TYPE_CHECKING:
 
 _AWAY_S: Final = 30.0
 """How long `receive` waits for a daemon that goes down during the command."""
-HandlesArgument = Annotated[list[str], typer.Argument(help="Handles as printed by `receive`.", metavar="HANDLE...")]
-HandleArgument = Annotated[str, typer.Argument(help="The handle as printed by `receive`.", metavar="HANDLE")]
+HandlesArgument = Annotated[
+    list[str], typer.Argument(description="Handles as printed by `receive`.", metavar="HANDLE...")
+]
+HandleArgument = Annotated[str, typer.Argument(description="The handle as printed by `receive`.", metavar="HANDLE")]
 TimeArgument = Annotated[
     str,
-    typer.Argument(help="How long to hide it from now, like 30, 10m or 2h; 0 releases it immediately.", metavar="TIME"),
+    typer.Argument(
+        description="How long to hide it from now, like 30, 10m or 2h; 0 releases it immediately.", metavar="TIME"
+    ),
 ]
 
 
@@ -41,22 +45,24 @@ def receive(
     run: Invocation,
     queue: QueueArgument,
     channel: ChannelArgument,
-    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number of messages.", min=1, max=32)] = 1,
+    count: Annotated[int, typer.Option("--count", "-n", description="Maximum number of messages.", ge=1, le=32)] = 1,
     wait: Annotated[
-        str, typer.Option("--wait", help="How long to wait for a message, at most 20 s.", metavar="TIME")
+        str, typer.Option("--wait", description="How long to wait for a message, at most 20 s.", metavar="TIME")
     ] = "10",
     invisible: Annotated[
-        str, typer.Option("--invisible", help="How long they are hidden from other consumers.", metavar="TIME")
+        str, typer.Option("--invisible", description="How long they are hidden from other consumers.", metavar="TIME")
     ] = "60",
     from_start: Annotated[
         bool,
-        typer.Option("--from-start", help="If the channel is new, also deliver the messages that are already stored."),
+        typer.Option(
+            "--from-start", description="If the channel is new, also deliver the messages that are already stored."
+        ),
     ] = False,
     fifo: Annotated[
         bool,
         typer.Option(
             "--fifo",
-            help="Deliver a key's next message only after the previous one is acknowledged; makes the channel "
+            description="Deliver a key's next message only after the previous one is acknowledged; makes the channel "
             "exclusive.",
         ),
     ] = False,
@@ -64,12 +70,12 @@ def receive(
         str,
         typer.Option(
             "--attempt-id",
-            help="Repeating the command with the same ID returns the same messages while they are held.",
+            description="Repeating the command with the same ID returns the same messages while they are held.",
             metavar="ID",
         ),
     ] = "",
     follow: FollowOption = False,
-    raw: Annotated[bool, typer.Option("--raw", help="Write only the raw message bytes.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", description="Write only the raw message bytes.")] = False,
     *,
     at: QueueTarget,
 ) -> int:

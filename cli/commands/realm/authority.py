@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 _PROPOSAL_BYTES_MAX: Final = 4_194_304
 
-KeyFileArgument = Annotated[Path, typer.Argument(help="The key file.", metavar="FILE")]
+KeyFileArgument = Annotated[Path, typer.Argument(description="The key file.", metavar="FILE")]
 
 
 def new_key(run: Invocation, file: KeyFileArgument) -> None:
@@ -36,15 +36,17 @@ def new_key(run: Invocation, file: KeyFileArgument) -> None:
 
 def propose(
     run: Invocation,
-    keys: Annotated[list[str], typer.Argument(help="The ids of all keys of the next authority.", metavar="KEY…")],
+    keys: Annotated[
+        list[str], typer.Argument(description="The ids of all keys of the next authority.", metavar="KEY…")
+    ],
     threshold: Annotated[
-        int, typer.Option("--threshold", help="Number of keys that must sign the change after this one.")
+        int, typer.Option("--threshold", description="Number of keys that must sign the change after this one.")
     ] = 1,
     certificate_life: Annotated[
         str | None,
         typer.Option(
             "--certificate-life",
-            help="How long certificates stay valid unless an admin renews them, 1h to 366d.",
+            description="How long certificates stay valid unless an admin renews them, 1h to 366d.",
             metavar="TIME",
         ),
     ] = None,

@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from dep2p.client import Client
 
 ForceOption = Annotated[
-    bool, typer.Option("--force", help="Remove a member although it has a shard, a queue or a capture's only copy.")
+    bool,
+    typer.Option("--force", description="Remove a member although it has a shard, a queue or a capture's only copy."),
 ]
 
 

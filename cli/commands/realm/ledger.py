@@ -28,7 +28,9 @@ if TYPE_CHECKING:
     from dep2p.client import Client
     from dep2p.control.governance import CertifiedMember, LedgerReport
 
-MemberArgument = Annotated[str, typer.Argument(help="A member's name, peer id, or a part of the id.", metavar="PEER")]
+MemberArgument = Annotated[
+    str, typer.Argument(description="A member's name, peer id, or a part of the id.", metavar="PEER")
+]
 
 _ENDING_CHARS: Final = 4
 """The end of an id that tables print. It may look like a name, as ``p3wb`` does."""
@@ -46,7 +48,7 @@ def _read_ledger(run: Invocation, realm: str | None) -> "LedgerReport":
 def show_ledger(
     run: Invocation,
     realm: RealmArgument = None,
-    full: Annotated[bool, typer.Option("--full", help="Print whole peer ids.")] = False,
+    full: Annotated[bool, typer.Option("--full", description="Print whole peer ids.")] = False,
 ) -> None:
     """Show the members with their roles and rights, the removals, the epoch and the authority."""
     ledger = _read_ledger(run, realm)
@@ -93,7 +95,7 @@ def remove(
     run: Invocation,
     peer: MemberArgument,
     reason: Annotated[
-        str, typer.Option("--reason", help="The reason to record in the ledger; the member sees it too.")
+        str, typer.Option("--reason", description="The reason to record in the ledger; the member sees it too.")
     ] = "",
     realm: RealmOption = None,
     authority_key: AuthorityKeyOption = None,
@@ -119,7 +121,7 @@ def rotate(
         list[str] | None,
         typer.Option(
             "--without",
-            help="Remove this member; may be repeated.",
+            description="Remove this member; may be repeated.",
             metavar="PEER",
             autocompletion=BY_PARAMETER["peer"],
         ),
@@ -195,7 +197,7 @@ def list_invites(run: Invocation, realm: RealmArgument = None) -> None:
 def withdraw(
     run: Invocation,
     invite: Annotated[
-        str, typer.Argument(help="The invite's id, or the member name that it assigns.", metavar="INVITE")
+        str, typer.Argument(description="The invite's id, or the member name that it assigns.", metavar="INVITE")
     ],
     realm: RealmOption = None,
 ) -> None:

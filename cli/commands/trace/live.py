@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from dep2p.control.replies import TraceState
     from dep2p.protocols.traces.collection import RemoteTraceOptions
 
-_AllOption = Annotated[bool, typer.Option("--all", help="Apply to every member of the realm; needs the right `trace`.")]
+_AllOption = Annotated[
+    bool, typer.Option("--all", description="Apply to every member of the realm; needs the right `trace`.")
+]
 
 
 def _check_realm(everywhere: bool, realm: str | None) -> None:
@@ -32,14 +34,15 @@ def start(
     run: Invocation,
     directory: Annotated[
         Path | None,
-        typer.Argument(help="Directory for the trace files; defaults to the one in [trace].", metavar="[DIR]"),
+        typer.Argument(description="Directory for the trace files; defaults to the one in [trace].", metavar="[DIR]"),
     ] = None,
     rpcs: Annotated[
-        bool | None, typer.Option("--rpcs/--no-rpcs", help="Record every pub/sub RPC; this at least doubles the cost.")
+        bool | None,
+        typer.Option("--rpcs/--no-rpcs", description="Record every pub/sub RPC; this at least doubles the cost."),
     ] = None,
     sample: Annotated[
         float | None,
-        typer.Option("--sample", help="Fraction of messages to trace; all nodes pick the same ones.", max=1),
+        typer.Option("--sample", description="Fraction of messages to trace; all nodes pick the same ones.", le=1),
     ] = None,
     roll: Annotated[
         float | None,
@@ -139,7 +142,7 @@ def _say_counts(run: Invocation, found: "TraceState") -> None:
 
 def salvage(
     run: Invocation,
-    places: Annotated[list[Path], typer.Argument(help="Trace directories.", metavar="DIR…")],
+    places: Annotated[list[Path], typer.Argument(description="Trace directories.", metavar="DIR…")],
 ) -> None:
     """Complete the trace files of killed nodes. A node also does this for its own files when it restarts."""
     from dep2p.traces.salvage import salvage as salvage_in

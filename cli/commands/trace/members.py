@@ -92,20 +92,25 @@ class _Watcher:
 
 def collect(
     run: Invocation,
-    place: Annotated[str, typer.Argument(help="A directory on this machine, or s3://BUCKET/PREFIX.", metavar="PLACE")],
+    place: Annotated[
+        str, typer.Argument(description="A directory on this machine, or s3://BUCKET/PREFIX.", metavar="PLACE")
+    ],
     start: Annotated[
-        bool, typer.Option("--start", help="Also start the trace on each member, and on those that join or restart.")
+        bool,
+        typer.Option("--start", description="Also start the trace on each member, and on those that join or restart."),
     ] = False,
-    once: Annotated[bool, typer.Option("--once", help="Collect the existing events, then exit.")] = False,
+    once: Annotated[bool, typer.Option("--once", description="Collect the existing events, then exit.")] = False,
     every: Annotated[
         str,
-        typer.Option("--every", help="Time between reads of each member; each read creates a file.", metavar="TIME"),
+        typer.Option(
+            "--every", description="Time between reads of each member; each read creates a file.", metavar="TIME"
+        ),
     ] = "5s",
     keep: Annotated[
         str | None,
-        typer.Option("--keep", help="Remove files this long after they arrived, such as 7d.", metavar="TIME"),
+        typer.Option("--keep", description="Remove files this long after they arrived, such as 7d.", metavar="TIME"),
     ] = None,
-    merge: Annotated[bool, typer.Option("--merge", help="Merge each finished hour into a few files.")] = False,
+    merge: Annotated[bool, typer.Option("--merge", description="Merge each finished hour into a few files.")] = False,
     realm: RealmOption = None,
 ) -> None:
     """Copy the traces of all members of a realm to one place, while they are written."""

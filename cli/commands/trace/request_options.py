@@ -39,6 +39,6 @@ def request_options(*names: str, **defaults: object) -> Callable[[_Command], _Co
 def _declared(name: str, kind: object, option: RequestOption) -> object:
     if kind is float and option.metavar == "TIME":
         return time_option(*option.flags(name), help=option.text, min=option.lowest or 0.0)
-    info = typer.Option(*option.flags(name), help=option.text, metavar=option.metavar, min=option.lowest)
+    info = typer.Option(*option.flags(name), description=option.text, metavar=option.metavar, ge=option.lowest)
     info.parser = Path if kind is Path else None  # spares the import of pydantic
     return info

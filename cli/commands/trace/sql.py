@@ -18,12 +18,16 @@ from dep2p.spark_analytics.request import AnalysisRequest
 def sql(
     run: Invocation,
     /,
-    query: Annotated[str, typer.Argument(help="Spark SQL, or a .sql file.", metavar="QUERY")],
+    query: Annotated[str, typer.Argument(description="Spark SQL, or a .sql file.", metavar="QUERY")],
     places: Annotated[
         list[str],
-        typer.Argument(help="A pipeline's --out, a --silver table, or trace directories; also URLs.", metavar="DIR…"),
+        typer.Argument(
+            description="A pipeline's --out, a --silver table, or trace directories; also URLs.", metavar="DIR…"
+        ),
     ],
-    limit: Annotated[int, typer.Option("--limit", help="Print at most this many rows.", min=1, max=1_000_000)] = 1_000,
+    limit: Annotated[
+        int, typer.Option("--limit", description="Print at most this many rows.", ge=1, le=1_000_000)
+    ] = 1_000,
     **given: object,
 ) -> None:
     """Query traces with Spark SQL."""
