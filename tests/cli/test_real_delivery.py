@@ -332,3 +332,18 @@ def test_reliable_lines_go_on_across_a_restart_of_the_daemon(people: tuple[Perso
     done = json.loads(publishing.communicate("more\n" * 300)[0])
     assert done["messages"] == 301 and done["unconfirmed"] <= 1
     assert len(finish(reading)[0]) == len("first" + "more" * 300)
+
+
+def test_a_restarted_subscribe_gets_what_was_published_meanwhile_beside_a_logger(people):
+    ann, bob = people
+    _both_up(ann, bob)
+    logger = bob.background("subscribe", "prices", "--raw", "-n", "2")
+    first = bob.background("subscribe", "prices")
+    first.kill()
+    first.wait()
+    ann.run("publish", "prices", "during", "--reliable")
+    second = bob.background("subscribe", "prices")
+    ann.run("publish", "prices", "after", "--reliable")
+    assert finish(logger)[0] == "duringafter"
+    assert "during" in second.stdout.readline()
+    second.kill()

@@ -22,7 +22,8 @@ def program_of(scope: Scope, issued: IssuedToken | None) -> str:
 
 
 def subscriber_of(scope: Scope, issued: IssuedToken | None) -> SeatOwner:
-    """Name the caller for its seats. Runs of the command line, and HTTP readers, have nothing to do with each other."""
+    """Name the caller for its seats. HTTP readers have nothing to do with each other, and neither have commands other
+    than ``subscribe``, which gives a name of its own."""
     headers: dict[bytes, bytes] = dict(scope["headers"])
     agent, token = headers.get(b"user-agent", b"").decode("latin-1"), "" if issued is None else f" {issued.name}"
     if not agent.startswith(_OWN_AGENT):
