@@ -1,4 +1,4 @@
-"""A deletion that fails has deleted nothing, or says what is gone."""
+"""A change that fails has changed nothing, or says which part has happened."""
 
 import pytest
 import trio
@@ -6,7 +6,14 @@ import trio
 from dep2p import RejectMessage
 from dep2p.node.queues.distributed.shard_client import ShardClient
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
-from dep2p.protocols.queues.admin import DeleteChannel, DeleteDeadLetters, DeleteQueue, EmptyQueue
+from dep2p.protocols.queues.admin import (
+    DeleteChannel,
+    DeleteDeadLetters,
+    DeleteQueue,
+    EmptyQueue,
+    PauseQueue,
+    ReplayDeadLetters,
+)
 from tests.queues.distributed.test_distributed import cluster, key_at, make, shards
 
 DELETIONS = {
@@ -63,3 +70,15 @@ async def test_the_error_says_what_is_gone_if_a_node_fails_in_between(autojump_c
         await nodes.restart(1)
         await trio.sleep(60)
         await queues.ask(DELETIONS[what])
+
+
+async def test_a_replay_and_a_pause_say_which_shards_they_have_reached(autojump_clock):
+    async with cluster(2) as nodes:
+        queues = await fill(nodes)
+        await nodes.kill(1)
+        with pytest.raises(UNREACHABLE_ERRORS, match=r"dead letters \(3\) of partition \d+ are already replayed"):
+            await queues.ask(ReplayDeadLetters(queue="jobs", channel="dead", all=True))
+        with pytest.raises(UNREACHABLE_ERRORS, match=r"deliveries of partition \d+ are already paused"):
+            await queues.ask(PauseQueue(queue="jobs", channel="dead"))
+        channel = (await queues.info(shards(nodes.sides[0])[0])).channel("dead")
+        assert (channel.ready, channel.dead, channel.is_paused) == (3, 0, True)

@@ -147,7 +147,8 @@ async def test_a_node_that_is_away_is_named(autojump_clock: trio.testing.MockClo
                 if not after:
                     return
 
-        with pytest.raises(Dep2pError, match=f"result would be incomplete.*{two.peer}"):
+        outcome = "are already replayed" if op == "replay" else "result would be incomplete"
+        with pytest.raises(Dep2pError, match=f"{outcome}.*{two.peer}"):
             await all_of_it()
         assert len(await controller.at(one).peek(shards(one)[0])) == 1
         await nodes.restart(2)

@@ -79,6 +79,7 @@ from dep2p.protocols.queues.admin import (
     QueueRoute,
     R,
     ReplayDeadLetters,
+    ResumeQueue,
     SeekChannel,
     SeekOutcome,
     ServeRange,
@@ -404,7 +405,7 @@ class QueueController:
             lambda location: DeleteQueue(queue=location.shard, force=True),
             gone=QueueDeleted(),
             is_needed=is_needed,
-            deletes="the messages",
+            effect=("the messages", "deleted"),
         )
 
     async def _delete(self, queue: Queue, request: DeleteQueue, perform_locally: "PerformLocally") -> QueueDeleted:
@@ -490,17 +491,16 @@ class QueueController:
                 queue,
                 lambda location: replace(request, queue=location.shard),
                 gone=MessageCount(messages=0),
-                deletes="the messages",
+                effect=("the messages", "deleted"),
             )
             await perform_locally(request)
             return MessageCount(messages=sum(each.messages for each in dropped.values()))
         done: AdminReply = Done()
-        deletes = "the channel's messages and dead letters" if isinstance(request, DeleteChannel) else ""
         of_shard = request
         if isinstance(request, LimitQueue | LimitChannel):
             of_shard = replace(request, limits=share_of(request.limits, len(all_locations(queue))))
         await self._shards.ask_all(
-            queue, lambda location: replace(of_shard, queue=location.shard), gone=done, deletes=deletes
+            queue, lambda location: replace(of_shard, queue=location.shard), gone=done, effect=_effect_of(request)
         )
         return await perform_locally(request)
 
@@ -761,6 +761,19 @@ class PerformLocally(Protocol):
     async def __call__(self, request: AdminRequest[R]) -> R:
         """See `BrokerAdmin.perform`."""
         ...
+
+
+def _effect_of(request: QueueRequest[AdminReply]) -> tuple[str, str]:
+    """Return the words for a change that only some shards have made."""
+    match request:
+        case DeleteChannel():
+            return "the channel's messages and dead letters", "deleted"
+        case PauseQueue():
+            return "the deliveries", "paused"
+        case ResumeQueue():
+            return "the deliveries", "resumed"
+        case _:
+            return "the settings", "changed"
 
 
 def _needs_no_shard(queue: Queue, request: QueueRequest[AdminReply]) -> bool:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, PartitionMovedError, ProtocolError, QueueMessageNotFoundError, QueueNotFoundError
 from dep2p.node.queues.broker.log_reader import not_stored
-from dep2p.node.queues.distributed.partial_deletion import with_what_is_gone
+from dep2p.node.queues.distributed.partial_change import with_what_is_done
 from dep2p.node.queues.distributed.replay import KeyedReplay
 from dep2p.node.queues.distributed.shard_client import ShardClient
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
@@ -231,17 +231,17 @@ class ControllerMessages:
             asked = {partition: replace(request, ids=tuple(ids)) for partition, ids in chosen.items()}
         if isinstance(request, DeleteDeadLetters):
             await self._reach(queue, list(asked))
-        if moves_keys(queue, request):
-            done = await self._replay_by_key(queue, request.channel, {each: asked[each].ids for each in sorted(asked)})
-        else:
-            replies: dict[int, MessageCount] = {}
-            try:
+        replies: dict[int, MessageCount] = {}
+        try:
+            if moves_keys(queue, request):
+                ids = {each: asked[each].ids for each in sorted(asked)}
+                await self._replay_by_key(queue, request.channel, ids, replies.__setitem__)
+            else:
                 await self._ask(queue, asked, replies.__setitem__)
-            except Dep2pError as error:
-                if isinstance(request, DeleteDeadLetters):
-                    raise with_what_is_gone(error, "the chosen dead letters", replies) from None
-                raise
-            done = sum(each.messages for each in replies.values())
+        except Dep2pError as error:
+            verb = "deleted" if isinstance(request, DeleteDeadLetters) else "replayed"
+            raise with_what_is_done(error, "the chosen dead letters", verb, replies) from None
+        done = sum(each.messages for each in replies.values())
         if request.ids is not None and not done:
             raise QueueMessageNotFoundError(f"channel {request.channel!r} has none of these dead letters")
         return MessageCount(messages=done)
@@ -254,11 +254,18 @@ class ControllerMessages:
             except UNREACHABLE_ERRORS as error:
                 raise _away(error, queue, partition) from error
 
-    async def _replay_by_key(self, queue: Queue, channel: str, ids: Mapping[int, tuple[int, ...] | None]) -> int:
+    async def _replay_by_key(
+        self,
+        queue: Queue,
+        channel: str,
+        ids: Mapping[int, tuple[int, ...] | None],
+        take: Callable[[int, MessageCount], None],
+    ) -> None:
         replay = KeyedReplay(self._shards, queue, channel)
         # All are listed first, or one that fails again in its new shard would be replayed twice.
         plans = {each: await replay.plan(each, None if wanted is None else set(wanted)) for each, wanted in ids.items()}
-        return sum([await replay.perform(partition, plan) for partition, plan in plans.items()])
+        for partition, plan in plans.items():
+            take(partition, MessageCount(messages=await replay.perform(partition, plan)))
 
     async def _ask(self, queue: Queue, requests: Mapping[int, QueueRequest[R]], take: Callable[[int, R], None]) -> None:
         """Ask these partitions, a few at a time. Raises the first error, after all requests that were begun have
@@ -278,7 +285,8 @@ class ControllerMessages:
                 except QueueMessageNotFoundError:
                     pass  # other partitions may have them
                 except UNREACHABLE_ERRORS as error:
-                    errors.append(_away(error, queue, partition))
+                    is_change = isinstance(requests[partition], ReplayDeadLetters | DeleteDeadLetters)
+                    errors.append(error if is_change else _away(error, queue, partition))
                 except (Dep2pError, ValueError) as error:  # re-raised unwrapped, not in the nursery's exception group
                     errors.append(error)
 

@@ -11,7 +11,7 @@ from dep2p.errors import (
     QueueNotFoundError,
 )
 from dep2p.node.queues.distributed.interfaces import QueueRequester
-from dep2p.node.queues.distributed.partial_deletion import with_what_is_gone
+from dep2p.node.queues.distributed.partial_change import with_what_is_done
 from dep2p.node.queues.types import UNREACHABLE_ERRORS
 from dep2p.protocols.queues.admin import (
     AdminRequest,
@@ -94,13 +94,13 @@ class ShardClient:
         *,
         gone: R | None = None,
         is_needed: bool = True,
-        deletes: str = "",
+        effect: tuple[str, str] | None = None,
     ) -> dict[int, R]:
         """Ask every shard, also those of an expansion that is not complete. Returns the replies by partition.
 
         ``gone``: the reply for a shard, or a channel, that is deleted already; without it that is an error. Raises the
         first error, as it is, when all are needed; else gives the replies that come within `INSPECT_S`.
-        ``deletes`` names what the request deletes, in the plural, so that the error can say what is gone.
+        ``effect``: what the request changes and how, as for `with_what_is_done`.
         """
         found: dict[int, R] = {}
         errors: list[Exception] = []
@@ -123,7 +123,7 @@ class ShardClient:
             for partition, location in all_locations(queue).items():
                 nursery.start_soon(ask, partition, location)
         if errors and is_needed:
-            raise with_what_is_gone(errors[0], deletes, found) if deletes else errors[0]
+            raise with_what_is_done(errors[0], *effect, found) if effect else errors[0]
         return found
 
 

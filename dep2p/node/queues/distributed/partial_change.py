@@ -1,0 +1,22 @@
+"""The error of a change that some shards have carried out, and another has not. Pure."""
+
+from collections.abc import Mapping
+
+from dep2p.errors import Dep2pError
+from dep2p.protocols.queues.admin import AdminReply, MessageCount
+
+
+def with_what_is_done(error: Exception, what: str, done: str, replies: Mapping[int, AdminReply]) -> Exception:
+    """Return the error of a shard, with what the others have done. ``replies`` are theirs, by partition.
+
+    ``what`` is in the plural, and ``done`` is a participle such as "deleted".
+    """
+    if not replies or not isinstance(error, Dep2pError):
+        return error
+    counts = [each.messages for each in replies.values() if isinstance(each, MessageCount)]
+    amount = f" ({sum(counts):,})" if counts else ""
+    partitions = ("partition " if len(replies) == 1 else "partitions ") + ", ".join(map(str, sorted(replies)))
+    return type(error)(
+        f"{what}{amount} of {partitions} are already {done}, and those of the others may be. "
+        f"Repeat it when this is fixed: {error}"
+    )
