@@ -18,7 +18,7 @@ ROWS_MAX: Final = 200
 TableName = Literal[
     "peers", "members", "topics", "neighbours", "services", "queues", "channels", "dead-letters", "sessions", "outbox",
     "failed", "streams", "events", "log", "settings", "realms", "invites", "removals", "mqtt", "mqtt-sites",
-    "health", "captures", "readers", "backlogs",
+    "health", "captures", "readers", "backlogs", "rooms",
 ]  # fmt: skip
 AttentionKind = Literal[
     "draining", "store", "cut_off", "disk", "problem", "loop_blocked", "members_down", "limited_relay", "dead_letters",
@@ -30,6 +30,16 @@ ColumnKind = Literal["text", "code", "peer", "state", "count", "number", "bytes"
 
 def _column(title: str, kind: ColumnKind = "text") -> Meta:
     return Meta(title=title, extra={"kind": kind})
+
+
+class DurablePlace(Reply, frozen=True, kw_only=True):
+    """The arguments with which a call finds a durable name."""
+
+    realm: str
+    queue: str
+    durable: str
+    peer: str | None
+    """The member that has the queue; None for this node."""
 
 
 class Attention(Reply, frozen=True, kw_only=True):
@@ -45,6 +55,8 @@ class Attention(Reply, frozen=True, kw_only=True):
     filter: str = ""
     cause: str = ""
     """Tells the findings of one kind apart: the name of a counter, or empty."""
+    set_aside: DurablePlace | None = None
+    """The durable name whose failed messages it is about, if a copy lists them."""
 
 
 class MonitorRow(Reply, frozen=True, kw_only=True, tag_field="row", gc=False):
@@ -207,10 +219,11 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     """Finished messages that are still stored, such as the history of a capture."""
     kept_bytes: Annotated[int | None, _column("Kept size", "bytes")] = None
     state_label: str = ""
-    """The word to show in place of ``state``, if any: "capturing" for a capture whose channels are idle, and
+    """The word to show in place of ``state``, if any: "capturing" or "channels paused" for a capture, and
     "see its shards" for a distributed queue, whose messages are counted in the rows of its shards."""
     name_note: str = ""
     """For a shard, its distributed queue and that queue's controller: "shard of orders on ann". Else empty."""
+    is_distributed: bool = False
     unattended_channels: tuple[str, ...] = ()
     """The channels whose messages wait without a consumer."""
     paused_channels: tuple[str, ...] = ()
@@ -244,6 +257,11 @@ class NamedReaderRow(MonitorRow, frozen=True, kw_only=True, tag="reader"):
     kind: Annotated[str, _column("Kind")]
     state: Annotated[str, _column("State", "state")]
     lag: Annotated[int, _column("Lag", "count")]
+    set_aside: Annotated[int | None, _column("Set aside", "count")] = None
+    """The messages on which a durable name's handler has failed. None for a job."""
+    held_keys: Annotated[int | None, _column("Keys waiting", "count")] = None
+    """With ``order_by``: how many topics or senders wait for such a message."""
+    durable_id: str = ""
     topic: Annotated[str, _column("Topics")] = ""
     peer: Annotated[str, _column("Member", "peer")] = ""
     peer_name: str = ""
@@ -289,6 +307,10 @@ class ReliableMessageRow(PeerBoundRow, frozen=True, kw_only=True, tag="reliable"
     realm: Annotated[str, _column("Realm")]
     state: Annotated[str, _column("State", "state")]
     age_s: Annotated[float, _column("Age", "age")]
+    expires_in_s: Annotated[float | None, _column("Expires in", "age")] = None
+    """None for a failed message, and if it is not known."""
+    ttl_s: float | None = None
+    """Its time to live, which a replay gets anew."""
     backlog: Annotated[int, _column("Backlog", "count")] = 0
     """How many messages wait for the same reader, from this one on."""
     tries: Annotated[int, _column("Tries", "count")]
@@ -306,6 +328,19 @@ class MemberBacklogRow(PeerBoundRow, frozen=True, kw_only=True, tag="backlog"):
     realm: Annotated[str, _column("Realm")]
     waiting: Annotated[int, _column("Waiting", "count")]
     age_s: Annotated[float | None, _column("Oldest", "age")]
+
+
+class RoomRow(MonitorRow, frozen=True, kw_only=True, tag="room"):
+    """A room of a realm's outbox."""
+
+    name: Annotated[str, _column("Room for")]
+    realm: Annotated[str, _column("Realm")]
+    stored: Annotated[str, _column("Stored")]
+    """``on disk``, or ``in memory only``."""
+    used_bytes: Annotated[int, _column("Used", "bytes")]
+    room_bytes: Annotated[int | None, _column("Of", "bytes")]
+    """None if it has no limit."""
+    full_percent: Annotated[float | None, _column("Full (%)", "number")]
 
 
 class StreamRow(PeerBoundRow, frozen=True, kw_only=True, tag="stream"):
@@ -375,7 +410,7 @@ class MqttSiteRow(PeerBoundRow, frozen=True, kw_only=True, tag="mqtt_site"):
 AnyRow = (
     PeerRow | MemberRow | TopicRow | NeighbourRow | ServiceRow | BacklogRow | ChannelBacklogRow | SessionRow
     | ReliableMessageRow | StreamRow | NodeEventRow | LogLineRow | SettingRow | RealmRow | InviteRow | RemovalRow
-    | MqttClientRow | MqttSiteRow | HealthRow | CaptureRow | NamedReaderRow | MemberBacklogRow
+    | MqttClientRow | MqttSiteRow | HealthRow | CaptureRow | NamedReaderRow | MemberBacklogRow | RoomRow
 )  # fmt: skip
 
 
@@ -408,7 +443,7 @@ class MonitorQuery(Call, frozen=True, kw_only=True):
     """Only rows of the realm of this name; "" for the queues of this machine and the topics of the public network."""
     subject: str = ""
     """The topic for the table ``neighbours``, or the queue for ``channels``; the history is then that topic's or
-    queue's."""
+    queue's. For ``captures``, a topic selects the queues that record it."""
     filter: Annotated[str, Meta(max_length=256)] = ""
     """Words that must all occur in a row's text, ignoring case."""
     sort: str = ""

@@ -118,6 +118,14 @@ class Line:
         if (head := next(iter(self._failed), None)) is not None:  # it may have had the long pause of a later one
             head.due_s = min(head.due_s, self._taken_s + _HEAD_PAUSE_S[1])
 
+    def end_pause(self, row: AsideRow, now_s: float) -> None:
+        """Make a failed row due now. The rules of order still decide when it is called."""
+        self._rest_until_s = 0.0
+        if row.due_s > now_s:
+            row.due_s = now_s
+            if next(iter(self._failed), None) is not row:
+                heapq.heappush(self._timers, (now_s, row.number, row))
+
     def next_due_s(self) -> float:
         """Return when the next pause ends."""
         if self.in_hand:

@@ -28,6 +28,7 @@ EXTRA: Final = {
     "queue replace PEER": ["--yes"],
     "queue replace --peer": ["--yes"],
     "queue durable reset --peer": ["--yes"],
+    "queue durable retry --peer": [],
     "queue durable drop --peer": ["--yes"],
     "queue durable rm --peer": ["--yes"],
     "queue batch rm --peer": ["--yes"],

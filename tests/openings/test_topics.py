@@ -183,7 +183,7 @@ async def test_retained_values_are_set_read_and_removed(program, peer, me):
         await program.publish("kept.*", b"x", retain=True)
 
 
-@covers(NodeQueues="durables reset_durable delete_durable set_aside drop_set_aside")
+@covers(NodeQueues="durables reset_durable delete_durable set_aside drop_set_aside retry_set_aside")
 async def test_durable_names_are_listed_reset_and_deleted(program):
     queues = await program.queues.of()
     await queues.create("logged", {"capture": "logged.>"})
@@ -193,13 +193,13 @@ async def test_durable_names_are_listed_reset_and_deleted(program):
     await queues.reset_durable("logged", "a/b c", "end")
     assert [(each.name, each.lag) for each in await queues.durables("logged")] == [("a/b c", 0)]
     assert await queues.set_aside("logged", "a/b c") == []
-    assert await queues.drop_set_aside("logged", "a/b c") == 0
+    assert await queues.drop_set_aside("logged", "a/b c") == 0 == await queues.retry_set_aside("logged", "a/b c")
     await queues.delete_durable("logged", "a/b c")
     assert await queues.durables("logged") == []
     await queues.delete("logged")
     await program.queues.create("unlogged")
     own = program.queues
-    of_a_name = own.reset_durable, own.delete_durable, own.set_aside, own.drop_set_aside
+    of_a_name = own.reset_durable, own.delete_durable, own.set_aside, own.drop_set_aside, own.retry_set_aside
     for call in (own.durables("unlogged"), *(each("unlogged", "a") for each in of_a_name)):
         with pytest.raises(ValueError, match="captures no topics"):
             await call

@@ -90,6 +90,7 @@ VALID: Final[dict[str, dict[str, object]]] = {
     "durables": {"queue": "jobs", "after": ""},
     "reset_durable": {"queue": "jobs", "durable": "d", "to": 0.0},
     "set_aside": {"queue": "jobs", "durable": "d"},
+    "retry_set_aside": {"queue": "jobs", "durable": "d", "ids": ["00"]},
     "drop_set_aside": {"queue": "jobs", "durable": "d", "ids": ["00"]},
     "delete_durable": {"queue": "jobs", "durable": "d"},
     "move": {"queue": "jobs", "partition": 1, "node": PEER},

@@ -104,7 +104,7 @@ class Changes:
 
         async def delete_outdated_channels(client):
             for each in (await client.admin.monitor()).attention:
-                if advice := re.search(r"rm-channel (\S+) (\S+) --realm REALM --peer (\w+)", each.todo):
+                if advice := re.search(r"rm-channel (\S+) (\S+) --peer (\w+) --realm ", each.todo):
                     await client.queues.at(advice[3]).delete_channel(advice[1], advice[2])
 
         async with self._forgetting:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from dep2p.client import Client, DurableInfo, SetAsideInfo
 
 DurableArgument = Annotated[str, typer.Argument(help="The durable name, or its id from `ls`.", metavar="NAME")]
+IdsArgument = Annotated[list[str] | None, typer.Argument(help="Ids from `failed`; all without one.", metavar="ID")]
 
 
 @with_target
@@ -129,11 +130,27 @@ def _failed_row(each: "SetAsideInfo") -> list[str]:
 
 
 @with_target
+def retry(
+    run: Invocation, queue: QueueArgument, durable: DurableArgument, ids: IdsArgument = None, *, at: QueueTarget
+) -> None:
+    """Have a running program try the messages that it has set aside again now, instead of after their pauses."""
+
+    async def body(client: "Client") -> int:
+        return await (await at.queues(client)).retry_set_aside(queue, durable, ids or None)
+
+    count = run.with_calls(body)
+    if run.json:
+        run.emit({"queue": queue, "durable": durable, "retrying": count})
+    else:
+        run.say(f"retrying: {count:,}")
+
+
+@with_target
 def drop(
     run: Invocation,
     queue: QueueArgument,
     durable: DurableArgument,
-    ids: Annotated[list[str] | None, typer.Argument(help="Ids from `failed`; all without one.", metavar="ID")] = None,
+    ids: IdsArgument = None,
     yes: YesOption = False,
     *,
     at: QueueTarget,
@@ -165,6 +182,7 @@ def register_durables(queue: typer.Typer) -> None:
     notes = "A subscription that is using the name ends with an error when it next saves its position."
     command(durable, "ls", examples=[("dep2p queue durable ls readings --realm team", "")])(list_durables)
     command(durable, "failed", examples=[("dep2p queue durable failed readings archive --realm team", "")])(list_failed)
+    command(durable, "retry", examples=[("dep2p queue durable retry readings archive --realm team", "")])(retry)
     command(durable, "drop", examples=[("dep2p queue durable drop readings archive --realm team", "")])(drop)
     command(
         durable,

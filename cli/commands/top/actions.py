@@ -32,7 +32,9 @@ def actions_of(client: Client, row: AnyRow) -> dict[str, RowAction]:
             if row.state == "paused":
                 text = f"Resume the queue {row.name}, except channels that were paused individually"
                 return {"resume": RowAction(text, partial(queues.resume_all, row.name))}
-            return {"pause": RowAction(f"Pause the queue {row.name}", partial(queues.pause_all, row.name))}
+            return {
+                "pause": RowAction(f"Pause all channels of the queue {row.name}", partial(queues.pause_all, row.name))
+            }
         case ChannelBacklogRow():
             queues, name = client.queues.select(row.realm or None), f"{row.queue}/{row.name}"
             verb, call = ("resume", queues.resume) if row.state == "paused" else ("pause", queues.pause)

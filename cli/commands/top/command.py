@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from dep2p.client import Client, MonitorQuery, MonitorView
 
 _TABLES = (
-    "members, peers, topics, queues, captures, readers, channels, dead-letters, outbox, backlogs, failed, "
+    "members, peers, topics, queues, captures, readers, channels, dead-letters, outbox, backlogs, rooms, "
+    "failed, "
     "services, sessions, streams, mqtt, mqtt-sites, events, log, settings, realms, invites, removals, health"
 )
 

@@ -54,12 +54,14 @@ TABS: Final[tuple[TableName, ...]] = (
     "mqtt-sites",
     "health",
     "backlogs",
+    "rooms",
 )
 _ATTENTION_LINES: Final = 4
 _CELL_CHARS: Final = 120
 _COLOURS: Final = {
     **dict.fromkeys(("up", "direct", "active", "attached", "connected", "mesh", "capturing", "up to date"), "green"),
     **dict.fromkeys(("relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn"), "yellow"),
+    **dict.fromkeys(("failing", "channels paused"), "yellow"),
     **dict.fromkeys(("down", "failed", "expired", "error", "critical", "fail", "missed messages"), "red"),
 }
 

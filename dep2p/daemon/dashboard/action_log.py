@@ -10,7 +10,7 @@ from dep2p.daemon.asgi import ASGIApp, HttpRequest, Message, Receive, Scope, Sen
 
 _logger = logging.getLogger("dep2p.daemon.dashboard")
 
-_SUBJECT: Final = ("realm", "peer", "name", "channel", "all_channels", "id", "ids", "all", "failed", "role")
+_SUBJECT: Final = ("realm", "peer", "name", "durable", "channel", "all_channels", "id", "ids", "all", "failed", "role")
 _OUTCOME: Final = ("code", "id", "messages", "dropped", "may_arrive", "replayed", "epoch")
 _TEXT_CHARS_MAX: Final = 1_000
 

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dep2p.config.dashboard import DashboardConfig
-from dep2p.daemon.asgi import ASGIApp, HttpRequest, HttpResponse, Message, Receive, Scope, Send
+from dep2p.daemon.asgi import HIDES_PAYLOADS, ASGIApp, HttpRequest, HttpResponse, Message, Receive, Scope, Send
 from dep2p.daemon.dashboard.action_log import call_and_log
 from dep2p.daemon.dashboard.logins import DashboardLogins
 from dep2p.daemon.http.host_header import is_loopback_host
@@ -50,6 +50,8 @@ OPERATOR_ROUTES: Final = (
     f"GET {_QUEUE}/hosts",
     f"GET {_QUEUE}/messages",
     *(f"POST {_QUEUE}/{verb}" for verb in ("messages", "pause", "resume", "empty")),
+    f"GET {_QUEUE}/durables/set-aside",
+    *(f"POST {_QUEUE}/durables/{verb}" for verb in ("retry", "drop")),
     f"GET {_CHANNEL}/dead-letters",
     *(f"POST {_CHANNEL}/dead-letters/{verb}" for verb in ("replay", "delete")),
 )
@@ -160,7 +162,7 @@ class DashboardGate:
             raise Problem("D6022", "a read-only login cannot see the log or the configuration")
         # A reverse proxy may ask for a password of its own, which is no token of the control API.
         headers = [header for header in scope["headers"] if header[0] != b"authorization"]
-        passed = {**scope, "raw_path": path.encode("ascii"), "headers": headers}
+        passed = {**scope, "raw_path": path.encode("ascii"), "headers": headers, HIDES_PAYLOADS: login.read_only}
         with self._logins.while_valid(login):
             if method == "GET":
                 await self._api(passed, receive, send)

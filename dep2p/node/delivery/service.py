@@ -133,6 +133,10 @@ class DeliveryOfTopics(Protocol):
         """
         ...
 
+    def rooms(self) -> list[FillingRoom]:
+        """Return all rooms of the outbox."""
+        ...
+
     def filling_rooms(self) -> list[FillingRoom]:
         """Return the rooms of the outbox that are half full."""
         ...
@@ -556,6 +560,7 @@ class ReliableDelivery:
                 age_s=max(0.0, (now_us - message.created_us) / 1e6),
                 last_error=message.reason,
                 may_have_been_taken=message.may_have_been_taken,
+                ttl_s=message.ttl_ms / 1_000 or self.context.limits.delivery_age_max_s,
             )
             for message in self._lost.all()
         ]

@@ -225,6 +225,10 @@ class DeliveryTopics:
         """Return how many messages wait until this node has learnt their readers."""
         return {"unasked": self._log.lane(self._rights.own, UNASKED_LANE).backlog}
 
+    def rooms(self) -> list[FillingRoom]:
+        """See `DeliveryOfTopics`."""
+        return self.readers.eviction.rooms()
+
     def filling_rooms(self) -> list[FillingRoom]:
         """See `DeliveryOfTopics`."""
         return self.readers.eviction.filling_rooms()

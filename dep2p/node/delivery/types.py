@@ -38,7 +38,7 @@ class OutboxItem:
     backlog: int = 0
     """How many messages wait for the same reader, from this one on. Of a long backlog, only the start is listed."""
     ttl_s: float = 0.0
-    """The age at which a pending message expires."""
+    """The age at which a pending message expires; for a lost one, the time to live of a replay."""
 
 
 class DeadlyMessage(Struct, frozen=True):
@@ -66,13 +66,13 @@ class DeliveryStats:
 
 
 class FillingRoom(Struct, frozen=True):
-    """A room of the outbox that is at least half full."""
+    """A room of the outbox, and how full it is."""
 
     kind: Literal["outbox", "shared", "holder"]
     used_bytes: int
     room_bytes: float
     backlogs: Sequence[tuple[PeerId, int]]
-    """The members whose messages are in it, each with their size, the largest first."""
+    """The members whose messages have waited in it for a while, each with their size, the largest first."""
 
 
 class TopicDraft(Struct, gc=False):

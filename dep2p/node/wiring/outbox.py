@@ -140,4 +140,5 @@ def _summary(item: OutboxItem, realm: str) -> OutboxMessage:
         last_error=item.last_error,
         may_have_been_taken=item.may_have_been_taken,
         backlog=item.backlog,
+        ttl_s=item.ttl_s or None,
     )

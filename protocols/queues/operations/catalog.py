@@ -112,6 +112,7 @@ OPERATIONS: Final[Mapping[type[AdminRequest[AdminReply]], Operation]] = {
     durables.DeleteDurable: Operation(f"POST {QUEUE}/durables/delete", Right.ADMINISTER, Pacing.LIMITED),
     durables.ListSetAside: Operation(f"GET {QUEUE}/durables/set-aside", Right.CONSUME, Pacing.FREE),
     durables.DropSetAside: Operation(f"POST {QUEUE}/durables/drop", Right.ADMINISTER, Pacing.LIMITED),
+    durables.RetrySetAside: Operation(f"POST {QUEUE}/durables/retry", Right.ADMINISTER, Pacing.LIMITED),
     moves.MovePartition: Operation(f"POST {QUEUE}/move", Right.ADMINISTER, Pacing.LIMITED),
     moves.ReplacePartition: Operation(f"POST {QUEUE}/replace", Right.ADMINISTER, Pacing.LIMITED),
     moves.ExpectWorkers: Operation(None, Right.ADMINISTER, Pacing.FREE),

@@ -257,7 +257,7 @@ def test_a_removed_node_is_told_to_leave_the_realm_instead_of_checking_its_netwo
     [finding] = attention_of(NodeCondition(members=[down], removed_from=[down.realm]))
     assert (finding.level, finding.kind) == ("fail", "cut_off")
     assert "removed this node" in finding.text
-    assert "`dep2p realm leave NAME`" in finding.todo
+    assert f"`dep2p realm leave {down.realm}`" in finding.todo
 
 
 def test_a_member_with_several_late_readers_is_named_once_and_this_node_as_such():

@@ -65,6 +65,7 @@ CALLS: Final[dict[str, Call]] = {
     "durables": Call("GET", f"{QUEUE}/durables"),
     "reset_durable": Call("POST", f"{QUEUE}/durables/reset", body=("durable", "to")),
     "set_aside": Call("GET", f"{QUEUE}/durables/set-aside", query=("durable",)),
+    "retry_set_aside": Call("POST", f"{QUEUE}/durables/retry", body=("durable", "ids")),
     "drop_set_aside": Call("POST", f"{QUEUE}/durables/drop", body=("durable", "ids")),
     "delete_durable": Call("POST", f"{QUEUE}/durables/delete", body=("durable",)),
     "move": Call("POST", f"{QUEUE}/move", body=("partition", "node")),

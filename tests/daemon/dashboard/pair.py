@@ -41,9 +41,17 @@ class Pair:
             ann.join_realm(realm)
             self._admit(realm.name, self.web_id, "web-1", role)
             web.join_realm(realm, self.ann.get("/v1/status")["listen"])
+        self._until_they_meet(realm.name)
+
+    def _until_they_meet(self, realm):
         for daemon in (self.ann, self.web):
-            path = f"/v1/monitor?table=members&realm={realm.name}&filter=direct+up"
-            until(lambda daemon=daemon, path=path: daemon.get(path)["table"]["matching"], f"they meet in {realm.name}")
+            path = f"/v1/monitor?table=members&realm={realm}&filter=direct+up"
+            until(lambda daemon=daemon, path=path: daemon.get(path)["table"]["matching"], f"they meet in {realm}")
+
+    def start_web_again(self):
+        self.web = self._start("web-1").wait_ready(3 * WAIT_S)
+        self.web.post("/v1/peers", {"addr": self.ann.get("/v1/status")["listen"][0]})
+        self._until_they_meet("zoo")
 
     def start_ann_again(self):
         self.ann = self._start("ann").wait_ready(3 * WAIT_S)

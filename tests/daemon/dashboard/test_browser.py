@@ -237,7 +237,7 @@ def test_the_pages_of_a_distributed_queue_are_live_and_count_its_shards(scene: S
         queues.create("spread", {"partitions": 2}, nodes=[scene.ids["ann"], scene.ids["bob"]])
         queues.create_channel("spread", "billing")
         queues.publish_many("spread", [b"job"] * 40)
-        show(page, "queues", "see its shards")
+        show(page, "queues", "distributed")
         show(page, "queue?realm=team&name=spread", "sums over 2 shards")
         page.screenshot(path=PICTURES / "queue-distributed.png")
         page.get_by_role("link", name="billing").click()

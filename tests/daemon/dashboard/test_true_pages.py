@@ -1,5 +1,6 @@
 """The pages say what the node has done, and offer only what it may do. Pictures go to build/screenshots/."""
 
+import json
 import re
 import shutil
 import signal
@@ -16,7 +17,8 @@ from playwright.sync_api import expect
 
 from bench.dashboard.browser import CHROMIUM, chromium
 from bench.harness.servers import free_port
-from dep2p import sync
+from dep2p import HandlerError, sync
+from dep2p.calls import durable_retries
 from dep2p.client import Client
 from dep2p.daemon.http.certificate import make_certificate
 from tests.daemon.dashboard.pair import quiet_pair
@@ -50,10 +52,10 @@ def log_in(browser):
     """Returns a page that is logged in to a daemon. An error of a script fails the test."""
     faults = []
 
-    def logged_in(daemon):
+    def logged_in(daemon, **options):
         page = context.new_page()
         page.on("pageerror", lambda error: faults.append(f"{error.message} {error.stack}"))
-        page.goto(daemon.post("/v1/dashboard/logins")["url"])
+        page.goto(daemon.post("/v1/dashboard/logins", options)["url"])
         expect(connection(page)).to_have_text("live")
         return page
 
@@ -319,6 +321,164 @@ def test_a_page_offers_only_what_the_role_allows(pair, log_in):
     show(page, "send", "Publish")
     for title, realms in (("Publish", ["zoo"]), ("Request", ["zoo"]), ("Subscribe", ["farm", "zoo"])):
         expect(page.get_by_role("form", name=title).locator("option")).to_have_text(realms)
+
+
+def row_of(page, table, text):
+    return page.get_by_role("table", name=table, exact=True).get_by_role("row").filter(has_text=text)
+
+
+def test_a_failing_reader_is_shown_and_its_messages_are_retried_and_dropped(pair, ann, web, log_in, monkeypatch):
+    monkeypatch.setattr(durable_retries, "_PATIENCE_S", 0.0)  # else the program first retries for a minute
+    bad, stored = {b"north is NaN", b"south is NaN"}, []
+    queues = ann.queues.of("zoo")
+    queues.create("readings", {"capture": "sensors.>"})
+
+    @web.on_message("sensors.>", realm="zoo", durable="database", order_by="topic", concurrency=2)
+    def store(message):
+        if message.body in bad:
+            raise KeyError("a secret")
+        stored.append(message.body)
+
+    web.handlers_ready()
+    for topic, body in (("north", b"north is NaN"), ("north", b"21"), ("south", b"south is NaN")):
+        ann.publish_reliably(f"sensors.{topic}", body, realm="zoo")
+    page = log_in(pair.ann)
+    show(page, "queue?realm=zoo&name=readings", "failing")
+    expect(row_of(page, "Named readers", "database").locator("[data-title='Keys waiting']")).to_have_text("2")
+    look(page, "failing-reader")
+    command = [sys.executable, "-m", "dep2p", "--data-dir", pair.ann.data_dir, "queue", "info", "readings"]
+    assert "2 set aside" in subprocess.check_output([*command, "--realm", "zoo"], text=True)
+    page.get_by_role("link", name="2 set aside by database").click()
+    expect(row_of(page, "Set aside", "sensors.north")).to_contain_text(re.compile(r"north is NaN\d+KeyErrorlater"))
+    look(page, "set-aside")
+    bad.remove(b"north is NaN")
+    page = log_in(pair.web)
+    # The finding takes five minutes, so the reader's node gets it in one planted view.
+    place = {"realm": "zoo", "queue": "readings", "durable": "database", "peer": pair.ann_id}
+    finding = {"level": "warn", "text": "It has set aside 2", "todo": "", "table": "queues", "set_aside": place}
+    view = json.dumps(pair.web.get("/v1/monitor?history=1") | {"attention": [finding]})
+    page.route("**/monitor/events?history=1*", lambda route: route.fulfill(body=f"data: {view}\n\n"))
+    page.reload()
+    page.get_by_role("link", name=finding["text"]).click()
+    click(page, "Retry the message on sensors.south")
+    expect(page.locator(".outcome")).to_contain_text("to try 1 message again now")
+    page = log_in(pair.ann)
+    show(page, "set-aside?name=readings&realm=zoo&durable=database", "south is NaN")
+    confirm(page, "Drop the message on sensors.south", "Drop")
+    expect(page.locator(".outcome")).to_contain_text("Dropped 1 message.")
+    queues.retry_set_aside("readings", "database")
+    expect(page.locator(".page")).to_contain_text("No message is set aside.")
+    until(lambda: stored == [b"north is NaN", b"21"], "the key goes on")
+    queues.delete("readings")
+
+
+def test_a_capture_says_what_a_pause_stops_takes_a_publish_and_refuses_a_put(pair, ann, log_in):
+    queues = ann.queues.of("zoo")
+    queues.create("doors", {"capture": "door.>"})
+    page = log_in(pair.ann)
+    show(page, "queue?realm=zoo&name=doors", "History")
+    click(page, "Pause its channels")
+    for place in (".outcome", ".page"):
+        expect(page.locator(place)).to_contain_text("its durable readers go on receiving")
+    look(page, "capture-paused")
+    show(page, "queues", "channels paused")
+    show(page, "send", "Publish")
+    expect(submit_in_zoo(page, "Publish", topic="door.1")).to_contain_text(
+        "Published to the capture doors on this node."
+    )
+    expect(submit_in_zoo(page, "Publish", topic="window.1")).to_contain_text("no neighbour, subscription or capture")
+    expect(submit_in_zoo(page, "Put into a queue", queue="doors")).to_contain_text("no durable reader would get")
+    look(page, "send-capture")
+    until(lambda: (info := queues.info("doors")).messages + info.kept == 1, "it has stored only the publish")
+    queues.delete("doors")
+
+
+def test_the_outbox_shows_storage_and_expiry_and_a_stale_row_is_no_success(pair, web, log_in):
+    @web.on_notify("pay", realm="zoo")
+    def refuse(message):
+        raise HandlerError(f"cannot pay {message.body}")
+
+    web.handlers_ready()
+    for peer, name in ((pair.gone_id, "later"), (pair.web_id, "pay")):
+        call = {"peer": peer, "realm": "zoo", "name": name, "data": "card 4711", "encoding": "utf-8", "ttl_s": 7_200}
+        pair.ann.post("/v1/deliveries", call)
+    page = log_in(pair.ann, read_only=True)
+    show(page, "failed", "a read-only login cannot see why")
+    expect(page.locator(".page")).not_to_contain_text("4711")
+    show(page, "failed?filter=4711", "No row matches")
+    page = log_in(pair.ann)
+    show(page, "outbox", "Storage")
+    expect(row_of(page, "Waiting messages", "later").locator("[data-title='Expires in']")).to_contain_text("1h 5")
+    expect(row_of(page, "Storage", "all messageszoo")).to_contain_text(re.compile(r"on disk[\d.]+ K?i?B[\d.]+ [MG]iB"))
+    look(page, "outbox-storage")
+    show(page, "failed", "cannot pay b'card 4711'")
+    click(page, "Send again")
+    expect(page.locator(".outcome")).to_contain_text("again, with a new time to live of 2h")
+    until(lambda: pair.ann.get("/v1/outbox?failed=1")["items"], "it has failed again")
+    page.reload()
+    expect(page.locator(".page")).to_contain_text("cannot pay")
+    click(page, "Freeze")
+    for failed in (False, True):
+        pair.ann.post("/v1/outbox/drop", {"all": True, "failed": failed})
+    click(page, "Send again")
+    expect(page.get_by_role("alert")).to_contain_text("“Send again” did not complete: Nothing was sent")
+
+
+def test_a_batch_shows_its_progress_and_failures(pair, ann, log_in):
+    with ann.queues.create("render").submit_many([b"frame"] * 4, name="film"):
+        until(lambda: ann.queues.info("render").messages == 4, "the jobs are submitted")
+    reject_all(ann, "render", 1)
+    page = log_in(pair.ann)
+    show(page, "queue?realm=&name=render", "Batches")
+    expect(row_of(page, "Batches", "film")).to_contain_text(re.compile("failing1 of 4 ended010"))
+    look(page, "batch")
+    ann.queues.delete("render")
+
+
+def test_a_distributed_queue_counts_all_shards_and_says_which_part_of_an_action_happened(pair, ann, log_in):
+    queues = ann.queues.of("zoo")
+    shards = queues.create("orders", {"partitions": 2}, nodes=[pair.ann_id, pair.web_id]).info().shards
+    for number in range(12):
+        queues.publish("orders", b"order", key=str(number))
+    here = queues.info(shards[0].shard).messages
+    assert 0 < here < 12
+    page = log_in(pair.ann)
+    show(page, "queues", "distributed")
+    expect(row_of(page, "Queues on this node", "distributed").locator("[data-title=Waiting]")).to_have_text("12")
+    look(page, "queues-distributed")
+    show(page, "queue?realm=zoo&name=orders", "Unfinished12 messages")
+    expect(row_of(page, "Shards", shards[1].shard)).to_contain_text("web-1")
+    look(page, "shards")
+    show(page, "members?filter=zoo", "web-1")
+    click(page, "Remove web-1")
+    expect(page.get_by_role("dialog")).to_contain_text(re.compile("This cuts off partition .*orders.*queue move"))
+    look(page, "remove-holder")
+    click(page, "Cancel")
+    with queues.consume("orders", "workers", count=12) as messages:
+        for message in messages:
+            message.reject("no")
+    show(page, "overview", f"{12 - here} dead letters in other members' shards of orders")
+    expect(page.locator(".figure").filter(has_text="Dead letters").locator("strong")).to_have_text("12")
+    show(page, "dead-letters", "with all their shards")
+    look(page, "dead-letters-distributed")
+    page.get_by_role("link", name="12 dead letters of workers").click()
+    click(page, "Replay all 12")
+    pair.web.end()
+    try:
+        click(page.get_by_role("dialog"), "Replay all 12")
+        alert = page.locator(".outcome").get_by_role("alert")
+        expect(alert).to_contain_text(
+            f"“Replay all 12” did not complete: the chosen dead letters ({here}) of partition"
+        )
+        expect(alert).not_to_contain_text("`")
+        look(page, "replayed-in-part")
+        show(page, "queue?realm=zoo&name=orders", "unreachable")
+        click(page, "Pause the queue")
+        expect(alert).to_contain_text(re.compile("“Pause the queue” did not complete: .* are already paused"))
+        expect(alert).not_to_contain_text("stream send")
+    finally:
+        pair.start_web_again()
+    queues.delete("orders")
 
 
 def test_an_ended_login_says_why_and_takes_even_a_frozen_page_away(pair, ann, log_in):

@@ -139,5 +139,5 @@ async def channels_of(node):
 
 def findings(node):
     """Return what `dep2p check` says about channels, with its advice."""
-    found = attention_of(NodeCondition(channels=node.services().channel_troubles()))
+    found = attention_of(NodeCondition(channels=[("test", *each) for each in node.services().channel_troubles()]))
     return " ".join(f"{each.text}. {each.todo}" for each in found)

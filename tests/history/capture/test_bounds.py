@@ -8,7 +8,8 @@ from tests.history.capture.test_capture import fleet, numbered, reliably
 
 
 def findings(node):
-    return [each.text for each in attention_of(NodeCondition(histories=node.services().captures.short_histories()))]
+    histories = [("test", each) for each in node.services().captures.short_histories()]
+    return [each.text for each in attention_of(NodeCondition(histories=histories))]
 
 
 @pytest.mark.parametrize(

@@ -135,7 +135,7 @@ async def test_a_forgotten_copy_that_returns_is_reported_and_attracts_no_worker(
         await publish(app, [0])
         first = await hubs.start(first)
         await trio.sleep(3 * ROUND_S)
-        assert all(f"billing --realm REALM --peer {first.peer_id}" in findings(each) for each in (first, second))
+        assert all(f"billing --peer {first.peer_id} --realm test" in findings(each) for each in (first, second))
         assert await work(await billing(first)) == await work(await first.queues.find("events")) == []
         await first.queues.of().delete_channel("events", "billing")
         await trio.sleep(3 * ROUND_S)

@@ -107,7 +107,7 @@ async def test_a_reader_that_is_killed_by_a_message_deep_in_its_backlog_is_soon_
         assert await findings([site])
 
         (finding,) = (await site.admin.monitor()).attention
-        assert "`dep2p subscribe TOPIC --durable NAME -n 1`" in finding.todo
+        assert "`dep2p subscribe 'sensors.>' --durable audit -n 1 --realm " in finding.todo
         async with site.subscribe("sensors.>", durable="audit") as messages:
             assert (await anext(messages)).body == b"100"
         assert not await findings([site])

@@ -15,7 +15,8 @@ __all__ = ["disk", "hubs", "network"]
 
 
 def warnings(node):
-    return " ".join(each.text for each in attention_of(NodeCondition(captures=node.services().captures.conditions())))
+    captures = [("test", each) for each in node.services().captures.conditions()]
+    return " ".join(each.text for each in attention_of(NodeCondition(captures=captures)))
 
 
 @pytest.mark.parametrize("bound", ["items_max", "bytes_max"])

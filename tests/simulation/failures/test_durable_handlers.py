@@ -3,13 +3,15 @@
 import re
 import shlex
 
+import msgspec
 import pytest
 import trio
 
 from dep2p import Lagged
+from dep2p.errors import ProtocolError
 from dep2p.gossipsub.headers import APP_ENTRIES_MAX
 from dep2p.node.history.capture.reading import set_aside
-from dep2p.protocols.capture import aside
+from dep2p.protocols.capture import aside, wire
 from tests.simulation.failures.programs import Service, capture, durable, publish, texts
 from tests.simulation.scripted import play
 
@@ -52,6 +54,8 @@ def test_a_key_waits_for_its_failed_message_while_the_others_go_on_and_a_drop_fr
             assert "holds 1 key (shop.north): it has 1 failed message (KeyError), and 3 behind" in finding
             drop = shlex.split(re.findall("`(.*?)`", finding)[1])
             assert drop == ["dep2p", "queue", "durable", "drop", "events", "d", "--realm", drop[7], *peer]
+            place = (await stage.findings(machine))[0].set_aside
+            assert (place.queue, place.durable, place.peer) == ("events", "d", peer[1] if peer else None)
         assert await of_name(stage, "drop_set_aside", "d") == 1
         await trio.sleep(40)
         assert await texts(stage, 0) == [] == await texts(stage, 1)
@@ -391,3 +395,68 @@ def test_an_outage_keeps_the_order_and_a_bad_message_stops_nothing_beside_a_daem
     play(script, machines=1, old_machines=(0,))
     assert [each for each in stored if each != 15] == [each for each in range(15) if each not in bad]
     assert stored[-1] == 15
+
+
+@pytest.mark.parametrize("machine", [0, 1])
+def test_a_retry_ends_the_long_pauses_of_the_chosen_messages(machine):
+    stored, bad = [], {0, 1}
+
+    async def script(stage):
+        await capture(stage)
+        durable(stage, machine, storing(stored, bad))
+        await publish(stage, range(3), pause_s=40)
+        await trio.sleep(600)
+        first, second = await of_name(stage, "set_aside", "d")
+        assert await of_name(stage, "retry_set_aside", "d", [first.id]) == 1
+        await trio.sleep(5)
+        assert [each.attempts for each in await of_name(stage, "set_aside", "d")] == [
+            first.attempts + 1,
+            second.attempts,
+        ]
+        bad.clear()
+        assert await of_name(stage, "retry_set_aside", "d") == 2
+        await trio.sleep(5)
+        assert stored == [2, 0, 1] and await of_name(stage, "set_aside", "d") == []
+
+    play(script)
+
+
+def test_a_retry_frees_a_key_and_keeps_its_order():
+    stored, bad = [], {0}
+
+    async def script(stage):
+        await capture(stage)
+        durable(stage, 1, storing(stored, bad), **BY_TOPIC)
+        await publish(stage, range(3))
+        await trio.sleep(100)
+        await of_name(stage, "retry_set_aside", "d")  # its next pause of 30 s starts now
+        await trio.sleep(5)
+        bad.clear()
+        await of_name(stage, "retry_set_aside", "d")
+        await trio.sleep(5)
+        assert stored == [0, 1, 2]
+
+    play(script)
+
+
+def test_a_retry_says_why_the_reader_cannot_be_asked(monkeypatch):
+    async def refused(stage, why):
+        async with stage.program(1, "operator") as client:
+            with pytest.raises(ProtocolError, match=why):
+                await client.queues.at(stage.peers[0]).retry_set_aside("events", "d")
+
+    async def script(stage):
+        await capture(stage)
+        service = durable(stage, 1, storing([], {0}))
+        await publish(stage, [0], pause_s=100)
+        with monkeypatch.context() as patched:  # as in dep2p 0.15.0
+            patched.setattr(wire, "_REQUESTS", msgspec.msgpack.Decoder(wire.Open | wire.ReadLog | wire.Save))
+            await refused(stage, "too old for a retry: upgrade it")
+        service.end()
+        await trio.sleep(60)
+        await refused(stage, "no program is reading 'd': start it")
+        await stage.stop(1)
+        with pytest.raises(ValueError, match="does not answer: start it"):
+            await of_name(stage, "retry_set_aside", "d")
+
+    play(script)

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from dep2p.control.monitor import Attention
+from dep2p.control.monitor import Attention, DurablePlace
 from dep2p.protocols.capture.condition import AsideCondition
 from dep2p.types import PeerId
 
@@ -41,13 +41,17 @@ def _finding(own: PeerId | None, realm: str, name: AsideCondition) -> Attention:
         text = f"{subject} is held up, as in an outage: it has {failures}, and {waiting:,} behind them"
     else:
         text = f"{subject} has set aside {failures}, and the rest flows"
+    place = None
     if name.queue:
-        peer = "" if name.host == own else f" --peer {name.host}"
-        words = f"{shlex.join([name.queue, name.selector, '--realm', realm])}{peer}"
+        peer = None if name.host == own else name.host
+        place = DurablePlace(realm=realm, queue=name.queue, durable=name.selector, peer=peer)
+        words = shlex.join([name.queue, name.selector, "--realm", realm, *(("--peer", peer) if peer else ())])
         todo = (
             f"Fix its handler, or what that needs; the messages then come again. `dep2p queue durable failed {words}` "
             f"lists the failed ones, and `dep2p queue durable drop {words}` gives them up."
         )
     else:  # no copy has answered, or it runs dep2p 0.15.0
         todo = "Fix its handler, or what that needs; the messages then come again. Its program's log has the errors."
-    return Attention(kind="delays", level="warn", text=text, todo=todo, table="queues", filter=name.queue)
+    return Attention(
+        kind="delays", level="warn", text=text, todo=todo, table="queues", filter=name.queue, set_aside=place
+    )

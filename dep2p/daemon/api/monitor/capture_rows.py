@@ -45,7 +45,15 @@ def reader_rows(control: Control, realm: str, queue: "Queue", names: Mapping[str
             queue=queue.name,
             realm=realm,
             kind="durable name",
-            state=_state(each.lag, is_overtaken=each.is_overtaken, is_partial=each.is_lag_partial),
+            state=_state(
+                each.lag,
+                is_overtaken=each.is_overtaken,
+                is_partial=each.is_lag_partial,
+                is_failing=bool(each.set_aside),
+            ),
+            set_aside=each.set_aside,
+            held_keys=each.held_keys,
+            durable_id=each.id,
             lag=each.lag,
             lag_is_partial=each.is_lag_partial,
             topic=each.topic,
@@ -70,9 +78,11 @@ def reader_rows(control: Control, realm: str, queue: "Queue", names: Mapping[str
     return durables + jobs
 
 
-def _state(lag: int, *, is_overtaken: bool, is_partial: bool = False) -> str:
+def _state(lag: int, *, is_overtaken: bool, is_partial: bool = False, is_failing: bool = False) -> str:
     if is_overtaken:
         return "missed messages"
+    if is_failing:
+        return "failing"
     if lag:
         return "behind"
     return "may be behind" if is_partial else "up to date"

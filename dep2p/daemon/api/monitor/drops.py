@@ -1,13 +1,14 @@
 """Reads the counters of drops, delays and refusals, and turns their recent rises into findings."""
 
 import math
+import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import trio
 
-from dep2p.control.monitor import Attention
+from dep2p.control.monitor import AnyRow, Attention, BacklogRow
 from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.monitor.drop_counters import SHOWN, ShownCounters, shown_as
 from dep2p.daemon.recent_counts import WINDOW_MINUTES, CountKey, Rise
@@ -49,8 +50,18 @@ def ends_soon(rises: Mapping[CountKey, Rise]) -> bool:
     )
 
 
-def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
-    """Yield a finding for each entry of the table whose counters have risen."""
+def _with_queue(todo: str, name: str, queues: Sequence[AnyRow]) -> str:
+    """Put a queue into the commands of a remedy, unless that could be the wrong one, or a shard."""
+    if " QUEUE" not in todo:
+        return todo
+    rows = [each for each in queues if isinstance(each, BacklogRow) and each.name == name]
+    if len(rows) != 1 or rows[0].name_note:
+        return todo
+    return todo.replace(" QUEUE", " " + shlex.join([name, *(("--realm", rows[0].realm) if rows[0].realm else ())]))
+
+
+def drop_findings(rises: Mapping[CountKey, Rise], queues: Sequence[AnyRow] = ()) -> Iterator[Attention]:
+    """Yield a finding for each entry of the table whose counters have risen. ``queues``: the rows of that table."""
     by_entry: dict[ShownCounters | None, list[tuple[CountKey, Rise]]] = {}
     for key, rise in rises.items():
         by_entry.setdefault(shown_as(key.name), []).append((key, rise))
@@ -69,4 +80,5 @@ def drop_findings(rises: Mapping[CountKey, Rise]) -> Iterator[Attention]:
         ]
         more = f" and {len(found) - len(named):,} more" if len(found) > len(named) else ""
         text = f"{entry.text} (last {WINDOW_MINUTES} minutes: {', '.join(named)}{more})"
-        yield Attention(kind=entry.kind, cause=entry.cause, level="warn", text=text, todo=entry.todo, table=entry.table)
+        todo = _with_queue(entry.todo, found[0][0].queue, queues)
+        yield Attention(kind=entry.kind, cause=entry.cause, level="warn", text=text, todo=todo, table=entry.table)

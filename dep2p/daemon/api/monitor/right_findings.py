@@ -38,5 +38,5 @@ def orphaned_schedule_finding(schedule: OrphanedSchedule) -> Attention:
         "was removed or replaced"
     )
     arguments = f"{schedule.queue} {schedule.name} --realm {shlex.quote(schedule.realm)}"
-    todo = f"Set it again with `dep2p queue schedule set`, or delete it with `dep2p queue schedule rm {arguments}`."
+    todo = f"Have a current member set it again, or delete it with `dep2p queue schedule rm {arguments}`."
     return Attention(kind="problem", level="warn", text=text, todo=todo, table="queues")

@@ -6,6 +6,7 @@ from typing import Final
 
 from dep2p.control.monitor import Attention
 from dep2p.control.rights import TokenSummary
+from dep2p.daemon.api.monitor.advice import command
 
 _NAMED_MAX: Final = 5
 
@@ -22,6 +23,7 @@ def token_findings(tokens: Iterable[TokenSummary]) -> Iterator[Attention]:
         kind="token",
         level="warn",
         text=f"Tokens that are in use expire soon: {', '.join(named)}",
-        todo="Run `dep2p token revoke NAME`, create the token again with the same name, and give it to its program.",
+        todo=f"Run {command('token revoke', ending[0][1])}, create the token again with the same name, and give it to "
+        "its program. Do the same for any other.",
         table="log",
     )

@@ -16,7 +16,7 @@ from dep2p.daemon.api.fields import field_problem, query_fields, read_call
 from dep2p.daemon.api.route_rights import owner_only
 from dep2p.daemon.api.route_types import EVENTS, NETWORK_QUERY, REALM_QUERY, Flag, Query, RouteTypes, returns, takes
 from dep2p.daemon.api.routing import ApiRoute, path_text
-from dep2p.daemon.asgi import ASGIApp, HttpRequest
+from dep2p.daemon.asgi import HIDES_PAYLOADS, ASGIApp, HttpRequest
 from dep2p.daemon.problems import Problem, json_response
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.errors import AccessDeniedError
@@ -58,7 +58,7 @@ def _query(request: HttpRequest) -> "MonitorQuery":
 async def view(control: Control, request: HttpRequest) -> ASGIApp:
     """Return the node's health, its rates, and one page of a table."""
     monitor = await _monitor(control)
-    return json_response(await monitor.view(_query(request)))
+    return json_response(await monitor.view(_query(request), hides_texts=request.scope.get(HIDES_PAYLOADS, False)))
 
 
 async def views(control: Control, request: HttpRequest) -> ASGIApp:
@@ -67,7 +67,7 @@ async def views(control: Control, request: HttpRequest) -> ASGIApp:
     from dep2p.daemon.api.monitor.feeds import ServerSentEvents
     from dep2p.daemon.api.monitor.service import INTERVAL_S
 
-    next_view = partial(monitor.view, _query(request))
+    next_view = partial(monitor.view, _query(request), hides_texts=request.scope.get(HIDES_PAYLOADS, False))
     return ServerSentEvents(control.subscriptions, nullcontext(next_view), INTERVAL_S)
 
 

@@ -5,6 +5,7 @@ import { queryText } from "./route.js";
 const RETRY_MS = 1500;
 const SILENCE_MS = 15000;
 const SELDOM_S = 10;
+const REFUSED_REQUEST = "D1005";
 
 /** { key, read_only }, or null. */
 export const login = stored("login", null);
@@ -23,7 +24,8 @@ export const hasRight = (view, realm, kind) => !realm || Boolean(view.rights[rea
 export class Problem extends Error {
   constructor({ detail, code, try: todo }) {
     super(detail);
-    Object.assign(this, { code, todo });
+    // The advice for a refused request is about fields and options, which a page's user has not typed.
+    Object.assign(this, { code, todo: code === REFUSED_REQUEST ? null : todo });
   }
 }
 

@@ -14,6 +14,7 @@ import { overview } from "./pages/overview.js";
 import { queue, queues } from "./pages/queues.js";
 import * as realm from "./pages/realm.js";
 import { send } from "./pages/send.js";
+import { setAside } from "./pages/set-aside.js";
 import { topic, topics } from "./pages/topics.js";
 import { Empty, Failure, Field, Peer, State } from "./parts.js";
 import {
@@ -28,6 +29,7 @@ import {
   useState,
 } from "./preact.js";
 import { href, queryText, replace, route } from "./route.js";
+import { useWholeView } from "./shards.js";
 
 const PAGES = new Map(
   Object.entries({
@@ -44,6 +46,7 @@ const PAGES = new Map(
     channel,
     "dead-letters": deadLetters,
     letters,
+    "set-aside": setAside,
     send,
     ...realm,
     ...outbox,
@@ -159,7 +162,8 @@ function Dashboard({ page: name, params }) {
   const page = PAGES.get(name) ?? NO_PAGE;
   const { filter, sort, offset, ...subject } = params;
   const identity = name + queryText(subject);
-  const [{ view, viewOf }, setView] = useState({});
+  const [{ view: ownView, viewOf }, setView] = useState({});
+  const view = useWholeView(ownView, identity);
   const query = { filter, sort, offset, ...page.query(params) };
   const feedName = `${href(name, params)} ${revision.use()}`;
   const [frozenFeed, setFrozenFeed] = useState(null);

@@ -6,13 +6,16 @@ const TONES = new Map(
   Object.entries({
     good: [
       ...["up", "direct", "active", "attached", "connected", "mesh", "ok", "public", "live", "open", "arrived"],
-      ...["capturing", "up to date"],
+      ...["capturing", "up to date", "finished"],
     ],
     warn: [
       ...["relayed", "limited relay", "no consumer", "paused", "detached", "warning", "warn", "draining", "stopping"],
-      "stalled",
+      ...["stalled", "channels paused"],
     ],
-    bad: ["down", "failed", "expired", "error", "critical", "fail", "none", "offline", "removed", "missed messages"],
+    bad: [
+      ...["down", "failed", "expired", "error", "critical", "fail", "none", "offline", "removed", "missed messages"],
+      ...["failing", "unreachable"],
+    ],
   }).flatMap(([tone, words]) => words.map((word) => [word, tone])),
 );
 
@@ -29,11 +32,11 @@ export function Peer({ peer, name }) {
   >`;
 }
 
-/** A sentence with `commands` in it. */
+/** A sentence with `commands` in it. A command keeps its whole peer ids, so that it runs as shown. */
 export const Prose = ({ text }) =>
   plain(text)
     .split("`")
-    .map((part, index) => (index % 2 ? html`<code class="command">${part}</code>` : part));
+    .map((part, index) => (index % 2 ? html`<code class="command">${part}</code>` : brief(part)));
 
 export const Card = ({ title, tools, children }) =>
   html`<section class="card">
@@ -48,11 +51,13 @@ export const Card = ({ title, tools, children }) =>
 
 export const Empty = ({ text }) => html`<p class="empty"><${Prose} text=${text} /></p>`;
 
-export const Failure = ({ problem }) =>
+/** `action` names what the user has tried, which may have happened in part. */
+export const Failure = ({ problem, action }) =>
   problem &&
   html`<div class="banner bad" role="alert">
     <div>
-      <strong>${brief(problem.message)}</strong> ${problem.code && html`<code>${problem.code}</code>`}<br /><${Prose}
+      <strong>${action && `“${plain(action)}” did not complete: `}<${Prose} text=${problem.message} /></strong>
+      ${" "}${problem.code && html`<code>${problem.code}</code>`}<br /><${Prose}
         text=${problem.todo}
       />
     </div>
@@ -125,7 +130,7 @@ export const Findings = ({ findings }) =>
         html`<li>
           <${State} word=${level} />
           <div>
-            ${to ? html`<a href=${to}>${brief(text)}</a>` : brief(text)}
+            <${to ? "a" : "span"} href=${to}><${Prose} text=${text} /><//>
             <p><${Prose} text=${todo} /></p>
           </div>
         </li>`,

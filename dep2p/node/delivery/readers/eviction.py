@@ -143,8 +143,8 @@ class Eviction:
 
     # For the operator
 
-    def filling_rooms(self) -> list[FillingRoom]:
-        """Return the rooms that are half full of messages which have waited for a while."""
+    def rooms(self) -> list[FillingRoom]:
+        """Return all rooms."""
         bounds, late_s = self._bounds, trio.current_time() - PATIENCE_S
         own, held = Counter[PeerId](), Counter[PeerId]()
         for lane in self._log.listed_lanes():
@@ -154,14 +154,17 @@ class Eviction:
         shared = Counter(self._absent.shares.backlogs() if shared_bytes > bounds.part_bytes * WARN_FROM else ())
         for member in shared:
             shared[member] = min(shared[member], shared_bytes)  # a share still counts the copies that have expired
-        rooms = [
+        return [
             FillingRoom("outbox", bounds.used_bytes, bounds.capacity_bytes, own.most_common()),
             FillingRoom("shared", shared_bytes, bounds.part_bytes, shared.most_common()),
             FillingRoom("holder", bounds.held_bytes(), bounds.part_bytes, held.most_common()),
         ]
+
+    def filling_rooms(self) -> list[FillingRoom]:
+        """Return the rooms that are half full of messages which have waited for a while."""
         return [
             each
-            for each in rooms
+            for each in self.rooms()
             if each.used_bytes > each.room_bytes * WARN_FROM
             and sum(size for _peer, size in each.backlogs) > each.room_bytes * SMALL_SHARE
         ]

@@ -60,6 +60,8 @@ from dep2p.protocols.capture.wire import (
     HandOver,
     Open,
     ReadLog,
+    RetryBegun,
+    RetryFailed,
     S,
     Save,
     TakeOver,
@@ -358,9 +360,22 @@ class Captures:
 
     def durable_names(self, name: str) -> "DurableNameAdmin":
         """Return the object that lists, resets and deletes a queue's durable names. Raises QueueNotFoundError."""
-        for queue, running in self._running.items():
+        return self._running[self._running_queue(name)].history.names
+
+    async def retry_set_aside(self, name: str, durable: str, ids: Sequence[str] | None) -> int:
+        """See `CaptureHost`."""
+        from dep2p.node.history.capture.positions.retry_request import ask_for_retry
+
+        queue = self._running_queue(name)
+        _, note, keys = self._running[queue].history.names.chosen(durable, ids)
+        if keys:
+            await ask_for_retry(self, _capture_of(queue), note, keys)
+        return len(keys)
+
+    def _running_queue(self, name: str) -> "Queue":
+        for queue in self._running:
             if queue.name == name:
-                return running.history.names
+                return queue
         raise QueueNotFoundError(f"the queue {name!r} is not capturing its topics now: run `dep2p check`")
 
     @property
@@ -642,6 +657,8 @@ class Captures:
             for reader in list(self._readers):
                 await reader.hand_over_for(peer, request)
             return HandedOver()
+        if isinstance(request, RetryFailed):
+            return RetryBegun(any(reader.retry_for(peer, request) for reader in self._readers))
         queue = self._queue_for(peer, request)
         history = self._running[queue].history
         if isinstance(request, Open):

@@ -12,7 +12,7 @@ from dep2p.node.queues.broker.dead_letters import DeadLetter
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.node.queues.broker.first_filter import require_no_loss
 from dep2p.node.queues.broker.inspector import StoredMessage
-from dep2p.node.queues.broker.interfaces import DurableNameAdmin
+from dep2p.node.queues.broker.interfaces import CaptureHost, DurableNameAdmin
 from dep2p.node.queues.broker.log_reader import LogReader
 from dep2p.node.queues.broker.offset_reader import find_offsets, read_columns
 from dep2p.node.queues.broker.operations.batches import forget_batch, read_outcomes
@@ -403,11 +403,14 @@ class BrokerAdmin:
         queue = await self._engine.loaded(self._namespace, name)
         return DeferredMessages(self._engine, self._engine.inspector, queue, channel)
 
-    def _durable_names(self, name: str) -> DurableNameAdmin:
+    def _captures_with(self, name: str) -> CaptureHost:
         queue, captures = self._engine.registry.find(self._namespace, name), self._engine.captures.get(self._namespace)
         if captures is None or not queue.options.capture:
             raise ValueError(f"the queue {name!r} captures no topics, so it has channels and no durable names")
-        return captures.durable_names(name)
+        return captures
+
+    def _durable_names(self, name: str) -> DurableNameAdmin:
+        return self._captures_with(name).durable_names(name)
 
     async def list_durables(self, request: durables.ListDurables) -> durables.DurablePage:
         """List durable names."""
@@ -427,6 +430,11 @@ class BrokerAdmin:
         """Give up what a durable name has set aside."""
         count = await self._durable_names(request.queue).drop_set_aside(request.durable, request.ids)
         return durables.SetAsideDropped(messages=count)
+
+    async def retry_set_aside(self, request: durables.RetrySetAside) -> admin.MessageCount:
+        """Have a durable name try again what it has set aside."""
+        count = await self._captures_with(request.queue).retry_set_aside(request.queue, request.durable, request.ids)
+        return admin.MessageCount(messages=count)
 
     async def set_schedule(self, request: schedules.SetSchedule) -> schedules.ScheduleInfo:
         """Make or replace a schedule."""
@@ -545,6 +553,7 @@ _METHODS: Final[Mapping[type[AdminRequest[AdminReply]], Callable[[BrokerAdmin, A
     durables.DeleteDurable: BrokerAdmin.change_durable,
     durables.ListSetAside: BrokerAdmin.list_set_aside,
     durables.DropSetAside: BrokerAdmin.drop_set_aside,
+    durables.RetrySetAside: BrokerAdmin.retry_set_aside,
     schedules.SetSchedule: BrokerAdmin.set_schedule,
     schedules.ListSchedules: BrokerAdmin.list_schedules,
     schedules.DeleteSchedule: BrokerAdmin.delete_schedule,

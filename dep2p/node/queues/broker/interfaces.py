@@ -218,6 +218,13 @@ class CaptureHost(Protocol):
         """Return the durable names of a queue. Raises QueueNotFoundError."""
         ...
 
+    async def retry_set_aside(self, name: str, durable: str, ids: Sequence[str] | None) -> int:
+        """Have a durable name's subscription try some or all of its failed messages now, and return how many.
+
+        Raises QueueNotFoundError, QueueMessageNotFoundError, and ``ValueError`` if no subscription can be asked.
+        """
+        ...
+
     def copies_of(self, name: str) -> tuple[CopyInfo, ...]:
         """Say how far a queue is behind the other copies of its capture."""
         ...

@@ -1,7 +1,7 @@
 // Reliable messages that wait, and those that have failed.
 import { Action } from "../actions.js";
 import { call, post, useAnswer } from "../api.js";
-import { count, counted, peerLabel } from "../format.js";
+import { age, count, counted, peerLabel } from "../format.js";
 import { Card, Tabs } from "../parts.js";
 import { html } from "../preact.js";
 import { href } from "../route.js";
@@ -10,8 +10,17 @@ import { LiveTable, Table } from "../table.js";
 const TWICE = "The receiver may have handled a message whose answer was lost; it then handles it twice.";
 const MEMBERS_SHOWN = 200;
 
-const replay = (chosen) => async () =>
-  `Sending ${counted((await post("v1/outbox/replay", chosen)).replayed, "message")} again.`;
+/** `listed` is the number of messages that the page has shown, and `life` their time to live in words. */
+const replay = (chosen, listed, life) => async () => {
+  const { replayed } = await post("v1/outbox/replay", chosen);
+  const why = "no longer in this list, or for a bridge without room";
+  if (!replayed) throw new Error(`Nothing was sent: ${listed === 1 ? "the message is" : "the messages are"} ${why}`);
+  const rest = replayed < listed ? ` The other ${count(listed - replayed)} are ${why}.` : "";
+  return `Sending ${counted(replayed, "message")} again${life && `, with ${life}`}.${rest}`;
+};
+
+const OWN_LIFE = "the whole time to live that each had at first";
+const lifeOf = ({ ttl_s }) => (ttl_s ? `a new time to live of ${ttl_s < 1 ? `${ttl_s}s` : age(ttl_s)}` : "");
 
 const drop = (chosen) => async () => {
   const { dropped, may_arrive } = await post("v1/outbox/drop", chosen);
@@ -38,6 +47,15 @@ function Backlogs({ time_s }) {
   return html`<${Card} title=${label}><${Table} label=${label} columns=${table.columns} rows=${table.rows} /><//>`;
 }
 
+function Rooms({ time_s }) {
+  const query = { table: "rooms", limit: MEMBERS_SHOWN };
+  const table = useAnswer(() => call("GET", "v1/monitor", { query }), [time_s]).data?.table;
+  if (!table?.total) return null;
+  return html`<${Card} title="Storage">
+    <${Table} label="Storage" columns=${table.columns} rows=${table.rows} />
+  <//>`;
+}
+
 function Waiting({ view }) {
   const flush = () => post("v1/outbox/flush").then(() => "Trying every receiver now.");
   const actions = (row) =>
@@ -57,7 +75,7 @@ function Waiting({ view }) {
       empty="No reliable message is waiting."
     >
       ${listed < all && html`<p class="card-foot">The list has the start of each backlog: ${count(listed)} of the ${count(all)} messages.</p>`}
-    <//>`;
+    <//><${Rooms} time_s=${view.time_s} />`;
 }
 
 function Failed({ view }) {
@@ -65,8 +83,8 @@ function Failed({ view }) {
   const actions = (row) =>
     html`<${Action}
         label="Send again"
-        run=${replay({ id: row.message_id, realm: row.realm })}
-        ask=${row.may_have_been_taken && { title: "Send it again?", text: TWICE }}
+        run=${replay({ id: row.message_id, realm: row.realm }, 1, lifeOf(row))}
+        ask=${row.may_have_been_taken && { title: `Send it again${row.ttl_s ? `, with ${lifeOf(row)}` : ""}?`, text: TWICE }}
       />
       <${Action}
         label="Forget"
@@ -80,13 +98,13 @@ function Failed({ view }) {
     matching === total &&
     html`<${Action}
       label="Send all ${count(total)} again"
-      run=${replay({ all: true })}
-      ask=${{ title: "Send all failed messages again?", text: TWICE }}
+      run=${replay({ all: true }, total, OWN_LIFE)}
+      ask=${{ title: "Send all failed messages again?", text: `They go with ${OWN_LIFE}. ${TWICE}` }}
     />`;
   return html`<${Both} view=${view} /><${LiveTable}
       label="Failed messages"
       table=${view.table}
-      without=${["tries"]}
+      without=${["tries", "expires_in_s"]}
       actions=${actions}
       tools=${tools}
       empty="No reliable message has failed."

@@ -41,9 +41,15 @@ const MqttClients = ({ figures, table }) =>
     <${Table} label="MQTT clients" columns=${table.columns} rows=${table.rows} />
   <//>`;
 
+function linkOf({ table, filter, set_aside }) {
+  if (!set_aside) return href(table, { filter: filter || null });
+  const { queue: name, ...place } = set_aside;
+  return href("set-aside", { name, ...place });
+}
+
 function Overview({ view }) {
   const { figures, attention, history } = view;
-  const findings = attention.map((each) => ({ ...each, to: href(each.table, { filter: each.filter || null }) }));
+  const findings = attention.map((each) => ({ ...each, to: linkOf(each) }));
   if (view.members_with_findings) {
     findings.push({
       level: "warn",

@@ -30,6 +30,8 @@ class CrashLoop(NamedTuple):
     attempts: int
     queue: str = ""
     """The queue of a channel; empty for a durable name."""
+    topic: str = ""
+    """The topic or pattern of a durable name."""
 
 
 class CrashLoops:
@@ -63,7 +65,9 @@ class CrashLoops:
 
     def recent(self) -> list[CrashLoop]:
         """List the names that have lately had `RUNS_MIN` fruitless runs."""
-        return [CrashLoop(each.name, each.count) for each in self.backlogs("") if each.state == "dying"]
+        return [
+            CrashLoop(each.name, each.count, topic=each.topic) for each in self.backlogs("") if each.state == "dying"
+        ]
 
     def backlogs(self, realm: str) -> list[Backlog]:
         """List for a trace the same names, and those that were lately stuck when they ended."""

@@ -128,7 +128,11 @@ class DurableLags:
     def crash_loops(self) -> list[CrashLoop]:
         """Return the durable names with unread messages whose programs keep restarting without finishing any."""
         unread = [each for each, _ in self._counted if each.info.lag]
-        return [CrashLoop(each.info.name, each.fruitless_runs) for each in unread if each.fruitless_runs > RUNS_MIN]
+        return [
+            CrashLoop(each.info.name, each.fruitless_runs, topic=each.info.topic)
+            for each in unread
+            if each.fruitless_runs > RUNS_MIN
+        ]
 
     def _lag(self, info: DurableInfo, oldest: _Unread | None) -> DurableLag:
         if oldest is None:
