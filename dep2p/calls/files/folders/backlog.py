@@ -24,7 +24,7 @@ import msgspec
 from anyio.to_thread import run_sync
 
 from dep2p.base.files.formats import UNREAD_FOLDERS, LaterReleaseError
-from dep2p.base.system.files import NO_FOLLOW, NO_WAIT
+from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, read_at, write_at
 from dep2p.calls.files.backlog import ListedFile, create_list, key_digest, release_list, take_list
 from dep2p.calls.files.transfer import FileTransfer
 from dep2p.errors.outside_text import one_line
@@ -95,7 +95,7 @@ class FolderBacklog:
         with ExitStack() as stack:
             if (descriptor := take_list(path, stack)) is None:
                 return None
-            UNREAD_FOLDERS.check_mark("the list", os.pread(descriptor, 64, 0).decode(errors="replace"), _MARK)
+            UNREAD_FOLDERS.check_mark("the list", read_at(descriptor, 64, 0).decode(errors="replace"), _MARK)
             listed, end = _FolderList(path, descriptor, is_inherited=True), os.fstat(descriptor).st_size
             # A last line without its end was being written at a kill, so its file has not got its name.
             while lines := list(_lines(listed, listed.size_bytes, end)):
@@ -249,12 +249,12 @@ def _write(listed: _FolderList, lines: bytes) -> None:
     """Write behind the settled lines."""
     data, written = lines if listed.size_bytes else _FIRST_LINE + lines, 0
     while written < len(data):
-        written += os.pwrite(listed.descriptor, data[written:], listed.size_bytes + written)
+        written += write_at(listed.descriptor, data[written:], listed.size_bytes + written)
 
 
 def _reread(listed: _FolderList, end: int) -> list[bytes]:
     start = listed.size_bytes or len(_FIRST_LINE)
-    return _LINE.findall(os.pread(listed.descriptor, end - start, start))
+    return _LINE.findall(read_at(listed.descriptor, end - start, start))
 
 
 def _has_lines(listed: _FolderList) -> bool:
@@ -263,13 +263,13 @@ def _has_lines(listed: _FolderList) -> bool:
 
 def _lines(listed: _FolderList, start: int, end: int) -> Iterator[tuple[int, bytes]]:
     """Yield the next whole lines with their offsets."""
-    for line in _LINE.finditer(os.pread(listed.descriptor, min(_READ_BYTES, end - start), start)):
+    for line in _LINE.finditer(read_at(listed.descriptor, min(_READ_BYTES, end - start), start)):
         yield start + line.start(), line[0]
 
 
 def _set_state(listed: _FolderList, offset: int, state: bytes) -> None:
     with suppress(OSError):  # at worst, the next run yields the file again
-        os.pwrite(listed.descriptor, state, offset)
+        write_at(listed.descriptor, state, offset)
 
 
 def _is_there(entry: UnreadEntry) -> bool:

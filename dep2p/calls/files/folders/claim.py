@@ -12,7 +12,15 @@ from typing import Final
 
 from dep2p.base.files.formats import FOLDER_MARK, LaterReleaseError
 from dep2p.base.seams import entropy
-from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, label_of, set_label, sync_open_directory
+from dep2p.base.system.files import (
+    DIRECTORY,
+    NO_FOLLOW,
+    NO_WAIT,
+    label_of,
+    set_label,
+    sync_open_directory,
+    write_at,
+)
 from dep2p.base.system.locks import lock_file
 from dep2p.calls.files.parts import is_own_part
 from dep2p.calls.files.storing import Declined
@@ -23,7 +31,7 @@ _MARK: Final = "dep2p-folder-v"
 
 def open_directory(name: str, parent: int) -> int:
     """Open a directory in an open one, and follow no link. Raises ``OSError``."""
-    return os.open(name, os.O_RDONLY | os.O_DIRECTORY | NO_FOLLOW, dir_fd=parent)
+    return os.open(name, os.O_RDONLY | DIRECTORY | NO_FOLLOW, dir_fd=parent)
 
 
 def hidden_name(key: str, suffix: str) -> str:
@@ -82,6 +90,6 @@ def _record(mark: int, top: int, inbox: int, name: str) -> None:
     set_label(top, label)
     set_label(mark, label)
     sync_open_directory(top)
-    os.pwrite(mark, f"{_MARK}{FOLDER_MARK.version}\n{name}\n".encode(), 0)
+    write_at(mark, f"{_MARK}{FOLDER_MARK.version}\n{name}\n".encode(), 0)
     os.fsync(mark)
     sync_open_directory(inbox)

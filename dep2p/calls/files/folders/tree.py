@@ -12,7 +12,7 @@ from typing import Final
 from unicodedata import normalize
 
 from dep2p.base.seams import entropy
-from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, sync_open_directory
+from dep2p.base.system.files import DIRECTORY, NO_FOLLOW, NO_WAIT, sync_open_directory
 from dep2p.base.system.locks import lock_file
 from dep2p.calls.files.folders.claim import claim_folder, hidden_name, open_directory
 from dep2p.calls.files.parts import is_at
@@ -42,7 +42,7 @@ class FolderTree:
         self._unsynced: set[str] = set()
         self._prefix, self._count = entropy.token_bytes(4).hex(), 0
         with ExitStack() as stack:
-            self._inbox = os.open(inbox, os.O_RDONLY | os.O_DIRECTORY)
+            self._inbox = os.open(inbox, os.O_RDONLY | DIRECTORY)
             stack.callback(os.close, self._inbox)
             if not os.path.lexists(self._path):
                 check_space(inbox, BLOCK_BYTES, free_bytes_min)
