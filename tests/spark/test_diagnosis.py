@@ -177,6 +177,13 @@ def test_a_slow_callers_queries_for_its_waiting_requests_blame_no_server(tmp_pat
     assert trace.findings(tmp_path, "failing-requests") == []
 
 
+def test_a_stopping_capture_that_refuses_its_readers_polls_is_not_blamed(tmp_path):
+    trace = Trace(["reader"])
+    trace.call("reader", "x", "$dep2p/history", "overloaded")
+    trace.call("reader", "y", "price", "overloaded")
+    assert [each.subject for each in trace.findings(tmp_path, "failing-requests")] == ["y"]
+
+
 def test_a_partition_has_its_sides_and_begins_with_its_first_loss(tmp_path):
     trace = Trace("abcde", end_s=100)
     for node in "abcde":
