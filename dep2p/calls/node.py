@@ -350,14 +350,14 @@ class BaseNode(ABC, Generic[ReceiptT, StreamT, SubscriptionT, GatheringT, TopicP
         invalid), and as :meth:`stream`.
         """
         from dep2p.calls.files.sending import check_source, send_over
-        from dep2p.calls.files.transfer import check_progress, local_path
+        from dep2p.calls.files.transfer import check_progress, source_path
         from dep2p.calls.files.turns import line_of
         from dep2p.protocols.messaging.file_transfer import PROTOCOL_NAME
 
         check_progress(progress)
         if not timeout_s > 0:
             raise ValueError(f"timeout_s is {timeout_s}: it must be above 0")
-        source, stream_name = local_path(path), name or PROTOCOL_NAME
+        source, stream_name = source_path(path), name or PROTOCOL_NAME
         check_source(source)
 
         def open_stream(reached: PeerId | None, idle_s: float | None) -> AbstractAsyncContextManager[StreamT]:

@@ -118,6 +118,12 @@ def test_lines_stay_apart_and_binary_output_stays_exact(capsysbinary, bodies, wr
     assert (out, err.count(b"warning")) == (written, warns)
 
 
+def test_an_unset_variable_does_not_send_the_current_directory(cli, offline):
+    done = cli("stream", "send", ANN, "")
+    assert done.code == 2 and "it is empty" in done.err
+    assert cli("stream", "send", ANN, ".").code == 0
+
+
 def test_two_files_of_one_name_get_a_warning(cli, offline):
     assert cli("stream", "send", ANN, "a/one.csv", "b/two.csv").err == ""
     done = cli("stream", "send", ANN, "a/run.csv", "b/run.csv")

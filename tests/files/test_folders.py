@@ -93,6 +93,14 @@ async def test_an_empty_folder_and_the_current_one_arrive_under_their_names(open
         await assert_arrived_once(world, world.folder / "scans")
 
 
+async def test_an_empty_path_does_not_send_the_current_directory(opened, autojump_clock):
+    async with opened() as world:
+        with chdir(written(world.folder / "home", {".ssh/key": 32})):
+            error = await world.send("")
+        assert isinstance(error, ValueError) and "is empty" in str(error)
+        assert not (world.inbox / "home").exists()
+
+
 async def test_a_file_with_only_a_new_time_is_compared_once_and_not_sent(opened, autojump_clock, monkeypatch):
     async with opened() as world:
         await world.send(folder := scans(world))

@@ -64,6 +64,13 @@ def local_path(path: Path | str) -> Path:
     return Path(expanduser(path))
 
 
+def source_path(path: Path | str) -> Path:
+    """Return the path to send. `Path` takes an empty one, as of an unset variable, for the whole current directory."""
+    if path == "":
+        raise ValueError('the path to send is empty: name a file or a folder, or "." for the current directory')
+    return local_path(path)
+
+
 def check_progress(progress: object) -> None:
     """Refuse a progress callback that would fail, or would never run, in the middle of a transfer."""
     if progress is not None and (not callable(progress) or inspect.iscoroutinefunction(progress)):
