@@ -35,7 +35,7 @@ def decode_token(text: str) -> SessionToken:
         raise SessionTokenError(f"a session token starts with {_PREFIX}: copy the whole word")
     body = text[len(_PREFIX) :]
     try:
-        raw = base64.b64decode(body + "=" * (-len(body) % 4), b"-_", validate=True)
+        raw = binascii.a2b_base64(body, strict_mode=True, padded=False, alphabet=binascii.URLSAFE_BASE64_ALPHABET)
         session_id, epoch, handled, server_bytes = _HEAD.unpack_from(raw)
         end = _HEAD.size + server_bytes
         server, name = raw[_HEAD.size : end], raw[end:].decode()

@@ -1,6 +1,7 @@
 """A change of the authority as one line of text, which the holders of its keys pass around and sign. Pure."""
 
 import base64
+import binascii
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -28,7 +29,8 @@ class AuthorityProposal:
     def parse(cls, text: str) -> "AuthorityProposal":
         """Parse a proposal from its one-line form; whitespace is ignored. Raises ``ValueError``."""
         try:
-            raw = base64.b64decode("".join(text.split()).removeprefix(_PREFIX), altchars=b"-_", validate=True)
+            digits = "".join(text.split()).removeprefix(_PREFIX)
+            raw = binascii.a2b_base64(digits, strict_mode=True, alphabet=binascii.URLSAFE_BASE64_ALPHABET)
             return proposal_of(RealmId(raw[:32].hex()), decode_entry(raw[32:]))
         except ValueError, ProtocolError:
             raise ValueError(
