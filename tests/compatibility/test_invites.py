@@ -21,6 +21,12 @@ def old(tree_of):
 
 
 @pytest.fixture
+def older(tree_of):
+    """The last release whose plain realm had no ledger."""
+    return [*python_of(tree_of("0.14.0")), *DEP2P[1:]]
+
+
+@pytest.fixture
 def start(tmp_path):
     def started(name, program=DEP2P):
         person = stack.enter_context(Person(tmp_path, name, program))
@@ -44,8 +50,8 @@ def test_a_new_realm_admits_one_node_of_the_previous_release(start, old, is_foun
     assert refused.returncode and "new invite" in " ".join(refused.stderr.split())
 
 
-def test_a_realm_and_an_invite_of_the_previous_release_still_admit(start, old):
-    ann = start("ann", old)
+def test_a_realm_and_an_invite_of_0_14_still_admit(start, older):
+    ann = start("ann", older)
     ann.keep_port()
     ann.run("realm", "new", "team")
     invite = ann.run("realm", "invite", "team").stdout
@@ -60,9 +66,9 @@ def test_a_realm_and_an_invite_of_the_previous_release_still_admit(start, old):
     see_each_other(ann, *guests)
 
 
-def test_a_plain_invite_of_the_previous_command_line_begins_no_ledger(start, old):
+def test_a_plain_invite_of_the_command_line_of_0_14_begins_no_ledger(start, older):
     ann = start("ann")
-    ann.program = old
+    ann.program = older
     ann.run("realm", "new", "team")
     refused = ann.run("realm", "invite", "team", expect=None)
     assert refused.returncode and "--shared-secret" in refused.stderr
@@ -70,8 +76,8 @@ def test_a_plain_invite_of_the_previous_command_line_begins_no_ledger(start, old
     assert ann.run("realm", "invite", "team", "--shared-secret").stdout.startswith("dep2p-invite-v1:")
 
 
-def test_a_plain_call_gets_no_unlimited_invite_from_the_previous_daemon(start, old):
-    ann = start("ann", old)
+def test_a_plain_call_gets_no_unlimited_invite_from_a_daemon_of_0_14(start, older):
+    ann = start("ann", older)
     ann.run("realm", "new", "team")
 
     async def program():

@@ -145,9 +145,9 @@ from pathlib import Path
 from dep2p import Identity, Realm
 from dep2p.config.contexts import ContextsFile
 from dep2p.daemon.tokens import TokenTable
-from dep2p.realm.ledger.file import load_ledger
-from dep2p.realm.records_file import load_records
-from dep2p.rights.block_list import BlockList
+from dep2p.node.realm.ledger.file import load_ledger
+from dep2p.node.realm.records_file import load_records
+from dep2p.node.realm.rights.block_list import BlockList
 from dep2p.testing import MemoryNetwork
 async def main(folder):
     blocks = BlockList(MemoryNetwork().host(), folder)

@@ -38,6 +38,8 @@ def test_a_frozen_program_joins_a_realm_and_uses_a_queue(form, lab, tmp_path):
         capture_output=True,
         text=True,
     )
+    if built.returncode and "ERROR: Python shared library" in built.stderr:
+        pytest.skip("PyInstaller needs libpython, and this Python was built without it")
     assert built.returncode == 0, built.stderr
 
     program = tmp_path / "dist" / source.stem / (source.stem if form == "onedir" else "")

@@ -275,7 +275,8 @@ async def test_the_queues_of_a_realm_are_found_on_their_host(program, peer):
         await (await remote).publish("theirs", b"a")
     await (await queues.send("theirs", b"b")).wait()
     assert [each.body for each in await peer.queues.of().peek("theirs")] == [b"a", b"a", b"a", b"b"]
-    for call in ((await queues.of()).info("theirs"), queues.find("nobodys")):
+    assert (await (await queues.of()).info("theirs")).name == "theirs"
+    for call in ((await queues.of()).info("nobodys"), queues.find("nobodys")):
         with pytest.raises(QueueNotFoundError):
             await call
 

@@ -44,7 +44,9 @@ class Fleet(contextlib.ExitStack):
     def __init__(self, root, old=(), old_python=None):
         super().__init__()
         self.path = root / "readings.sqlite"
-        self.database = self.enter_context(contextlib.closing(sqlite3.connect(self.path, 60, isolation_level=None)))
+        self.database = self.enter_context(
+            contextlib.closing(sqlite3.connect(self.path, timeout=60, isolation_level=None))
+        )
         self.database.executescript("pragma journal_mode = wal; create table readings (sensor, value)")
         self._python = old_python if "client" in old else [sys.executable]
         self.gateway, self.hub, self.office = self.members = [
