@@ -346,8 +346,8 @@ def test_a_failing_reader_is_shown_and_its_messages_are_retried_and_dropped(pair
     show(page, "queue?realm=zoo&name=readings", "failing")
     expect(row_of(page, "Named readers", "database").locator("[data-title='Keys waiting']")).to_have_text("2")
     look(page, "failing-reader")
-    command = [sys.executable, "-m", "dep2p", "--data-dir", pair.ann.data_dir, "queue", "info", "readings"]
-    assert "2 set aside" in subprocess.check_output([*command, "--realm", "zoo"], text=True)
+    command = [sys.executable, "-m", "dep2p", "--data-dir", pair.ann.data_dir, "queue"]
+    assert "2 set aside" in subprocess.check_output([*command, "info", "readings", "--realm", "zoo"], text=True)
     page.get_by_role("link", name="2 set aside by database").click()
     expect(row_of(page, "Set aside", "sensors.north")).to_contain_text(re.compile(r"north is NaN\d+KeyErrorlater"))
     look(page, "set-aside")
@@ -366,7 +366,7 @@ def test_a_failing_reader_is_shown_and_its_messages_are_retried_and_dropped(pair
     show(page, "set-aside?name=readings&realm=zoo&durable=database", "south is NaN")
     confirm(page, "Drop the message on sensors.south", "Drop")
     expect(page.locator(".outcome")).to_contain_text("Dropped 1 message.")
-    queues.retry_set_aside("readings", "database")
+    subprocess.check_call([*command, "durable", "retry", "readings", "database", "--realm", "zoo"])
     expect(page.locator(".page")).to_contain_text("No message is set aside.")
     until(lambda: stored == [b"north is NaN", b"21"], "the key goes on")
     queues.delete("readings")
@@ -422,6 +422,16 @@ def test_the_outbox_shows_storage_and_expiry_and_a_stale_row_is_no_success(pair,
         pair.ann.post("/v1/outbox/drop", {"all": True, "failed": failed})
     click(page, "Send again")
     expect(page.get_by_role("alert")).to_contain_text("“Send again” did not complete: Nothing was sent")
+
+
+def test_removing_the_member_with_the_only_copy_of_a_capture_says_so(pair, ann, web, log_in):
+    web.queues.of("zoo").create("lone", {"capture": "lone.>"})
+    until(lambda: ann.queues.hosts("lone", realm="zoo"), "ann knows the capture")
+    page = log_in(pair.ann)
+    show(page, "members?filter=zoo", "web-1")
+    click(page, "Remove web-1")
+    expect(page.get_by_role("dialog")).to_contain_text("the only copy of the capture of 'lone.>'")
+    web.queues.of("zoo").delete("lone")
 
 
 def test_a_batch_shows_its_progress_and_failures(pair, ann, log_in):
