@@ -15,8 +15,10 @@ from dep2p.errors.outside_text import printable
 if TYPE_CHECKING:
     from dep2p.client import Client, DurableInfo, SetAsideInfo
 
-DurableArgument = Annotated[str, typer.Argument(help="The durable name, or its id from `ls`.", metavar="NAME")]
-IdsArgument = Annotated[list[str] | None, typer.Argument(help="Ids from `failed`; all without one.", metavar="ID")]
+DurableArgument = Annotated[str, typer.Argument(description="The durable name, or its id from `ls`.", metavar="NAME")]
+IdsArgument = Annotated[
+    list[str] | None, typer.Argument(description="Ids from `failed`; all without one.", metavar="ID")
+]
 
 
 @with_target
@@ -59,7 +61,8 @@ def reset(
     queue: QueueArgument,
     durable: DurableArgument,
     to: Annotated[
-        str, typer.Option("--to", help="start, end, a message's id, a date, or an age like 2h.", metavar="POSITION")
+        str,
+        typer.Option("--to", description="start, end, a message's id, a date, or an age like 2h.", metavar="POSITION"),
     ] = "start",
     yes: YesOption = False,
     *,
@@ -95,7 +98,7 @@ def list_failed(
     run: Invocation,
     queue: QueueArgument,
     durable: DurableArgument,
-    count: Annotated[int, typer.Option("--count", "-n", help="Maximum number to list.", min=1)] = 1_000,
+    count: Annotated[int, typer.Option("--count", "-n", description="Maximum number to list.", ge=1)] = 1_000,
     *,
     at: QueueTarget,
 ) -> None:

@@ -21,22 +21,22 @@ _TABLES = (
 
 def top(
     run: Invocation,
-    table: Annotated[str, typer.Argument(help=f"One of: {_TABLES}.", metavar="[TABLE]")] = "members",
+    table: Annotated[str, typer.Argument(description=f"One of: {_TABLES}.", metavar="[TABLE]")] = "members",
     words: Annotated[
-        str, typer.Option("--filter", help="Show only rows that contain these words.", metavar="WORDS")
+        str, typer.Option("--filter", description="Show only rows that contain these words.", metavar="WORDS")
     ] = "",
     sort: Annotated[
         str,
         typer.Option(
-            "--sort", help="Sort by this --json field; prefix it with - for descending order.", metavar="FIELD"
+            "--sort", description="Sort by this --json field; prefix it with - for descending order.", metavar="FIELD"
         ),
     ] = "",
-    limit: Annotated[int, typer.Option("--limit", help="Rows per page.", min=1, max=200)] = 50,
+    limit: Annotated[int, typer.Option("--limit", description="Rows per page.", ge=1, le=200)] = 50,
     interval: Annotated[float, time_option("--interval", help="Time between updates.", min=0.1)] = 2.0,
     once: Annotated[
-        bool, typer.Option("--once", help="Print one view and exit; the default without a terminal.")
+        bool, typer.Option("--once", description="Print one view and exit; the default without a terminal.")
     ] = False,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Disable actions.")] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", description="Disable actions.")] = False,
 ) -> None:
     """Watch rates, members, topics and queues in the terminal; sort, filter and act on them."""
     from dep2p.base.encoding.structs import FieldError, convert_fields
