@@ -5,7 +5,7 @@ from pathlib import Path
 from dep2p.base.files.formats import FORMATS, TRACES
 from dep2p.traces.schema import SCHEMA_VERSION
 
-PAGE = Path(__file__).parents[2] / "docs/reference/formats.md"
+PAGE = Path(__file__).parents[2] / "docs/spec/formats.md"
 
 
 def rows():

@@ -1,6 +1,6 @@
 """The stored files that a program's loop has yet to finish. They are listed on disk, so that its next run gets them.
 
-docs/reference/formats.md describes a list. Its receiver keeps it locked, so a list without a lock is free to take.
+docs/spec/formats.md describes a list. Its receiver keeps it locked, so a list without a lock is free to take.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""One batch at its broker, and its stored form (docs/reference/formats.md, "Batches of jobs"). Pure.
+"""One batch at its broker, and its stored form (docs/spec/formats.md, "Batches of jobs"). Pure.
 
 A batch is a record, a record for each *run* (the jobs of one publish) that has open jobs, and a row for each outcome.
 A run marks its ended jobs, so a job that a seek brings back cannot replace its outcome.

@@ -1,4 +1,4 @@
-"""The stored files of folders that a program's loop has yet to finish (docs/reference/formats.md).
+"""The stored files of folders that a program's loop has yet to finish (docs/spec/formats.md).
 
 They wait in lists on disk, and only a few are in memory. So a folder of a million files neither waits for a slow loop
 nor fills the memory.

@@ -1,6 +1,6 @@
 """Which directories of an inbox a sender may enter: only those that a transfer has created.
 
-A hidden mark in the inbox records each (docs/reference/formats.md). Without it, a member could write into a
+A hidden mark in the inbox records each (docs/spec/formats.md). Without it, a member could write into a
 directory of the receiving program, such as ``inbox/done``.
 """
 
