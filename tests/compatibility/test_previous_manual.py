@@ -27,8 +27,9 @@ def old_manual(tree_of, tmp_path_factory):
     folder, tree = tmp_path_factory.mktemp("manual"), tree_of(list(COMMITS)[-1])
     for name in ("tests", "bench", "docs", "examples", "packaging"):
         shutil.copytree(tree / name, folder / name)
-    for name in ("pyproject.toml", "README.md", "Makefile"):
+    for name in ("README.md", "Makefile"):
         shutil.copy(tree / name, folder)
+    shutil.copy(THIS_TREE / "pyproject.toml", folder)  # pytest's filters of warnings must fit this Python
     # The generator of the reference reads internals, so it must match the source that runs.
     shutil.copytree(THIS_TREE / "packaging/generators", folder / "packaging/generators", dirs_exist_ok=True)
     return folder
