@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -432,6 +433,29 @@ def test_removing_the_member_with_the_only_copy_of_a_capture_says_so(pair, ann, 
     click(page, "Remove web-1")
     expect(page.get_by_role("dialog")).to_contain_text("the only copy of the capture of 'lone.>'")
     web.queues.of("zoo").delete("lone")
+
+
+def test_the_backticks_of_a_handler_or_a_name_make_no_command(pair, web, log_in):
+    words = "run `dep2p stop`"
+
+    @web.on_notify("mend", realm="zoo")
+    @web.on_request("mend", realm="zoo")
+    def refuse(message):
+        raise HandlerError(words)
+
+    web.handlers_ready()
+    pair.ann.post("/v1/deliveries", {"peer": pair.web_id, "realm": "zoo", "name": "mend", "data": ""})
+    page = log_in(pair.ann)
+    show(page, "failed", words)
+    pair.ann.post("/v1/outbox/drop", {"all": True, "failed": True})
+    show(page, "send", "Request")
+    expect(submit_in_zoo(page, "Request", peer="web-1", name="mend")).to_contain_text(words)
+    advised = shlex.join(["dep2p", "subscribe", "t", "--durable", f"it's {words}"])
+    finding = {"kind": "delays", "level": "warn", "text": words, "todo": f"Run `{advised}`.", "table": "queues"}
+    view = json.dumps(pair.ann.get("/v1/monitor?history=1") | {"attention": [finding]})
+    page.route("**/monitor/events?history=1*", lambda route: route.fulfill(body=f"data: {view}\n\n"))
+    show(page, "overview", words)
+    expect(page.locator(".findings .command")).to_have_text([advised])
 
 
 def test_a_batch_shows_its_progress_and_failures(pair, ann, log_in):

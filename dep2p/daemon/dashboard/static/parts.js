@@ -32,11 +32,18 @@ export function Peer({ peer, name }) {
   >`;
 }
 
+/** A command in backticks. A backtick in a quoted argument belongs to that argument. */
+const COMMAND = /`((?:[^`'"]|'[^']*'|"[^"]*")*)`/;
+const HANDLER_FAILED = "D5002";
+
 /** A sentence with `commands` in it. A command keeps its whole peer ids, so that it runs as shown. */
 export const Prose = ({ text }) =>
   plain(text)
-    .split("`")
+    .split(COMMAND)
     .map((part, index) => (index % 2 ? html`<code class="command">${part}</code>` : brief(part)));
+
+/** A sentence that can quote a handler, whose words must not look like a command that the node advises. */
+const Quoting = ({ text }) => brief(text);
 
 export const Card = ({ title, tools, children }) =>
   html`<section class="card">
@@ -56,7 +63,7 @@ export const Failure = ({ problem, action }) =>
   problem &&
   html`<div class="banner bad" role="alert">
     <div>
-      <strong>${action && `“${plain(action)}” did not complete: `}<${Prose} text=${problem.message} /></strong>
+      <strong>${action && `“${plain(action)}” did not complete: `}<${problem.code === HANDLER_FAILED ? Quoting : Prose} text=${problem.message} /></strong>
       ${" "}${problem.code && html`<code>${problem.code}</code>`}<br /><${Prose}
         text=${problem.todo}
       />
@@ -122,15 +129,15 @@ export const submitted = (take) => (event) => {
   take(Object.fromEntries(new FormData(event.target)));
 };
 
-/** Findings with their next step: { level, text, todo, to }. */
+/** Findings with their next step: { kind, level, text, todo, to }. Only a problem's text has commands. */
 export const Findings = ({ findings }) =>
   html`<ul class="findings">
     ${findings.map(
-      ({ level, text, todo, to }) =>
+      ({ kind, level, text, todo, to }) =>
         html`<li>
           <${State} word=${level} />
           <div>
-            <${to ? "a" : "span"} href=${to}><${Prose} text=${text} /><//>
+            <${to ? "a" : "span"} href=${to}><${kind === "problem" ? Prose : Quoting} text=${text} /><//>
             <p><${Prose} text=${todo} /></p>
           </div>
         </li>`,

@@ -36,7 +36,7 @@ function deadFinding(queues) {
   const total = found.reduce((dead, queue) => dead + elsewhere(queue, "dead"), 0);
   const names = found.map(({ info }) => info.name).join(", ");
   const text = `${counted(total, "dead letter")} in other members' shards of ${names}`;
-  const todo = "Read the reasons, fix the consumer, then replay them.";
+  const todo = "Open them to read the reasons. Fix the consumer, then replay them.";
   return total ? [{ level: "warn", text, todo, table: "dead-letters" }] : [];
 }
 

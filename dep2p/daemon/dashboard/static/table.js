@@ -1,7 +1,7 @@
 // Tables. The daemon filters, sorts and pages those of the monitor, so that a page holds 50 rows however many there are.
 import { mayAct } from "./api.js";
 import * as format from "./format.js";
-import { Card, Empty, Peer, Prose, State } from "./parts.js";
+import { Card, Empty, Peer, State } from "./parts.js";
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { route, setParams } from "./route.js";
 
@@ -22,7 +22,7 @@ export const column = (field, title, kind = "text") => ({ field, title, kind });
 function cell(row, { field, kind }) {
   const value = row[field];
   if (kind in NUMBERS) return row[`${field}_is_partial`] ? `${NUMBERS[kind](value)}+` : NUMBERS[kind](value);
-  if (field === "error" && value) return html`<bdi title=${format.plain(value)}><${Prose} text=${value} /></bdi>`;
+  if (field === "error" && value) return html`<bdi title=${format.plain(value)}>${format.brief(value)}</bdi>`;
   if (kind === "time") return format.time(value);
   if (kind === "state") return html`<${State} word=${row[`${field}_label`] || value} />`;
   if (kind === "peer") return html`<${Peer} peer=${value} name=${row[`${field}_name`]} />`;
