@@ -1,19 +1,26 @@
 """``dep2p queue durable``: the positions that durable subscriptions have saved in a capturing queue."""
 
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from dep2p.cli.commands.queue.options import QueueArgument, QueueTarget, YesOption, ask, with_target
 from dep2p.cli.commands.queue.replay import parse_position
 from dep2p.cli.framework.command import Invocation, command, group
+from dep2p.cli.framework.errors import CliError
 from dep2p.cli.framework.names import member_label
 from dep2p.cli.framework.render import duration, table
+from dep2p.control.errors import code_of
+from dep2p.errors import AccessDeniedError, Dep2pError
 from dep2p.errors.outside_text import printable
+from dep2p.errors.refused_argument import is_refused_argument
 
 if TYPE_CHECKING:
     from dep2p.client import Client, DurableInfo, SetAsideInfo
+
+_COUNTED_MAX: Final = 1_000
+"""The most messages that the question before a drop counts."""
 
 DurableArgument = Annotated[str, typer.Argument(description="The durable name, or its id from `ls`.", metavar="NAME")]
 IdsArgument = Annotated[
@@ -139,7 +146,15 @@ def retry(
     """Have a running program try the messages that it has set aside again now, instead of after their pauses."""
 
     async def body(client: "Client") -> int:
-        return await (await at.queues(client)).retry_set_aside(queue, durable, ids or None)
+        queues = await at.queues(client)
+        try:
+            return await queues.retry_set_aside(queue, durable, ids or None)
+        except Dep2pError as error:
+            if not (code_of(error) == "D1005" or is_refused_argument(error)):
+                raise
+            # The usual advice for a refusal is about fields and options, but here the reader is the cause.
+            advice = "follow the error's advice; messages that are set aside are kept, and come again without a retry"
+            raise CliError(str(error), code_of(error), tries=(advice,)) from error
 
     count = run.with_calls(body)
     if run.json:
@@ -159,17 +174,41 @@ def drop(
     at: QueueTarget,
 ) -> None:
     """Give up messages that a durable name has set aside. Those that wait behind them go on."""
-    if not ids:
-        ask(run, f"give up all messages that {printable(durable)} has set aside?", yes=yes)
+    chosen = ids or (None if yes else _confirmed_ids(run, queue, durable, at))
 
     async def body(client: "Client") -> int:
-        return await (await at.queues(client)).drop_set_aside(queue, durable, ids or None)
+        return 0 if chosen == [] else await (await at.queues(client)).drop_set_aside(queue, durable, chosen)
 
     count = run.with_calls(body)
     if run.json:
         run.emit({"queue": queue, "durable": durable, "dropped": count})
     else:
         run.say(f"dropped: {count:,}")
+
+
+def _confirmed_ids(run: Invocation, queue: str, durable: str, at: QueueTarget) -> list[str] | None:
+    """Ask whether to drop all that is set aside. Return the ids that the question has counted, so that a message which
+    fails meanwhile stays; None for all, if they cannot be counted."""
+
+    async def body(client: "Client") -> list[str] | None:
+        try:
+            found = await (await at.queues(client)).set_aside(queue, durable, count=_COUNTED_MAX + 1)
+        except AccessDeniedError:  # the list needs queue-consume, and the drop does not
+            return None
+        return [each.id for each in found]
+
+    ids = run.with_calls(body)
+    if ids == []:
+        return ids
+    if ids is None:
+        which = "all messages"
+    elif len(ids) > _COUNTED_MAX:
+        which, ids = f"all of the over {_COUNTED_MAX:,} messages", None
+    else:
+        which = f"the {len(ids):,} messages" if ids[1:] else "the 1 message"
+    stay = "Those that wait behind stay, and go to the handler."
+    ask(run, f"give up {which} that {printable(durable)} has set aside? {stay}", yes=False)
+    return ids
 
 
 def _report(run: Invocation, queue: str, durable: str, done: str) -> None:
