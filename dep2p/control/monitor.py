@@ -228,6 +228,8 @@ class BacklogRow(MonitorRow, frozen=True, kw_only=True, tag="queue"):
     """The channels whose messages wait without a consumer."""
     paused_channels: tuple[str, ...] = ()
     """The channels that were paused individually, and whose messages wait."""
+    dead_channels: tuple[str, ...] = ()
+    """The channels that have dead letters."""
 
 
 class CaptureRow(MonitorRow, frozen=True, kw_only=True, tag="capture"):

@@ -52,7 +52,8 @@ async def test_five_attempts_of_a_client_last_17_minutes_and_raise_no_other_alar
         assert await (gaps_of_a_loop(queues) if way == "loop" else gaps_of_a_handler(queues, mode=way)) == PATIENT
         assert [each.body for each in await queues.dead_letters("jobs", "workers")] == [b"job"]
         await trio.sleep(5)
-        assert [each.kind for each in (await client.admin.monitor()).attention] == ["dead_letters"]
+        (finding,) = (await client.admin.monitor()).attention
+        assert finding.kind == "dead_letters" and "`dep2p queue dlq ls jobs workers" in finding.todo
 
 
 @pytest.mark.parametrize("gaps_of", [gaps_of_a_handler, gaps_of_a_loop])

@@ -27,6 +27,7 @@ from dep2p.protocols.queues.stalls import Stall
 
 REALM = "my team"
 FAILING = AsideCondition("db", AsideSummary(failed=1, error="no column 'secret'"), 900, "bob", "events", "db")
+DEAD = BacklogRow(key="", name="jobs", realm=REALM, state="idle", dead=2, dead_channels=("w",))
 
 
 def member(realm, state):
@@ -44,6 +45,7 @@ def every_finding():
         problems=["a problem"],
         members=[member("a", "down"), member("b", "left"), member("c", "down"), member("c", "up"), member("d", "down")],
         removed_from=["d"],
+        queues=[DEAD],
         hosted=[HostedQueue(name="q", realm_id="0a", host="bob", is_here=each, is_up=each) for each in (True, False)],
         captures=[(REALM, CaptureCondition("events", "workers"))],
         denied_captures=[(REALM, DeniedCapture("events", ("queue-host",), ()))],
@@ -102,6 +104,18 @@ def test_the_remedy_for_a_counter_names_its_queue_unless_two_realms_have_that_na
 
     assert advice("team") == ["queue limit jobs --realm team --msg-timeout-max TIME"]
     assert advice("team", "farm") == ["queue limit QUEUE --msg-timeout-max TIME"]
+
+
+def test_the_finding_of_dead_letters_has_the_commands_for_their_channel():
+    assert commands_in(attention_of(NodeCondition(queues=[DEAD]))) == [
+        "queue dlq ls jobs w --realm 'my team'",
+        "queue dlq replay jobs w --all --realm 'my team'",
+    ]
+
+
+def test_a_durable_name_adds_no_command_to_a_remedy():
+    name = SimpleNamespace(queue="events", info=SimpleNamespace(name="`dep2p stop`", id="0a"), is_at_risk=True)
+    assert "stop" not in commands_in(attention_of(NodeCondition(lags=[(REALM, name)])))
 
 
 def test_a_finding_can_leave_out_the_handlers_error():
