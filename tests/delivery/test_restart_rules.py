@@ -186,6 +186,22 @@ def test_a_laptop_that_is_switched_off_after_its_program_delays_no_receipt(tmp_p
     run_at_a_site(story, tmp_path)
 
 
+@SERVICE_AND_GROUP
+def test_a_machine_that_is_switched_off_for_ten_minutes_in_a_deploy_gets_a_gap(tmp_path, options):
+    async def story(site):
+        laptop, peer = await site.pair()
+        async with shop(peer, 20):
+            await run(laptop, 70, **options)
+            await trio.sleep(100)
+            await laptop.stop()
+            await trio.sleep(600)
+            await laptop.start()
+            await peer.connect(laptop)
+            assert gaps_in(await run(laptop, 20, **options))
+
+    run_at_a_site(story, tmp_path)
+
+
 @at_a_site
 async def test_a_late_worker_gets_no_gap_if_another_member_has_kept_its_group_going(site):
     home, peer = await site.pair()

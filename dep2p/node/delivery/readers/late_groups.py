@@ -10,14 +10,16 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
-from dep2p.base.restart_times import RETURN_S
+from dep2p.base.restart_times import DEPLOY_S, RETURN_S
+from dep2p.base.seams import time
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.pubsub.joined_topics import JoinedTopics
-from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, RowState
+from dep2p.protocols.delivery.readers.rows import ReaderKind, ReaderRow, RowState, late_among
 
 _logger = logging.getLogger("dep2p.delivery")
 _NOTE: Final = "lapsed groups"
+_AWAY_NOTE: Final = "absent groups"
 _LAPSED_MAX: Final = 256
 """A group that was removed never comes for its gap, so the oldest are forgotten."""
 
@@ -37,6 +39,11 @@ class LateGroups:
         """When the latest run began, for each group whose workers here have all run for under a minute."""
         stored = context.notes.get(_NOTE)
         self._lapsed = dict.fromkeys(msgpack.decode(stored, type=list[_Group]) if stored else ())
+        stored = context.notes.get(_AWAY_NOTE)
+        self._away_since_s = dict(msgpack.decode(stored, type=list[tuple[_Group, float]]) if stored else ())
+        """When each declared group's worker ended, on the wall clock, if that was too long ago for a reboot."""
+        # Authors stop sending to such a group while its node is off, which this node's table never shows.
+        self._lapsed |= {group: None for group, at_s in self._away_since_s.items() if time.time() - at_s >= DEPLOY_S}
 
     def review(self, rows: tuple[ReaderRow, ...]) -> None:
         """Handle a new version of the table."""
@@ -55,6 +62,12 @@ class LateGroups:
             elif group not in self._declared and self._young.pop(group, None) is None:
                 self._lapsed[group] = None
                 self._store()
+        self._note_away(_workers(tuple(late_among(rows))).keys() - self._young.keys())
+
+    def _note_away(self, groups: set[_Group]) -> None:
+        if groups != self._away_since_s.keys():
+            self._away_since_s = {each: self._away_since_s.get(each, time.time() - RETURN_S) for each in sorted(groups)}
+            self._context.note(_AWAY_NOTE, msgpack.encode([*self._away_since_s.items()]) if groups else None)
 
     def _store(self) -> None:
         kept = list(self._lapsed)[-_LAPSED_MAX:]
