@@ -4,6 +4,7 @@ import os
 import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
+from urllib.parse import unquote
 
 import pytest
 import zstandard
@@ -102,14 +103,14 @@ def test_a_store_has_sqlite_sync_each_commit(tmp_path, monkeypatch, kind):
     connections, open_database = {}, sqlite3.connect
 
     def noted(name, **options):
-        connections[name] = open_database(name, **options)
-        return connections[name]
+        db = connections[unquote(name)] = open_database(name, **options)
+        return db
 
     monkeypatch.setattr(sqlite3, "connect", noted)
     user = kind(tmp_path / "store", [])
     with closing(user.store):
         user.add(1)
-        db = connections[(tmp_path / "store").as_uri()]
+        db = connections[f"file:{tmp_path / 'store'}"]
         settings = [db.execute(f"pragma {each}").fetchone() for each in ("synchronous", "fullfsync")]
     assert settings == [(2,), (1,)]
 
