@@ -17,6 +17,7 @@ from dep2p.base.system.locks import lock_file
 from dep2p.calls.files.folders.claim import claim_folder, hidden_name, open_directory
 from dep2p.calls.files.parts import is_at
 from dep2p.calls.files.storing import Declined, check_space, give_name
+from dep2p.protocols.messaging.file_names import check_file_name
 from dep2p.protocols.messaging.file_transfer import FileVerdictCode
 
 BLOCK_BYTES: Final = 4_096
@@ -33,7 +34,7 @@ class FolderTree:
 
     def __init__(self, inbox: Path, peer: str, name: str, free_bytes_min: int) -> None:
         """Raises `Declined` and ``OSError``."""
-        self._path = inbox / name
+        self._path = inbox / check_file_name(name)
         self._free_bytes_min = free_bytes_min
         self._stage_path = inbox / hidden_name(f"{peer}\0{name}", "stage")
         self._chain: list[tuple[str, int]] = []
