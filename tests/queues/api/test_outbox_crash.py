@@ -104,7 +104,7 @@ async def _drained(address: str, store: Path) -> list[int]:
 
 def test_kill_9_neither_loses_nor_repeats_what_was_committed(tmp_path: Path) -> None:
     address = str(tmp_path / "app.db")
-    with sqlite3.connect(address) as db:
+    with contextlib.closing(sqlite3.connect(address)) as db, db:
         db.execute("pragma journal_mode=wal")
         db.execute("create table orders (number integer primary key)")
         create_outbox(db)
@@ -112,7 +112,7 @@ def test_kill_9_neither_loses_nor_repeats_what_was_committed(tmp_path: Path) -> 
     for number in range(ROUNDS):
         _crash_once(address, tmp_path / "queues.db", number, rng.uniform(0.05, 0.5))
     messages = trio.run(_drained, address, tmp_path / "queues.db")
-    with sqlite3.connect(address) as db:
+    with contextlib.closing(sqlite3.connect(address)) as db, db:
         orders = [row[0] for row in db.execute("select number from orders")]
         assert db.execute("select count(*) from dep2p_outbox").fetchone() == (0,)
     assert len(orders) > 10 * ROUNDS
