@@ -17,7 +17,7 @@ tests=(
     tests/host/discovery/test_discovery.py                                     # zeroconf, multiaddr, ifaddr
     tests/protocols/wire                                                       # cbor2, zstandard
     tests/protocols/nsq/test_stream_compression.py                             # cramjam
-    tests/queues/operations/test_schedules.py                                  # cronsim, tzdata
+    tests/node/queues/operations/test_schedules.py                                  # cronsim, tzdata
     tests/cli/test_real_monitor.py::test_top_without_a_terminal_prints_one_view  # textual, rich
     tests/cli/test_errors_and_exit_codes.py                                    # typer
     tests/daemon/api/test_routes.py                                            # h11, prometheus-client

@@ -26,7 +26,9 @@ def test_the_suite_drops_settings_and_keeps_its_own_variables(tmp_path):
 
 
 def test_the_daemons_that_run_without_conftest_do_not_use_the_users_settings(tmp_path):
-    words = "-P -m pytest -p no:asyncio -p no:schemathesis --noconftest -c tests/platforms/use.ini -k survive".split()
+    words = (
+        "-P -m pytest -p no:asyncio -p no:schemathesis --noconftest -c tests/kinds/platforms/use.ini -k survive".split()
+    )
     settings = {"DEP2P_SOCKET": str(tmp_path / "sock"), "DEP2P_LOG_FILE": str(tmp_path / "log")}
-    python(*words, "tests/platforms/on_this_system.py", **settings)
+    python(*words, "tests/kinds/platforms/on_this_system.py", **settings)
     assert not list(tmp_path.iterdir())

@@ -56,4 +56,4 @@ jobs:
           VENV_PYTHON: .venv/${{ runner.os == 'Windows' && 'Scripts' || 'bin' }}/python
         run: |
           grep -oE '^(pytest|paho-mqtt)==[^ ]+' requirements.lock | xargs "$VENV_PYTHON" -m pip install
-          "$VENV_PYTHON" -P -m pytest --noconftest -c tests/platforms/use.ini tests/platforms/on_this_system.py
+          "$VENV_PYTHON" -P -m pytest --noconftest -c tests/kinds/platforms/use.ini tests/kinds/platforms/on_this_system.py

@@ -19,7 +19,7 @@ from bench.messaging.messages import MESSAGE_BYTES, OUR_PIECE_BYTES, Measure, as
 from bench.peers.go_daemon import GoStreams, control_socket
 from bench.peers.worker import LIBRARIES
 
-P2PD = Path(__file__).parents[2] / "tests" / "interop" / "go" / "p2pd"
+P2PD = Path(__file__).parents[2] / "tests" / "kinds" / "interop" / "go" / "p2pd"
 _NEW_CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
 _CERTIFICATES = (
     "-subj /CN=authority -keyout ca.key -out ca.pem",

@@ -23,7 +23,7 @@ _PUBLIC = "dep2p-public"
 """Our node on libp2p's wire: the same bytes and the same signatures as js-libp2p."""
 
 _ROOT = Path(__file__).parents[2]
-_JS_DIRECTORY = _ROOT / "tests" / "interop"
+_JS_DIRECTORY = _ROOT / "tests" / "kinds" / "interop"
 _MANY = 10
 _MESH_MIN = 4
 """Peers in each mesh before a round: D_lo of every side."""
@@ -306,7 +306,7 @@ def js_command() -> list[str]:
     """How a process of js-libp2p is started, in the directory of its packages. Raises WorkerError when it is absent."""
     node = shutil.which("node")
     if node is None or not (_JS_DIRECTORY / "node_modules").is_dir():
-        raise WorkerError("js-libp2p is not here: install Node.js 26, then run tests/interop/install.sh")
+        raise WorkerError("js-libp2p is not here: install Node.js 26, then run tests/kinds/interop/install.sh")
     text = (Path(__file__).parent / "peer.mjs").read_text()
     return [node, "--input-type=module", "--eval", text]
 

@@ -1,6 +1,6 @@
 // A process of the pub/sub benchmark: one js-libp2p node with GossipSub, driven by the JSON lines of pubsub_worker.py.
 //
-// Its packages are those of tests/interop, so bench/pubsub/benchmark.py runs this text in that directory.
+// Its packages are those of tests/kinds/interop, so bench/pubsub/benchmark.py runs this text in that directory.
 import { randomBytes } from 'node:crypto'
 import { createInterface } from 'node:readline'
 import { noise } from '@chainsafe/libp2p-noise'

@@ -19,7 +19,9 @@ from bench.sides.pubsub import Received, make_message
 
 _ROOT = Path(__file__).parents[2]
 _TIMEOUT_S = 400
-_HAS_JS = shutil.which("node") is not None and (_ROOT / "tests" / "interop" / "node_modules" / "libp2p").is_dir()
+_HAS_JS = (
+    shutil.which("node") is not None and (_ROOT / "tests" / "kinds" / "interop" / "node_modules" / "libp2p").is_dir()
+)
 
 
 class Answering:
@@ -95,12 +97,12 @@ async def test_without_node_the_error_says_what_to_install(monkeypatch: pytest.M
         return None
 
     monkeypatch.setattr(shutil, "which", find_nothing)
-    with pytest.raises(WorkerError, match=r"tests/interop/install\.sh"):
+    with pytest.raises(WorkerError, match=r"tests/kinds/interop/install\.sh"):
         pubsub.js_command()
 
 
 @pytest.mark.real
-@pytest.mark.needs(_HAS_JS, reason="needs Node and the packages of tests/interop/install.sh")
+@pytest.mark.needs(_HAS_JS, reason="needs Node and the packages of tests/kinds/interop/install.sh")
 @pytest.mark.long
 @pytest.mark.timeout(_TIMEOUT_S + 20)
 def test_the_last_line_is_the_object_of_the_contract() -> None:

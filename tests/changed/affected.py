@@ -69,7 +69,7 @@ def _users(texts, changed):
 
 def _mirror_of(path, tests):
     """Return the tests of the nearest folder that mirrors the place of a file."""
-    place = PurePosixPath("tests", re.sub(r"^(dep2p/node/(?!wiring/)(?=.*/)|dep2p/|tests/)", "", path))
+    place = PurePosixPath("tests", re.sub(r"^(dep2p|tests)/", "", path))
     if path.endswith(".md"):
         place = PurePosixPath("tests/docs", place.name)
     for folder in place.parents[:-2]:

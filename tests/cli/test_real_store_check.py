@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from tests.cli.test_real_daemons import Person
-from tests.services import servers
+from tests.node.messaging.services import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other, wait_for
-from tests.services import servers
+from tests.node.messaging.services import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

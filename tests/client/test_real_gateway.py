@@ -10,7 +10,7 @@ from bench.upgrade.daemons import UpgradedDaemon, until
 from bench.upgrade.releases import THIS_TREE
 from dep2p import Dep2pError, Realm
 from dep2p.client import Client
-from tests.delivery.daemons import Readers, Received
+from tests.node.delivery.daemons import Readers, Received
 
 BROWSERS = 1_000
 NO_PORT_MAPPING = DAEMON_OPTIONS[2:]

@@ -22,7 +22,7 @@ from dep2p.node.realm.records_file import load_records
 from dep2p.node.realm.rights.block_list import BlockList
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import MemoryNetwork
-from tests.realm.realm_nodes import until
+from tests.node.realm.realm_nodes import until
 
 TEAM = Realm.from_psk(bytes(32), "team")
 PEER, OTHER_PEER = Identity(bytes(32)).peer_id, Identity(bytes([1]) * 32).peer_id

@@ -17,7 +17,7 @@ from dep2p.daemon.lock import prepare_data_dir
 from dep2p.daemon.problems import Problem
 from dep2p.host.transports.tcp import has_ipv6
 from tests.cli.test_real_daemons import Person, wait_for
-from tests.services.servers import free_port
+from tests.node.messaging.services.servers import free_port
 
 
 @pytest.mark.parametrize(

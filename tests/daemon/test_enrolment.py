@@ -12,8 +12,8 @@ from dep2p.errors import ConfigError
 from dep2p.node.node import Node
 from dep2p.protocols.realm.ledger.terms import InviteTerms
 from dep2p.testing import MemoryNetwork
-from tests.realm.conftest import disk_takes_virtual_time  # noqa: F401
-from tests.realm.realm_nodes import until
+from tests.node.realm.conftest import disk_takes_virtual_time  # noqa: F401
+from tests.node.realm.realm_nodes import until
 
 pytestmark = pytest.mark.usefixtures("disk_takes_virtual_time")
 METRIC = b'dep2p_realm_certificate_expiry_timestamp_seconds{realm="fleet"} '

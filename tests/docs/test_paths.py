@@ -22,7 +22,7 @@ def test_links_to_files_lead_somewhere(document: Path) -> None:
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_paths_of_this_repository_exist(document: Path) -> None:
-    """`dep2p/host/host.py`, `dep2p/daemon/http/` or `tests/queues`, written between back-quotes."""
+    """`dep2p/host/host.py`, `dep2p/daemon/http/` or `tests/node/queues`, written between back-quotes."""
     missing = [path for path in PATH.findall(document.read_text()) if not (ROOT / path).exists()]
     assert not missing
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.calls.files.folders import written
 from tests.cli.test_real_daemons import Person, wait_for
 from tests.docs.howto.fragments import run, running, until, with_clients
-from tests.files.folders import written
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()

@@ -74,7 +74,7 @@ def test_two_nodes_of_one_program_exchange_every_kind_of_message(run):
 
 
 def test_a_sessions_response_waits_for_the_task_that_reads_earlier_pushes(run):
-    """tests/openings/ checks this on trio. The client tells tasks apart in a different way on each event loop."""
+    """tests/kinds/openings/ checks this on trio. The client tells tasks apart in a different way on each event loop."""
     seen = []
 
     async def serve(session):

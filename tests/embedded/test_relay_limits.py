@@ -12,7 +12,7 @@ from dep2p import publish_in
 from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from tests.embedded.test_embedded_client import in_memory
 from tests.embedded.test_joined_publishes import jobs_at
-from tests.queues.api.test_outbox import app as app
+from tests.node.queues.api.test_outbox import app as app
 
 
 @pytest.mark.parametrize("place", ["own", "remote", "distributed"])

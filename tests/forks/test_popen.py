@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.forks.popen import ForkedPopen, run_forked
-from tests.network.conftest import lab  # noqa: F401
+from tests.kinds.network.conftest import lab  # noqa: F401
 
 pytestmark = [pytest.mark.real, pytest.mark.skipif(not ForkedPopen.may_fork, reason="needs Linux, without coverage")]
 

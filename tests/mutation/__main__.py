@@ -1,7 +1,6 @@
 """Plants small faults in source files, one at a time and only in memory, and lists those that no fast test notices."""
 
 import argparse
-import re
 import sys
 from functools import cache, partial
 from itertools import accumulate, islice
@@ -76,7 +75,7 @@ class MutationRun:
 
 def mirror_of(path):
     """Return the folder of tests that is nearest to a source file."""
-    place = re.sub(r"^dep2p/(node/(?!wiring/)(?=.*/))?", "", path)  # the tests of a node's parts are at the top
+    place = path.removeprefix("dep2p/")
     return next(str(each) for each in Path("tests", place).parents if each.is_dir())
 
 

@@ -22,7 +22,7 @@ from dep2p.errors import PublishRefusedError, TopicNotFoundError
 from dep2p.node.messaging.message_stream import MessageStream
 from dep2p.node.sessions.service import Session
 from dep2p.testing import MemoryNetwork
-from tests.pubsub.nodes import joined, pubsub_nodes, take, take_items
+from tests.node.pubsub.nodes import joined, pubsub_nodes, take, take_items
 
 
 async def test_a_request_to_the_own_id_reaches_the_own_handler(autojump_clock: MockClock) -> None:

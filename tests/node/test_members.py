@@ -14,7 +14,7 @@ from dep2p.node.wiring.member_watch import WATCH_ITEMS_MAX, MemberWatch
 from dep2p.protocols.realm.member_update import MemberUpdate
 from dep2p.testing import MemoryNetwork
 from dep2p.topic_types import Lagged
-from tests.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
+from tests.node.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
 Clock = trio.testing.MockClock
 

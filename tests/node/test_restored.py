@@ -10,7 +10,7 @@ from dep2p.config.node_record import read_record, update_record
 from dep2p.host.interface import ListenAddrsChanged
 from dep2p.storage.losses import LossRecord
 from dep2p.testing import MemoryNetwork
-from tests.realm.realm_nodes import TEAM, until
+from tests.node.realm.realm_nodes import TEAM, until
 from tests.simulation.backups import backup_of, restore
 
 

@@ -19,7 +19,7 @@ from dep2p.calls.credentials import Realm
 from dep2p.client import Client
 from tests.daemon.dashboard.scene import WAIT_S, reject_some, until
 from tests.daemon.processes import DaemonProcess
-from tests.services.servers import free_port, missing
+from tests.node.messaging.services.servers import free_port, missing
 
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]

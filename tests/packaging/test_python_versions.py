@@ -147,5 +147,5 @@ def test_a_checkout_sets_up_without_a_compiler_and_runs_nodes_and_tests(tmp_path
     run("make", "demo")
     assert run(".venv/bin/python", "--version").startswith(f"Python {OLDEST}.")
     run("make", "setup")
-    tests = ["tests/base/encoding/test_typed_handlers.py", "tests/cli/test_closed_folders.py", "tests/messaging"]
+    tests = ["tests/base/encoding/test_typed_handlers.py", "tests/cli/test_closed_folders.py", "tests/node/messaging"]
     run(".venv/bin/python", "-m", "pytest", "-q", "-m", "not (interop or long or slow)", *tests)

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from dep2p.node.queues.settings import QueueSettings
-from tests.queues.failover.nodes import MemoryStores, SharedMemory
+from tests.node.queues.failover.nodes import MemoryStores, SharedMemory
 from tests.simulation.fleet import Fleet
 
 

@@ -18,7 +18,7 @@ from dep2p.spark.landing import job
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import INITIAL_OFFSET
 from tests.compatibility.data_directories.daemons import until
-from tests.history.capture import test_chains
+from tests.node.history.capture import test_chains
 from tests.spark.queue_hub import Hub, hub, rows_of
 from tests.spark.test_connector import numbers, step
 

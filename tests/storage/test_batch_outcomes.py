@@ -9,7 +9,7 @@ from dep2p import RejectMessage
 from dep2p.base.limits import Limits
 from dep2p.identity import Identity
 from dep2p.testing.memory import MemoryNetwork
-from tests.queues.nodes import QueueSide
+from tests.node.queues.nodes import QueueSide
 from tests.storage.conftest import DURABLE
 
 NAMES = ("n" * 64, "N" * 64)

@@ -9,7 +9,7 @@ from dep2p.protocols.queues import channel as channel_core
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from tests.queues.nodes import running_engine
+from tests.node.queues.nodes import running_engine
 from tests.storage.conftest import DURABLE
 
 in_durable = pytest.mark.parametrize("stores", DURABLE, indirect=True)

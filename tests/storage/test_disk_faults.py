@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.services import servers
+from tests.node.messaging.services import servers
 
 pytestmark = pytest.mark.real
 

@@ -22,8 +22,8 @@ from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SqliteDeliveryStore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.cli.test_real_daemons import Person
-from tests.queues.nodes import running_engine
-from tests.services import servers
+from tests.node.messaging.services import servers
+from tests.node.queues.nodes import running_engine
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 

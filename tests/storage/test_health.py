@@ -21,7 +21,7 @@ from dep2p.storage.delivery_store import OutboxRow, SendWindowRow, SqliteDeliver
 from dep2p.storage.health import StoreHealth
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.testing import MemoryNetwork
-from tests.queues.nodes import queue_sides, running_engine
+from tests.node.queues.nodes import queue_sides, running_engine
 
 
 class Freezer:

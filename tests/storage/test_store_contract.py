@@ -13,7 +13,7 @@ from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, 
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
 from tests.effort import examples
-from tests.services.servers import Server
+from tests.node.messaging.services.servers import Server
 from tests.storage.conftest import ALL, DURABLE, POOLED, Stores, fresh_place
 
 in_all = pytest.mark.parametrize("stores", [*ALL, POOLED], indirect=True)

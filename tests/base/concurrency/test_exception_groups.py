@@ -13,7 +13,7 @@ from dep2p.base.concurrency.exception_groups import (
     unwrapped_repr,
 )
 from dep2p.errors import ListenError
-from tests.pubsub.nodes import pubsub_nodes
+from tests.node.pubsub.nodes import pubsub_nodes
 
 
 async def test_an_error_of_the_block_comes_out_as_it_is(autojump_clock: MockClock) -> None:

@@ -14,7 +14,7 @@ from dep2p.daemon.api.app import ControlApp
 from dep2p.daemon.controlled_node import open_controlled_node
 from dep2p.protocols.queues.options import options_as_dict
 from dep2p.testing import MemoryNetwork
-from tests.rights.matrix.ways import call_asgi
+from tests.node.realm.rights.matrix.ways import call_asgi
 
 NUMBERS = [
     *(0, 1, -1, 0.5, 5e-324, 1e-9, 1e9, 1e11, 1e13, 1e19, 1e308, 10**400),

@@ -21,7 +21,7 @@ from dep2p.daemon.logs import MemberNames
 from dep2p.protocols.realm.announcements import HEALTH_KIND
 from dep2p.protocols.realm.health_report import FindingCode, HealthReport, decode_report, encode_report
 from dep2p.testing import open_nodes
-from tests.pubsub.test_hub_changes import open_site
+from tests.node.pubsub.test_hub_changes import open_site
 
 READING_S = 35
 

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple, cast
 import pytest
 
 from tests.daemon.api.harness import Served, serving
-from tests.queues.admin_cases import HANDLE, KINDS, VALID, Malformed, malformed, prepare, state
+from tests.node.queues.admin_cases import HANDLE, KINDS, VALID, Malformed, malformed, prepare, state
 
 QUEUE: Final = "/v1/queues/{queue}"
 CHANNEL: Final = f"{QUEUE}/channels/{{channel}}"

@@ -25,7 +25,7 @@ from tests.daemon.dashboard.scene import MARKUP, WAIT_S, Scene, live_scene, unti
 from tests.daemon.dashboard.views import screens_of_top, show
 from tests.daemon.mqtt.world import connect_packet, packet, string
 from tests.daemon.processes import DaemonProcess
-from tests.services.servers import missing
+from tests.node.messaging.services.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 

@@ -28,7 +28,7 @@ from tests.daemon.dashboard.test_browser import PICTURES, click, connection, sub
 from tests.daemon.dashboard.views import show
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import text_of
-from tests.services.servers import missing
+from tests.node.messaging.services.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 

@@ -8,7 +8,7 @@ from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.daemon.mqtt.test_sites import NUMBERS
 from tests.daemon.mqtt.world import Site
-from tests.rights.certificates import bodies
+from tests.node.realm.rights.certificates import bodies
 
 
 @pytest.mark.parametrize("version", [4, 5])

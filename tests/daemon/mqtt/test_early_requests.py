@@ -12,7 +12,7 @@ from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
 from dep2p.protocols.mqtt.site import early_name_bytes
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites, packet, string
-from tests.pubsub.members import LooseMembers, delay_streams
+from tests.node.pubsub.members import LooseMembers, delay_streams
 
 
 def subscribe_packet(text):

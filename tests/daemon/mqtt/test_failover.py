@@ -12,7 +12,7 @@ from tests.daemon.mqtt.test_leaves import hub_and_leaves, updated_sites
 from tests.daemon.mqtt.test_logins import HA, PLUG, password_line
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import PERSISTENT, Site
-from tests.rights.certificates import certify
+from tests.node.realm.rights.certificates import certify
 
 
 @asynccontextmanager

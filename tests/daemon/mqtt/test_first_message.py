@@ -4,7 +4,7 @@ import pytest
 
 from dep2p.base.mistake_warnings import warn_once
 from tests.daemon.mqtt.world import Site, packet, string
-from tests.pubsub.members import LooseMembers
+from tests.node.pubsub.members import LooseMembers
 
 
 @pytest.mark.parametrize("leaf", [None, "publisher", "subscriber"])

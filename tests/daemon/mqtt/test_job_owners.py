@@ -9,7 +9,7 @@ from tests.daemon.mqtt.test_leaves import hub_and_leaves
 from tests.daemon.mqtt.test_shared_jobs import JOBS, SHARE, publish_natively
 from tests.daemon.mqtt.test_sites import isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
-from tests.rights.certificates import certify
+from tests.node.realm.rights.certificates import certify
 
 
 def copies_at(node):

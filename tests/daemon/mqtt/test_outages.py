@@ -11,7 +11,7 @@ from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.daemon.mqtt.test_sites import NUMBERS, isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
-from tests.rights.certificates import bodies, certify
+from tests.node.realm.rights.certificates import bodies, certify
 
 
 @pytest.mark.long_except("1")

@@ -19,7 +19,7 @@ from tests.daemon.mqtt.test_limits import issue
 from tests.daemon.mqtt.test_logins import HA
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
-from tests.rights.certificates import bodies, certify
+from tests.node.realm.rights.certificates import bodies, certify
 
 __all__ = ["users"]
 

@@ -9,7 +9,7 @@ import trio
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet, string
-from tests.rights.certificates import bodies, certify
+from tests.node.realm.rights.certificates import bodies, certify
 
 NUMBERS = [b"%d" % each for each in range(30)]
 

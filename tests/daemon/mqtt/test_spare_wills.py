@@ -11,7 +11,7 @@ from tests.daemon.mqtt.test_leaves import hub_and_leaves
 from tests.daemon.mqtt.test_limits import issue
 from tests.daemon.mqtt.test_sites import isolate
 from tests.daemon.mqtt.world import open_sites
-from tests.rights.certificates import bodies
+from tests.node.realm.rights.certificates import bodies
 
 
 async def go_online(site, **options):

@@ -13,7 +13,7 @@ from dep2p.daemon.mqtt.listeners import mqtt_certificates
 from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import open_sites
-from tests.rights.certificates import bodies
+from tests.node.realm.rights.certificates import bodies
 
 IMAGE = random.Random(1).randbytes(100_000)
 

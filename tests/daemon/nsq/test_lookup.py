@@ -20,7 +20,7 @@ from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import open_nodes
 from dep2p.types import PeerId
 from tests.daemon.nsq.test_http import serving
-from tests.rights.certificates import certify
+from tests.node.realm.rights.certificates import certify
 
 
 async def expect(stream: trio.SocketStream, *lines: str) -> None:

@@ -29,7 +29,7 @@ from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import open_nodes
 from tests.daemon.nsq.world import NsqClient, NsqWorld, nsq_world
-from tests.rights.certificates import certify
+from tests.node.realm.rights.certificates import certify
 
 Clock = trio.testing.MockClock
 PUBLIC = ListenerDemands(tls=True, token=True)

@@ -20,7 +20,9 @@ tree = functools.cache(root_command)
 
 
 def test_each_page_with_commands_has_a_reader() -> None:
-    tests = "".join((TESTS / name).read_text() for name in ("docs/howto/test_walks.py", "spark/test_howtos.py"))
+    tests = "".join(
+        (TESTS / name).read_text() for name in ("docs/howto/test_walks.py", "spark_analytics/test_howtos.py")
+    )
     read = {*re.findall(r'HowtoReader\(\s*"([\w-]+)"', tests), *RUN_OTHERWISE}
     assert {page for page in PAGES if commands_of(page)} == read
 

@@ -22,12 +22,12 @@ from tests.cli.test_real_daemons import wait_for
 from tests.daemon.dashboard.views import show
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import HOWTO, HowtoReader
-from tests.services.servers import free_port, missing
+from tests.node.messaging.services.servers import free_port, missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 ROOT = HOWTO.parents[1]
 EXAMPLE = ROOT / "examples/greenhouse"
-MQTT_JS = ROOT / "tests/interop/node_modules/mqtt/dist/mqtt.min.js"
+MQTT_JS = ROOT / "tests/kinds/interop/node_modules/mqtt/dist/mqtt.min.js"
 WAIT_S = 60
 MARKUP = "<b>kiosk</b>"
 ROUND_TRIPS = """async ([south, north, clientId, password, token]) => {

@@ -17,7 +17,7 @@ import trio
 from dep2p import Dep2pError, Identity, InviteTerms, Realm, RejectMessage
 from dep2p.protocols.netcheck.state import NetworkState, RelayService
 from tests.daemon.mqtt.world import PERSISTENT, Site
-from tests.realm.crowd import SERVER, Crowd, identities
+from tests.node.realm.crowd import SERVER, Crowd, identities
 from tests.simulation.thin_links.world import each_of
 
 DAY_S = 86_400.0

@@ -15,8 +15,8 @@ from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.storage.sqlite import integrity
 from dep2p.storage.sqlite.backup import check_backup, restore
 from dep2p.storage.sqlite.store import SqliteStore
+from tests.node.queues.nodes import running_engine
 from tests.protocols.queues.world import World
-from tests.queues.nodes import running_engine
 from tests.storage.test_finished_messages import sweep
 
 

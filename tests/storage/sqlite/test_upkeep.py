@@ -13,7 +13,7 @@ from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.sqlite import store as sqlite
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.queues.nodes import running_engine
+from tests.node.queues.nodes import running_engine
 
 
 def _row(seq: int, size: int = 10) -> MessageRow:

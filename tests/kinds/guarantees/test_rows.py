@@ -1,0 +1,67 @@
+"""Each row of the tables of losses in docs/reference/guarantees.md names a test in virtual time."""
+
+import re
+from pathlib import Path
+
+TESTS = Path(__file__).parents[2]
+PAGE = TESTS.parent / "docs/reference/guarantees.md"
+# By file: words from the first cell of a row, and how the name of its test begins.
+ROWS = {
+    "kinds/guarantees/test_losses.py": {
+        "[Tell whoever listens now]": "a_plain_publish_misses_a_stopped_program",
+        "[Never lose it]": "a_message_waits_for_an_absent_capture",
+        "the subscriber's program is stopped": "a_plain_publish_misses_a_stopped_program",
+        "the subscriber runs, but": "a_plain_publish_during_an_outage",
+        "the message is [too large]": "a_plain_publish_that_is_too_large",
+        "the capture is unreachable": "a_message_waits_for_an_absent_capture",
+        "the reader stays away": "a_durable_name_gets_all",
+        "the reader's handler raises": "a_durable_handler_gives_a_message_up",
+        "a disk or a buffer reaches": "a_full_history_drops",
+        "it is [too large]": "a_message_that_is_too_large_for_the_capture",
+        "its sender or its capture loses": "a_lost_right_fails",
+        "its reader loses": "a_reader_that_loses_its_right",
+        "Its node is cut off": "an_offline_subscriber_is_a_reader",
+        "Its program is stopped": "a_service_gets_its_backlog_within_five_minutes_and_a_gap_later",
+        "Its handler raises": "a_handler_that_raises_fails_the_receipt",
+    },
+    "simulation/failures/test_durable_handlers.py": {"has a durable handler": "a_key_waits_for_its_failed_message"},
+    "simulation/failures/test_dying_programs.py": {
+        "| keeps dying on it": "a_deadly_message_is_named_and_fails",
+        "embeds its node": "the_sender_names_the_message_that_kills_a_program_with_its_embedded_node",
+    },
+    "node/delivery/programs/test_gateways.py": {
+        "Its connection to the daemon breaks": "a_subscriber_whose_connection_broke"
+    },
+    "simulation/test_slow_readers.py": {"takes no message for ten minutes": "receipts_stop_waiting_for_a_subscriber"},
+    "node/messaging/test_request_limits.py": {"[Ask]": "an_idempotent_request_is_tried_again_and_another_is_not"},
+    "node/pubsub/test_subscriptions.py": {"reads too slowly": "a_full_buffer_drops_the_oldest"},
+    "node/delivery/absent/test_transient_readers.py": {
+        "for up to five minutes": "a_reader_that_is_back_within_five_minutes",
+        "for up to a day": "a_longer_absence_becomes_an_exact_gap",
+        "| for longer": "a_gap_is_kept_for_a_day",
+    },
+    "node/pubsub/test_first_message.py": {
+        "is further away": "a_publisher_without_a_direct_connection",
+        "over 32 neighbours": "a_node_with_many_neighbours",
+        "does not answer": "a_frozen_member_delays_one_subscription",
+        "in a long burst": "a_long_burst_stops_waiting",
+        "fill half": "a_busy_topic_ends_the_wait",
+    },
+}
+
+
+def first_cells():
+    tables = [each.splitlines() for each in re.findall(r"(?:^\|.*\n)+", PAGE.read_text("utf-8"), re.MULTILINE)]
+    return [row.partition(" | ")[0] for _head, _rule, *rows in tables for row in rows]
+
+
+def test_each_row_is_listed_once():
+    cells, listed = first_cells(), [words for rows in ROWS.values() for words in rows]
+    assert [cell for cell in cells if sum(words in cell for words in listed) != 1] == []
+    assert len(cells) == len(listed)
+
+
+def test_each_listed_test_exists():
+    for file, rows in ROWS.items():
+        source = (TESTS / file).read_text("utf-8")
+        assert [name for name in rows.values() if f"def test_{name}" not in source] == []
