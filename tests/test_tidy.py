@@ -173,6 +173,11 @@ def test_code_in_texts_imports_names_that_exist() -> None:
         assert found, f"{place}: {module} has no {name}"
 
 
+def test_no_file_imports_from_a_test_file() -> None:
+    pattern = re.compile(r"from tests[\w.]*(\.test_\w+ import| import test_)")
+    assert [path for path in python_files("tests", "bench") if pattern.search(path.read_text())] == []
+
+
 def imported(path: Path) -> set[str]:
     """The top-level packages that a file imports, at whatever depth."""
     found: set[str] = set()

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from bench.harness.servers import _initial_data
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = pytest.mark.real
 

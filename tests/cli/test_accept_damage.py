@@ -13,8 +13,8 @@ from dep2p.storage.losses import LossRecord
 from dep2p.storage.sqlite.file import PAGE_BYTES
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.testing import MemoryNetwork
-from tests.cli.test_backup import write_sessions, write_small_files
-from tests.cli.test_node_record import TEAM, run_node, said
+from tests.cli.backup_setup import write_sessions, write_small_files
+from tests.cli.node_record_setup import TEAM, run_node, said
 
 JOBS = [Random(number).randbytes(4_000) for number in range(100)]
 

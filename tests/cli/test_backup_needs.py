@@ -4,7 +4,7 @@ import pytest
 
 from dep2p.config.loader import load_config
 from dep2p.daemon.recorded_start import open_recorded_node
-from tests.cli.test_node_record import run_node, said
+from tests.cli.node_record_setup import run_node, said
 
 SETTINGS = '[log]\nlevel = "warning"\n'
 

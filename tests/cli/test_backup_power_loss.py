@@ -6,7 +6,7 @@ from dep2p import Realm
 from dep2p.daemon.backup.archive import ArchiveWriter, unpack_archive
 from dep2p.daemon.backup.directory import RESTORING
 from dep2p.daemon.backup.verify import add_checksums
-from tests.cli.test_backup import archive, data
+from tests.cli.backup_setup import archive, data
 from tests.storage.power_loss import watching
 
 __all__ = ["archive", "data"]

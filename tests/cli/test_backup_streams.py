@@ -20,9 +20,9 @@ import pytest
 from dep2p.daemon.backup import archive as archives
 from dep2p.errors import StoreError
 from dep2p.sync import Client
-from tests.cli.test_backup import contents, data, write_small_files  # noqa: F401
-from tests.cli.test_real_daemons import Person, finish
-from tests.storage.test_losses import harmed
+from tests.cli.backup_setup import contents, data, write_small_files  # noqa: F401
+from tests.cli.real_daemons_setup import Person, finish
+from tests.storage.losses_setup import harmed
 
 
 def names_in(archive: bytes) -> list[str]:

@@ -12,7 +12,7 @@ import pytest
 from dep2p.calls.files import receiving
 from dep2p.cli.commands.stream import receive
 from dep2p.cli.framework.command import Invocation
-from tests.cli.test_file_transfer_io import ANN, BOB, CONTENT, World
+from tests.cli.file_transfer_io_setup import ANN, BOB, CONTENT, World
 
 EVE = "12D3KooWRBhwfeP2Y4TCx1SM6s9rUoHhR5STiGwxBhgFRcw3UERE"
 

@@ -7,7 +7,7 @@ import pytest
 from dep2p.cli.framework.command import Invocation
 from dep2p.cli.framework.errors import CliError
 from tests.calls.files.folders import written
-from tests.cli.test_file_transfer_io import World, go
+from tests.cli.file_transfer_io_setup import World, go
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from dep2p.client import DaemonUnreachableError, FeedInterrupted, FeedResumed
 from dep2p.daemon.lock import hold_lock
 from dep2p.errors import MessageTooLargeError, NoPeersSubscribedError, StreamClosedError
 from dep2p.topic_types import PublishedMany
-from tests.cli.test_real_daemons import Person, wait_for
+from tests.cli.real_daemons_setup import Person, wait_for
 from tests.forks.popen import ForkedPopen
 
 KILLED, AWAY = DaemonUnreachableError("killed"), DaemonUnreachableError("away", was_sent=False)

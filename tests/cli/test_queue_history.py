@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.docs.howto.test_walks import empty_folder, office, people
+from tests.docs.howto.walks_setup import empty_folder, office, people
 from tests.examples.programs import wait_for
 
 __all__ = ["empty_folder", "office", "people"]

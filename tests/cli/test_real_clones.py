@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from dep2p.base.text.member_names import NAME_LENGTH_MAX
-from tests.cli.test_real_daemons import Person, wait_for
+from tests.cli.real_daemons_setup import Person, wait_for
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other, wait_for
+from tests.cli.real_daemons_setup import DEP2P, Person, finish, see_each_other, wait_for
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

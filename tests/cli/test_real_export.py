@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.cli.test_real_daemons import Person
+from tests.cli.real_daemons_setup import Person
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -10,8 +10,8 @@ import trio
 from dep2p.client import Client, TopicMessage
 from dep2p.errors import NoPeersSubscribedError
 from dep2p.errors.codes import EXIT_TIMEOUT
-from tests.cli.test_real_daemons import Person, finish, see_each_other
-from tests.cli.test_real_pubsub import subscribed
+from tests.cli.real_daemons_setup import Person, finish, see_each_other
+from tests.cli.real_pubsub_setup import subscribed
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

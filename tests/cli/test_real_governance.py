@@ -11,8 +11,8 @@ import trio
 from dep2p import NoHandlerError, PeerNotFoundError
 from dep2p.client import Client
 from tests.cli.conftest import Outcome
-from tests.cli.test_real_daemons import Person, wait_for
-from tests.cli.test_real_queues import completed
+from tests.cli.real_daemons_setup import Person, wait_for
+from tests.cli.real_queues_setup import completed
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

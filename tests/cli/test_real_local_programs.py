@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_real_daemons import Person, finish, wait_for
+from tests.cli.real_daemons_setup import Person, finish, wait_for
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from dep2p.client import Client
-from tests.cli.test_real_daemons import WAIT_S, Person, finish
+from tests.cli.real_daemons_setup import WAIT_S, Person, finish
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 NORTH = ("--context", "north")

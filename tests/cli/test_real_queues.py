@@ -3,7 +3,6 @@
 import json
 import signal
 import socket
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,7 +11,8 @@ from typing import Any
 import pytest
 
 from dep2p.sync import Client
-from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other, wait_for
+from tests.cli.real_daemons_setup import Person, finish, see_each_other, wait_for
+from tests.cli.real_queues_setup import completed
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -67,14 +67,6 @@ def test_a_members_queue(people: Two) -> None:
     assert completed(bob, f"dep2p queue info --realm team --peer {ann.peer_id} sh") == ["shared"]
     assert completed(bob, f"dep2p queue consume --realm team --peer {ann.peer_id} shared ") == ["c"]
     assert completed(ann, "dep2p queue info sh") == [], "queues of the realm are not those of the machine"
-
-
-def completed(person: Person, line: str) -> list[str]:
-    """What a shell offers for the last word."""
-    words = {"_DEP2P_COMPLETE": "complete_bash", "COMP_WORDS": line, "COMP_CWORD": str(len(line.split(" ")) - 1)}
-    done = subprocess.run(DEP2P, env=person.environment | words, capture_output=True, text=True, timeout=60)
-    assert not done.stderr, done.stderr
-    return done.stdout.split()
 
 
 @pytest.mark.long

@@ -9,7 +9,7 @@ from dep2p.cli.commands.queue.replay import parse_position
 from dep2p.cli.framework.errors import CliError
 from dep2p.errors import QueueNotFoundError
 from dep2p.sync import Client
-from tests.cli.test_real_daemons import Person
+from tests.cli.real_daemons_setup import Person
 
 
 @pytest.mark.long

@@ -30,7 +30,8 @@ from dep2p.client import (
 )
 from dep2p.errors import Dep2pError, NotInFlightError, SessionResetError
 from dep2p.types import PeerId
-from tests.cli.test_real_daemons import Person, finish, see_each_other, wait_for
+from tests.cli.real_daemons_setup import Person, finish, see_each_other, wait_for
+from tests.cli.real_restarts_setup import restart
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
@@ -53,11 +54,6 @@ def people(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Person, P
         see_each_other(ann, bob)
         ann.run("queue", "create", "jobs")
         yield ann, bob
-
-
-def restart(ann: Person, number: int) -> None:
-    ann.kill(number)
-    ann.start()
 
 
 # Each command

@@ -9,7 +9,7 @@ import trio
 
 from dep2p.client import AccessDeniedError, Client, FeedEndedError
 from dep2p.identity import Identity
-from tests.cli.test_real_daemons import Person
+from tests.cli.real_daemons_setup import Person
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

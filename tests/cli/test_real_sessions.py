@@ -22,7 +22,7 @@ import pytest
 import trio
 
 from dep2p.testing import FaultProxy
-from tests.cli.test_real_daemons import DEP2P, Person, see_each_other, wait_for
+from tests.cli.real_daemons_setup import DEP2P, Person, see_each_other, wait_for
 from tests.forks.popen import ForkedPopen
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]

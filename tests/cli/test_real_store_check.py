@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 import redis
 
-from tests.cli.test_real_daemons import Person
-from tests.node.messaging.services import servers
+from tests.cli.real_daemons_setup import Person
+from tests.storage import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

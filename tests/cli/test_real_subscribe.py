@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from dep2p.errors.codes import EXIT_TIMEOUT
-from tests.cli.test_real_daemons import Person, finish
+from tests.cli.real_daemons_setup import Person, finish
 
 pytestmark = pytest.mark.real
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other, wait_for
-from tests.node.messaging.services import servers
+from tests.cli.real_daemons_setup import DEP2P, Person, finish, see_each_other, wait_for
+from tests.storage import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 
 from dep2p.traces.files import read_events, trace_files
-from tests.cli.test_real_daemons import DEP2P, WAIT_S, Person, finish, see_each_other, wait_for
-from tests.cli.test_real_pubsub import subscribed
+from tests.cli.real_daemons_setup import DEP2P, WAIT_S, Person, finish, see_each_other, wait_for
+from tests.cli.real_pubsub_setup import subscribed
 from tests.forks.popen import ForkedPopen
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dep2p.traces.files import ReadProblems, parse_file_name, read_events, trace_files
-from tests.cli.test_real_daemons import Person, finish, see_each_other, wait_for
-from tests.cli.test_real_pubsub import subscribed
+from tests.cli.real_daemons_setup import Person, finish, see_each_other, wait_for
+from tests.cli.real_pubsub_setup import subscribed
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 MESSAGES = 200

@@ -1,12 +1,11 @@
 """Pure text forms."""
 
-import io
-
 import pytest
 
 from dep2p.cli.framework.progress import Progress
 from dep2p.cli.framework.render import byte_count, duration, peer_matches, short_peer, table
 from dep2p.errors.outside_text import printable
+from tests.cli.render_setup import FakeTerminal
 
 PEER = "12D3KooWHdiAxVd8uMQR1hGWXccidmfCwLqcMpGwR6QcTP6QRMuD"
 
@@ -45,11 +44,6 @@ def test_table_has_no_trailing_spaces() -> None:
 def test_printable_keeps_lines_and_escapes_the_rest() -> None:
     assert printable("é\n\tb") == "é\n\tb"
     assert printable("\x1b[2J\r\u202e") == "\\x1b[2J\\r\\u202e"
-
-
-class FakeTerminal(io.StringIO):
-    def isatty(self) -> bool:
-        return True
 
 
 def test_progress_is_drawn_on_a_terminal_and_wiped(monkeypatch: pytest.MonkeyPatch) -> None:

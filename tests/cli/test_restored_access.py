@@ -17,7 +17,7 @@ from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate, si
 from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import MemoryNetwork
-from tests.cli.test_backup import PEER, blocks_of, write_small_files
+from tests.cli.backup_setup import PEER, blocks_of, write_small_files
 
 OWNER = "the-first-token-of-the-owner\n"
 

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.daemon.http.test_remote import authority
+from tests.daemon.http.remote_setup import authority
 
 
 def test_a_certificate_of_an_authority_is_not_pinned(cli, tmp_path):

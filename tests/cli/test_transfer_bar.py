@@ -10,7 +10,7 @@ from dep2p import FileTransfer, FolderTotals, StreamClosedError
 from dep2p.cli.commands.stream.display import TransferBar
 from dep2p.cli.framework import progress
 from dep2p.cli.framework.command import Invocation
-from tests.cli.test_render import FakeTerminal
+from tests.cli.render_setup import FakeTerminal
 
 KIB, SIZE = 1_024, 4 << 20
 

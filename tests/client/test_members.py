@@ -5,7 +5,7 @@ import pytest
 from dep2p.client import Client, ControlError, MemberUpdate, ServiceOffer
 from dep2p.errors import NotInRealmError
 from dep2p.node.realm.interface import MemberEvent
-from tests.client.test_client import Run, in_api, run, served
+from tests.client.client_setup import Run, in_api, run, served
 from tests.daemon.api.fake_node import ANN
 from tests.daemon.api.harness import Served
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p.client import Client, NotCapturedError, QueueAccessError, QueueNotFoundError
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.clients_setup import two_clients
 
 
 @pytest.mark.parametrize("options", [{}, {"capture": "shop.>"}], ids=["queue", "capture"])

@@ -11,7 +11,7 @@ from dep2p.daemon.bounds import ControlBounds
 from dep2p.protocols.control_link.opening import HEARTBEAT_ID
 from dep2p.protocols.wire.frame import FrameType, encode_frame
 from tests.daemon.api.harness import serving
-from tests.daemon.api.test_link import call, linked
+from tests.daemon.api.link_setup import call, linked
 
 IMPATIENT = ControlBounds(write_stall_timeout_s=0.2)
 

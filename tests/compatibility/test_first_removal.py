@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from bench.upgrade.releases import PREVIOUS_RELEASE, python_of
-from tests.cli.test_real_daemons import DEP2P, Person, see_each_other, wait_for
+from tests.cli.real_daemons_setup import DEP2P, Person, see_each_other, wait_for
 from tests.compatibility.conftest import COMMITS
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]

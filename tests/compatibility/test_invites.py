@@ -6,10 +6,11 @@ from contextlib import ExitStack
 import pytest
 import trio
 
+from bench.upgrade.releases import PREVIOUS_RELEASE, python_of
 from dep2p.client import Client
 from dep2p.errors import GovernanceError
-from tests.cli.test_real_daemons import DEP2P, Person, see_each_other
-from tests.compatibility.test_first_removal import COMMITS, PREVIOUS_RELEASE, python_of
+from tests.cli.real_daemons_setup import DEP2P, Person, see_each_other
+from tests.compatibility.conftest import COMMITS
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

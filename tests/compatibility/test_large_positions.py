@@ -9,8 +9,8 @@ from dep2p import Identity, Node, Realm
 from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.capture.wire import Save, SaveDifference
 from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of, numbered
-from tests.node.history.capture.test_large_positions import read_slowly
+from tests.node.history.capture.capture_setup import all_of, numbered
+from tests.node.history.capture.large_positions_setup import read_slowly
 from tests.simulation.previous_release import PREVIOUS_RELEASE, imported_release
 
 DEVICES = 200

@@ -16,8 +16,8 @@ from dep2p.daemon.http.certificate import ListenerCertificate, make_certificate
 from dep2p.daemon.lock import prepare_data_dir
 from dep2p.daemon.problems import Problem
 from dep2p.host.transports.tcp import has_ipv6
-from tests.cli.test_real_daemons import Person, wait_for
-from tests.node.messaging.services.servers import free_port
+from tests.cli.real_daemons_setup import Person, wait_for
+from tests.storage.servers import free_port
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ import trio
 from dep2p.calls.credentials import Realm
 from dep2p.client import Client, ClientStream
 from dep2p.identity import Identity
-from tests.daemon.api.test_routes import DATA
+from tests.daemon.api.routes_setup import DATA
 from tests.daemon.processes import DaemonProcess, NotifySocket
 
 pytestmark = pytest.mark.real

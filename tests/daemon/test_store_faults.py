@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from dep2p.storage.factory import open_url
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 everywhere = pytest.mark.parametrize("server", ["postgres", "mariadb", "redis"], indirect=True)

@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from tests.calls.files.folders import written
-from tests.cli.test_real_daemons import Person, wait_for
+from tests.cli.real_daemons_setup import Person, wait_for
 from tests.docs.howto.fragments import run, running, until, with_clients
 
 ROOT = Path(__file__).resolve().parents[2]

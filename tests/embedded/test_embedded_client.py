@@ -16,14 +16,8 @@ from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem
 from dep2p.embedded.options import EmbeddedOptions
 from dep2p.testing import MemoryNetwork
+from tests.embedded.embedded_client_setup import REALM, in_memory
 from tests.outboxes import with_outbox
-
-REALM = Realm.from_psk(b"k" * 32, "team")
-
-
-def in_memory(realm=REALM, network=None, **options):
-    host = (network or MemoryNetwork()).host()
-    return Client.embedded(realm, host=host, identity=host.identity, **with_outbox(options))
 
 
 def test_it_takes_the_options_of_a_node():

@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from dep2p import NotInRealmError, sync
-from tests.embedded.test_embedded_client import REALM, in_memory
+from tests.embedded.embedded_client_setup import REALM, in_memory
 
 pytestmark = pytest.mark.real
 

@@ -17,7 +17,7 @@ from dep2p.client import Client
 from dep2p.embedded import guest
 from dep2p.storage.calls import StoreCalls
 from dep2p.testing import MemoryNetwork
-from tests.embedded.test_embedded_client import in_memory
+from tests.embedded.embedded_client_setup import in_memory
 
 
 def test_this_trio_has_the_private_names_that_spare_the_helper_thread():

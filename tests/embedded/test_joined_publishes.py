@@ -1,7 +1,6 @@
 """Queue publishes that arrive together on a link run as one, and each keeps its own outcome."""
 
 from collections import Counter
-from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -9,25 +8,10 @@ import trio
 from dep2p import Dep2pError, MessageTooLargeError, QueueFullError, QueueNotFoundError
 from dep2p.node.queues.service.realm_queues import RealmQueues
 from dep2p.protocols.queues.names import parse_message_id
-from dep2p.testing import MemoryNetwork
-from tests.embedded.test_embedded_client import in_memory
+from tests.embedded.joined_publishes_setup import jobs_at
 
 BODIES = [b"%d" % number for number in range(16)]
 anywhere = pytest.mark.parametrize("place", ["own", "remote"])
-
-
-@asynccontextmanager
-async def jobs_at(place, **options):
-    network = MemoryNetwork()
-    async with (
-        in_memory(network=network) as broker,
-        in_memory(network=network, bootstrap=await broker.listen_addrs()) as client,
-    ):
-        await trio.sleep(5)
-        queues = broker.queues.of() if place == "own" else client.queues.at(await broker.peer_id())
-        await queues.create("jobs", options, nodes=["self", await client.peer_id()] if place == "distributed" else [])
-        await queues.create_channel("jobs", "workers")
-        yield queues
 
 
 async def publish_all(queues, bodies, name_of=lambda _body: "jobs", **options):

@@ -17,7 +17,7 @@ from dep2p.client import ControlError
 from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem
 from dep2p.testing import MemoryNetwork
-from tests.embedded.test_embedded_client import REALM, in_memory
+from tests.embedded.embedded_client_setup import REALM, in_memory
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import trio
 
 from dep2p import publish_in
 from dep2p.calls.app_outbox.relay_database import OutboxDatabase
-from tests.embedded.test_embedded_client import in_memory
-from tests.embedded.test_joined_publishes import jobs_at
-from tests.node.queues.api.test_outbox import app as app
+from tests.embedded.embedded_client_setup import in_memory
+from tests.embedded.joined_publishes_setup import jobs_at
+from tests.node.queues.api.outbox_setup import app as app
 
 
 @pytest.mark.parametrize("place", ["own", "remote", "distributed"])

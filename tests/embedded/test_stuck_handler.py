@@ -6,7 +6,7 @@ import trio
 from dep2p import Node
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork
-from tests.embedded.test_embedded_client import REALM
+from tests.embedded.embedded_client_setup import REALM
 
 
 @pytest.mark.parametrize("opened", [Node.open, Client.embedded])

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import trio
 
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.clients_setup import two_clients
 
 
 async def test_every_order_is_billed_after_ten_minutes_without_the_database(autojump_clock, monkeypatch):

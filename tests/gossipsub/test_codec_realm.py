@@ -18,28 +18,19 @@ from dep2p.gossipsub.headers import message_headers, read_headers
 from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.rpc import IHave, PeerInfo, Prune, Rpc, RpcMessage, SubscriptionChange
 from dep2p.identity import Identity
-from dep2p.types import RealmId, peer_id_bytes
+from dep2p.types import peer_id_bytes
+from tests.gossipsub.codec_realm_setup import (
+    AUTHOR,
+    IDENTITY,
+    KEY,
+    REALM,
+    VECTOR_CONTROL,
+    VECTOR_ID,
+    VECTOR_KEY,
+    VECTOR_MESSAGE,
+)
 from tests.gossipsub.network import merge_rpcs
 
-PSK = bytes(range(32))
-REALM = RealmId("24ce373b1aa775394207392be0df98d0fdc7abdf3a327ec74f4a9907cd1f7c16")
-IDENTITY = Identity(bytes(range(32)))
-AUTHOR = peer_id_bytes(IDENTITY.peer_id)
-KEY = derive_pubsub_key(PSK, REALM)
-
-# docs/spec/pubsub.md holds the same values.
-VECTOR_KEY = "a9b34879667964a5acd6cd3550e7de0eb5998269264eefb259c75e4dd6e0d6f8"
-VECTOR_MESSAGE = (
-    "a102818384582600240801122003a107bff3ce10be1d70dd18e74bc09967e4d6309ba50d5f1ddc8664125531b81b17979cfe"
-    "362a000064636861744568656c6c6f58408e064b9fa7d121f83bc5f275d96f911f5ef7fd5758c6660f1232514c5cf78c03e5"
-    "65e94fe2624ddab3900deb34f91a6802b43815a2d0bcba8cd0a493304cb205508aeb7ba7b87a9ef50d3ea4a9b95f4ebf"
-)
-VECTOR_ID = "474f6a4b46296aeacb75e5a6a8aaef7e"
-VECTOR_CONTROL = (
-    "a60182826463686174f582636f6c64f403818264636861748250000000000000000000000000000000005001010101010101"
-    "0101010101010101010481500202020202020202020202020202020205816463686174068183636f6c64183c818243000109"
-    "4007815003030303030303030303030303030303"
-)
 CONTROL = Rpc(
     (),
     (SubscriptionChange("chat", True), SubscriptionChange("old", False)),

@@ -8,29 +8,9 @@ import pytest
 
 from dep2p.gossipsub.events import ConfigureTopic, Join, Verdict
 from dep2p.gossipsub.params import GossipParams, go_defaults
-from dep2p.gossipsub.scoring.params import ScoreParams, standard_scores
+from dep2p.gossipsub.scoring.params import standard_scores
+from tests.gossipsub.delivery_setup import scenario
 from tests.gossipsub.network import Network
-
-
-def scenario(
-    *,
-    nodes: int = 50,
-    messages: int = 20,
-    loss: float = 0.0,
-    seed: int = 3,
-    params: GossipParams | None = None,
-    scores: ScoreParams | None = None,
-    size: int = 200,
-) -> Network:
-    network = Network(seed=seed, loss=loss)
-    network.add(nodes, params, scores)
-    network.link(16)
-    network.join_all("t")
-    network.run(4.0)
-    for number in range(messages):
-        network.publish(4 + number * 0.1, network.rng.randrange(nodes), "t", b"%d" % number + b"x" * size)
-    network.run(4 + messages * 0.1 + 10)
-    return network
 
 
 @pytest.mark.parametrize("size", [200, 2_000])
@@ -123,7 +103,7 @@ def test_a_node_that_joins_late_gets_what_is_published_from_then_on() -> None:
 
 
 _DIGEST = """
-from tests.gossipsub.test_delivery import scenario
+from tests.gossipsub.delivery_setup import scenario
 from dep2p.gossipsub.scoring.params import standard_scores
 network = scenario(nodes=30, messages=10, loss=0.1, scores=standard_scores(), size=1500)
 print(network.digest.hexdigest(), network.events, network.copies)

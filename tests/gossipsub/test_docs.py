@@ -7,8 +7,8 @@ import pytest
 
 from dep2p.gossipsub.params import GossipParams, go_defaults
 from dep2p.gossipsub.scoring.params import ScoreThresholds, TopicScoreParams
-from tests.gossipsub import test_codec_realm as realm
-from tests.gossipsub.test_batch_signing import VECTOR_BATCH
+from tests.gossipsub import codec_realm_setup as realm
+from tests.gossipsub.batch_signing_setup import VECTOR_BATCH
 
 ROOT = Path(__file__).resolve().parents[2]
 PARAMS = (ROOT / "docs/reference/gossipsub-params.md").read_text()

@@ -19,8 +19,8 @@ from dep2p.gossipsub.events import (
 from dep2p.gossipsub.params import ANNOUNCED_TOPICS_MAX, GossipParams
 from dep2p.gossipsub.rpc import Extent, IHave, Prune, RouterRole, Rpc, SubscriptionChange, Watch
 from dep2p.gossipsub.scoring.params import ScoreThresholds, standard_scores
+from tests.gossipsub.mesh_setup import Neighbourhood
 from tests.gossipsub.network import connect, identity, make_router, message_from, peer, run_until, sends
-from tests.gossipsub.test_mesh import Neighbourhood
 
 members_and_strangers = pytest.mark.parametrize("is_member", [True, False])
 

@@ -34,8 +34,8 @@ from dep2p.gossipsub.params import GossipParams
 from dep2p.gossipsub.router import Router
 from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage
 from dep2p.gossipsub.scoring.params import standard_scores
+from tests.gossipsub.codec_realm_setup import AUTHOR, IDENTITY, KEY
 from tests.gossipsub.network import connect, identity, make_router, message_from, peer, run_until
-from tests.gossipsub.test_codec_realm import AUTHOR, IDENTITY, KEY
 
 SEQNO = 1_700_000_000_000_000_000
 

@@ -3,7 +3,7 @@
 from dep2p.base.encoding.protobuf import encode_field
 from dep2p.identity import Identity
 from dep2p.types import PeerId, peer_id_bytes
-from tests.base.test_public_keys import encoded, private_with_prime
+from tests.base.public_keys_setup import encoded, private_with_prime
 
 ENCODED = encoded(0, private_with_prime(2_203))
 """The protobuf message of such a key."""

@@ -31,58 +31,10 @@ from dep2p.host.transports.relay.server import RelayServer
 from dep2p.host.transports.websocket import WebSocketStream
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId, peer_id_bytes
+from tests.host.handshake_splits_setup import JOINED, Wire, wire_pair
 
 HEADER = b"\x13/multistream/1.0.0\n"
-JOINED = 1_000_000
 LIMITS = Limits(handshake_timeout_s=30.0, stream_open_timeout_s=30.0)
-
-
-class Wire(ReadWriteCloser):
-    """One end of a connection in memory. The first ``split`` bytes arrive alone, or all that can arrive at once."""
-
-    def __init__(self, split: int) -> None:
-        self.split = split
-        self.arrived = bytearray()
-        self._taken = 0
-        self._ended = False
-        self._changed = trio.Event()
-        self.other: Wire = self
-
-    async def read(self, n: int | None = None) -> bytes:
-        while not self.arrived and not self._ended:
-            await self._changed.wait()
-        await trio.testing.wait_all_tasks_blocked()
-        size = len(self.arrived) if n is None or n < 0 else min(n, len(self.arrived))
-        if self.split == 1:
-            size = min(1, size)
-        elif self._taken < self.split:
-            size = min(size, self.split - self._taken)
-        data = bytes(self.arrived[:size])
-        del self.arrived[:size]
-        self._taken += size
-        return data
-
-    async def write(self, data: bytes) -> None:
-        self.other.arrived += data
-        self.other.notify()
-        await trio.lowlevel.checkpoint()
-
-    def notify(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
-
-    async def close(self) -> None:
-        self.other._ended = True
-        self.other.notify()
-
-    def get_remote_address(self) -> tuple[str, int] | None:
-        return None
-
-
-def wire_pair(split: int) -> tuple[Wire, Wire]:
-    one, other = Wire(split), Wire(split)
-    one.other, other.other = other, one
-    return one, other
 
 
 async def both(first: Callable[[], Awaitable[Any]], second: Callable[[], Awaitable[Any]]) -> list[Any]:

@@ -10,7 +10,7 @@ from dep2p.host import own_network
 from dep2p.host.connections.network_change import RETURN_WAIT_S
 from dep2p.host.interface import PeerDisconnected
 from dep2p.node.messaging.trace_events import trace_stream
-from tests.host.test_long_jobs import greet, quiet_jobs
+from tests.host.long_jobs_setup import greet, quiet_jobs
 from tests.host.wires import open_wires, paths
 
 HOME, ELSEWHERE = "192.168.1.2", "10.0.0.7"

@@ -19,7 +19,7 @@ from dep2p.node.queues.public.simple_consumer import SimpleConsumer
 from dep2p.node.queues.service.realm_queues import RemoteQueues
 from dep2p.node.wiring.queues_api import NodeQueues
 from dep2p.node.wiring.sessions import Sessions
-from tests.node.test_node import nodes, until_up
+from tests.node.node_setup import nodes, until_up
 from tests.node.wrong_arguments import Wrong, WrongCall, call_wrongly, calls_of, wrong_values
 
 _ENDS: Final = ("open", "drain", "leave_realm", "aclose", "run", "leave", "trace_to")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.messaging.services.servers import missing
+from tests.storage.servers import missing
 
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 MODULES = Path(__file__).resolve().parent / "linters/node_modules"

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from dep2p.base.system.sockets import peer_state
-from tests.cli.test_real_daemons import Person, finish, wait_for
-from tests.node.messaging.services.servers import free_port
+from tests.cli.real_daemons_setup import Person, finish, wait_for
+from tests.storage.servers import free_port
 
 OTHER_PLATFORM = str(Path(__file__).with_name("other_platform.py"))
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]

@@ -19,14 +19,10 @@ from dep2p.calls.credentials import Realm
 from dep2p.client import Client
 from tests.daemon.dashboard.scene import WAIT_S, reject_some, until
 from tests.daemon.processes import DaemonProcess
-from tests.node.messaging.services.servers import free_port, missing
+from tests.packaging.prometheus_setup import PACKAGING, program
+from tests.storage.servers import free_port
 
-PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
-
-
-def program(name: str) -> str:
-    return shutil.which(name) or missing(f"{name} is not installed: make services")
 
 
 def test_each_alert_about_a_node_fires_and_stays_silent() -> None:

@@ -16,7 +16,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from packaging.requirements import Requirement
 
-from tests.node.messaging.services.servers import missing
+from tests.storage.servers import missing
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.simulation.plan import DAY_S, Actor, Step
-from tests.simulation.test_simulation import history_of
+from tests.simulation.simulation_setup import history_of
 
 
 @pytest.mark.parametrize("days", [0.5, 25])

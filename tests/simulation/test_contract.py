@@ -3,16 +3,13 @@
 import pytest
 
 from dep2p import Lagged
-from tests.simulation.contract import breaches_of
+from tests.simulation.contract_setup import FIRST, ONE, SECOND, TWO, rules_broken
 from tests.simulation.features import RULES
-from tests.simulation.history import BY_OLD_PROCESS, Event, Fault, History
+from tests.simulation.history import BY_OLD_PROCESS, Fault
 from tests.simulation.loss_reports import EXPIRY, OUTBOX_BOUND, OVERFLOW, Report
 from tests.simulation.moving_channel import LATE_FINDING
-from tests.simulation.plan import SMALL_OUTBOX_ITEMS, Actor, Plan, Step
+from tests.simulation.plan import SMALL_OUTBOX_ITEMS, Actor, Step
 
-ONE, TWO = ("s", 1), ("s", 2)
-SENT = [(1, "s", "tried", ONE, 0), (1, "s", "accepted", ONE), (2, "s", "tried", TWO, 0), (2, "s", "accepted", TWO)]
-FIRST, SECOND = (3, "r", "got", ONE), (4, "r", "got", TWO)
 ACKNOWLEDGED = [(1, "s", "receipts", ONE, [1]), (2, "s", "receipt", ONE, (1, "acknowledged", ""))]
 CONFIRMED = [(2, "s", "receipts", TWO, [1]), (5, "s", "receipt", TWO, (1, "acknowledged", ""))]
 UNASKED = [(1, "s", "receipts", ONE, [0, 0]), (2, "s", "receipt", ONE, (0, "acknowledged", ""))]
@@ -35,15 +32,6 @@ def reported(machine=0, cause=EXPIRY, receiver=1, name="data.topic0.s", count=1)
 
 def overflowed(count):
     return 900, 0, "losses", None, {OVERFLOW: 1, Report("the list had no room"): count}
-
-
-def rules_broken(events, faults, **shape):
-    senders, readers = (Actor("s", "publish", 0, "topic0", ttl_s=300),), (Actor("r", "program", 1, "topic0"),)
-    usual = {"machines": 3, "hubs": 3, "senders": senders, "readers": readers, "options": tuple(RULES)}
-    history = History(Plan(0, **usual | shape))
-    set_up = (-2, "r", "subscribed"), (-1, "operator", "began")
-    history.events, history.faults = [Event(*each) for each in (*set_up, *SENT, *events)], faults
-    return [each.kind.partition(":")[0] for each in breaches_of(history)]
 
 
 @pytest.mark.parametrize(

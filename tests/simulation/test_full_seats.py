@@ -3,10 +3,10 @@
 import pytest
 
 from dep2p import Lagged
+from tests.simulation.contract_setup import FIRST, ONE, TWO, rules_broken
 from tests.simulation.history import Fault
 from tests.simulation.loss_reports import EXPIRY, SEAT, Report
 from tests.simulation.plan import Actor, Step
-from tests.simulation.test_contract import FIRST, ONE, TWO, rules_broken
 
 FULL, CUT = Fault(Step(0, "full-disk", 1), 0, 20), Fault(Step(0, "power-cut", 1), 15, 25)
 GAP = 30, "r", "gap", None, Lagged(1)

@@ -5,7 +5,7 @@ import pytest
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
-from tests.simulation.test_two_copies import numbers_of
+from tests.simulation.two_copies_setup import numbers_of
 from tests.simulation.virtual import simulate
 
 SESSION, PROGRAM = Actor("session", "mqtt2", 1, "topic"), Actor("program", "program", 1, "topic")

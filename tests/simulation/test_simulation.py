@@ -34,6 +34,7 @@ from tests.simulation.plan import (
 from tests.simulation.plan_files import PINNED, read_plan
 from tests.simulation.real import run_on_daemons
 from tests.simulation.shrink import shrink
+from tests.simulation.simulation_setup import history_of
 from tests.simulation.story import story_of
 from tests.simulation.virtual import simulate
 
@@ -222,13 +223,6 @@ def test_an_exclusive_worker_goes_on_after_its_daemon_restarts(fault):
     steps = Step(0, fault, 1, lasts_s=1), Step(3, "send", 0, "s")
     history = simulate(Plan(0, hubs=2, senders=senders, readers=readers, steps=steps))
     assert [each.message[1] for each in history.events if each.what == "got"] == [1, 2]
-
-
-def history_of(sender, readers, *steps, **shape):
-    """Run a plan that was written by hand, and check the contract."""
-    history = simulate(Plan(0, **{"hubs": 2} | shape, senders=(sender,), readers=tuple(readers), steps=steps))
-    assert breaches_of(history) == []
-    return history
 
 
 @pytest.mark.long_except("mqtt1")

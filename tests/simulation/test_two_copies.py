@@ -14,15 +14,11 @@ from dep2p.node.pubsub.validation import Validator
 from dep2p.testing.virtual_time import machine
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
+from tests.simulation.two_copies_setup import numbers_of
 from tests.simulation.virtual import simulate
 
 SITE, NEWCOMER = 3, 4
 SESSION, PROGRAM = Actor("session", "mqtt2", SITE, "topic"), Actor("program", "program", SITE, "topic")
-
-
-def numbers_of(history, name, sender="s"):
-    got = (each.message for each in history.events if (each.who, each.what) == (name, "got"))
-    return [number for author, number in got if author == sender]
 
 
 def with_a_newcomer(kind, readers, *earlier, size=0, senders=(), later=(), options=()):

@@ -47,6 +47,7 @@ from dep2p.spark.stream import INITIAL_OFFSET, QueueStream
 from dep2p.testing import open_nodes
 from tests.cli.conftest import cli, home
 from tests.docs.howto.pages import HowtoReader
+from tests.spark.connector_setup import numbers, step
 from tests.spark.queue_hub import Hub, hub, rows_of
 
 __all__ = ["cli", "home", "hub"]
@@ -89,15 +90,6 @@ def taken(hub, name):
     rows = hub.read(name)
     hub.queues.empty_all(name)
     return numbers(rows)
-
-
-def numbers(rows):
-    return [int(row["value"]) for row in rows]
-
-
-def step(stream, start, rows_max=None):
-    end = json.loads(json.dumps(stream.next_offset(start, rows_max)))
-    return end, numbers(rows_of(stream.options, stream.slices(start, end)))
 
 
 def test_every_batch_is_bounded_and_repeatable_also_after_a_restart_and_an_expansion(hub):

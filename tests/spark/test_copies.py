@@ -18,9 +18,9 @@ from dep2p.spark.landing import job
 from dep2p.spark.landing.table import ReadingsTable
 from dep2p.spark.stream import INITIAL_OFFSET
 from tests.compatibility.data_directories.daemons import until
-from tests.node.history.capture import test_chains
+from tests.node.history.capture import chains_setup
+from tests.spark.connector_setup import numbers, step
 from tests.spark.queue_hub import Hub, hub, rows_of
-from tests.spark.test_connector import numbers, step
 
 __all__ = ["hub"]
 
@@ -239,9 +239,9 @@ def test_each_link_of_a_chain_must_be_read_or_stored(messages, broken, unproven)
 
 def verdict_after(sent, read, stored, *, has_spans=True):
     """``sent`` has a letter for each seqno from 1 on: Program, MQTT client, Unreliable, or - for another topic."""
-    notes, pattern, base = {}, test_chains.PATTERN, 1 << 60
+    notes, pattern, base = {}, chains_setup.PATTERN, 1 << 60
     signed = {
-        seqno: test_chains.publish(notes, base + seqno, "a.one", kind == "M").headers.encoded if kind in "PM" else b""
+        seqno: chains_setup.publish(notes, base + seqno, "a.one", kind == "M").headers.encoded if kind in "PM" else b""
         for seqno, kind in enumerate(sent, 1)
     }
     progress = copies.CaptureProgress(pattern, copies._packed(Position(log=1)))

@@ -1,4 +1,6 @@
-"""Plants a fault at one site of a simulated fleet, and says whom the report names: ``python -m tests.spark_analytics.bad_sites``.
+"""Plants a fault at one site of a simulated fleet, and says whom the report names.
+
+    python -m tests.spark_analytics.bad_sites
 
 Four sites send readings to a hub, and the hub sends commands to each of them.
 """

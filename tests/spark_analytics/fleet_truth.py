@@ -1,4 +1,6 @@
-"""Compares the report of a simulated fleet with what its readers got: ``python -m tests.spark_analytics.fleet_truth 0 100``.
+"""Compares the report of a simulated fleet with what its readers got.
+
+    python -m tests.spark_analytics.fleet_truth 0 100
 
 Both sides count pairs of a message and another machine on which it has a program, an MQTT session or a capture. The
 live pipeline must count the same, each gap of a durable reader needs its finding, and the first finding must name a

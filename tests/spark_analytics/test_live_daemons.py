@@ -9,7 +9,7 @@ import pytest
 
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.job import run
-from tests.cli.test_real_daemons import DEP2P, Person, finish, see_each_other
+from tests.cli.real_daemons_setup import DEP2P, Person, finish, see_each_other
 from tests.forks.popen import ForkedPopen
 
 pytestmark = pytest.mark.real

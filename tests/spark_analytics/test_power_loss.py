@@ -11,7 +11,7 @@ from dep2p.spark_analytics.table import files
 from dep2p.spark_analytics.table.delta import DeltaPublisher, delta_names
 from dep2p.spark_analytics.table.writer import open_table
 from tests.spark_analytics.followed import CollectedMember, one_round
-from tests.spark_analytics.test_table_changes import _old_table
+from tests.spark_analytics.table_changes_setup import _old_table
 from tests.storage.power_loss import watching
 
 

@@ -19,16 +19,16 @@ import pytest
 from dep2p.spark_analytics import dataframes, follow
 from dep2p.spark_analytics.api import analyze, why
 from dep2p.spark_analytics.engines.local import LocalEngine
-from dep2p.spark_analytics.engines.pieces import local_sizes, whole_files, write_pieces
 from dep2p.spark_analytics.file_offsets import OffsetLedger
 from dep2p.spark_analytics.job import ReportOptions
 from dep2p.spark_analytics.request import InputError
 from dep2p.spark_analytics.table import compaction, files, readers
 from dep2p.traces.files import trace_files
 from tests.compatibility.conftest import tree_of
-from tests.spark_analytics.days_trace import as_of_0_2_0, write_days
+from tests.spark_analytics.days_trace import write_days
 from tests.spark_analytics.edited import read_files, write_files
 from tests.spark_analytics.followed import CollectedMember, one_round, rounds, rows_in
+from tests.spark_analytics.table_changes_setup import _old_table
 
 __all__ = ["tree_of"]
 
@@ -39,16 +39,6 @@ def ann(tmp_path, monkeypatch):
     monkeypatch.setattr(compaction, "FILES_MAX", 0)
     monkeypatch.setattr(compaction, "FINISHED_FILES_MAX", 0)
     return CollectedMember(tmp_path / "traces")
-
-
-def _old_table(ann, out):
-    """A batch of 0.2.0 with two dates, and one of 0.3.0."""
-    (out / "checkpoint/read").mkdir(parents=True)
-    for number, hours in enumerate(((0, 24), (24,))):
-        paths = [*map(str, ann.store(*hours))]
-        LocalEngine().compact(paths, f"{out}/silver/batch={number}")
-    write_pieces(out / "checkpoint/read/1", whole_files(local_sizes(paths)))
-    as_of_0_2_0(out / "silver/batch=0")
 
 
 @contextlib.contextmanager

@@ -23,7 +23,7 @@ from dep2p.traces.schema import SCHEMA_VERSION as V
 from tests.spark_analytics.app_trace import START_US, write_apps, write_node
 from tests.spark_analytics.days_trace import DAY_US, as_of_0_2_0, files_read, write_days
 from tests.spark_analytics.edited import read_files, write_files
-from tests.spark_analytics.test_message_fates import _scene
+from tests.spark_analytics.message_fates_setup import _scene
 
 _REFERENCE = (Path(__file__).parents[2] / "docs/reference/traces.md").read_text()
 _RATIO = (

@@ -7,7 +7,7 @@ from dep2p import Node, Realm
 from dep2p.spark_analytics.api import analyze
 from dep2p.testing import MemoryNetwork, run_seeded
 from dep2p.traces import schema
-from tests.node.delivery.log.test_log import numbers, read
+from tests.node.delivery.log.log_setup import numbers, read
 from tests.simulation.fleet import Peers
 from tests.simulation.plan import Actor, Plan, Step
 from tests.spark_analytics.app_trace import START_US, write_node

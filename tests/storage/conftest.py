@@ -8,7 +8,7 @@ import pytest
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 ON_SERVERS = [pytest.param(name, marks=pytest.mark.real) for name in ("postgres", "mariadb", "redis")]
 DURABLE = ["sqlite", *ON_SERVERS]

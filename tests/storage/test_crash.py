@@ -7,7 +7,7 @@ import trio
 
 from bench.harness.servers import NotInstalledError
 from bench.queues.crash import STORES, Crashes, crash_rounds, store_address
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(3_600)]
 ROUNDS = int(os.environ.get("DEP2P_TEST_CRASH_ROUNDS", "3"))

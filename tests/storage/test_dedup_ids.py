@@ -6,7 +6,7 @@ from dep2p.errors import QueueFullError, StoreError
 from dep2p.protocols.queues.names import ALREADY
 from tests.protocols.queues.world import World
 from tests.storage.conftest import Stores
-from tests.storage.test_finished_messages import in_all, sweep
+from tests.storage.finished_messages_setup import in_all, sweep
 
 
 @in_all

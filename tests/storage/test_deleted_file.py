@@ -7,7 +7,7 @@ import pytest
 from dep2p.errors import StoreError
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SqliteDeliveryStore
 from dep2p.storage.sqlite import deletion
-from tests.node.queues.test_name_owners import shop
+from tests.node.queues.name_owners_setup import shop
 
 
 @pytest.fixture(autouse=True)

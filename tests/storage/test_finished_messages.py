@@ -13,16 +13,10 @@ from dep2p.protocols.queues.records import StoreBatch
 from dep2p.protocols.queues.registry.changes import QueueChanges
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.protocols.queues.world import Taker, World
-from tests.storage.conftest import ALL, Stores
+from tests.storage.conftest import Stores
+from tests.storage.finished_messages_setup import in_all, sweep
 
-in_all = pytest.mark.parametrize("stores", ALL, indirect=True)
 _BODY_BYTES = 20
-
-
-def sweep(world: World, after_s: float = 1.0) -> None:
-    world.sleep(after_s)
-    world.registry.sweep(world.wall_us)
-    world.settle()
 
 
 def stored(world: World, queue: Queue) -> list[bytes]:

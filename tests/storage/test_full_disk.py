@@ -21,9 +21,10 @@ from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.storage.delivery_store import DeliveryBatch, OutboxRow, SqliteDeliveryStore
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.cli.test_real_daemons import Person
-from tests.node.messaging.services import servers
+from tests.cli.real_daemons_setup import Person
 from tests.node.queues.nodes import running_engine
+from tests.storage import servers
+from tests.storage.full_disk_setup import fill
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 
@@ -40,14 +41,6 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         pytest.skip(f"this user cannot mount a tmpfs: {made.stderr}")
     yield folder
     subprocess.run(["umount", "--lazy", folder], check=True)
-
-
-def fill(disk: Path) -> None:
-    """Take every free byte, as another program does."""
-    with (disk / "other").open("ab", buffering=0) as other, contextlib.suppress(OSError):
-        while True:
-            other.write(bytes(65_536))
-    assert os.statvfs(disk).f_bavail == 0
 
 
 async def publish(engine: QueueEngine, name: str, most: int) -> list[bytes]:

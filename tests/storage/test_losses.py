@@ -15,62 +15,14 @@ from dep2p.control.losses import DataLoss
 from dep2p.errors import StoreError
 from dep2p.node.node import Node
 from dep2p.protocols.delivery.lost import LostMessage
-from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.storage.delivery_store import DeliveryBatch, InboxRow, OutboxRow, SendWindowRow, SqliteDeliveryStore
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.sqlite.integrity import files_of
-from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.testing import MemoryNetwork
-
-
-class Queues:
-    def __init__(self, path, losses):
-        self.store = SqliteStore(path, reserve_bytes=0)
-        self.store.on_loss = losses.append
-        self.store.open()
-
-    def add(self, number):
-        self.store.commit(StoreBatch(appends=[MessageRow(1, number, b"meta", b"pay %d" % number)], groups=[1]))
-
-    def bodies(self):
-        return [row.body for row in self.store.scan(1, 1, items_max=999, bytes_max=1 << 20) if row.meta]
-
-
-class Outbox:
-    def __init__(self, path, losses):
-        self.store = SqliteDeliveryStore(path, losses.append, reserve_bytes=0)
-
-    def add(self, number):
-        row = OutboxRow("r", "ann", number, 0, "orders", "", b"head", 0, b"pay %d" % number)
-        self.store.commit(DeliveryBatch(added=[row], windows={("r", "ann"): SendWindowRow(b"epoch", number + 1)}))
-
-    def bodies(self):
-        return [row.body for row in self.store.load("r").rows]
-
+from tests.storage.losses_setup import BODIES, Outbox, Queues, harmed, killed, reopened
 
 FLIPS = int(os.environ.get("DEP2P_TEST_FLIPS", "40"))
 either_store = pytest.mark.parametrize("kind", [Queues, Outbox])
-BODIES = [b"pay %d" % number for number in range(1, 9)]
-
-
-def killed(kind, folder: Path) -> Path:
-    """Return a store as kill -9 leaves it: three messages of an earlier run, and five that are only in the log."""
-    live, path = folder / "live", folder / "store"
-    for numbers in (range(1, 4), range(4, 9)):
-        opened = kind(live, [])
-        for number in numbers:
-            opened.add(number)
-        for source, target in zip(files_of(live), files_of(path), strict=True):
-            shutil.copy(source, target)
-        opened.store.close()
-    return path
-
-
-def reopened(kind, path: Path) -> tuple[list[bytes], list[DataLoss]]:
-    losses: list[DataLoss] = []
-    opened = kind(path, losses)
-    with contextlib.closing(opened.store):
-        return opened.bodies(), losses
 
 
 @either_store
@@ -121,16 +73,6 @@ def test_a_table_definition_that_is_damaged_and_still_parses_is_refused(tmp_path
     path.write_bytes(path.read_bytes().replace(b"segments(id integer primary", b"segments(id integer qrimary"))
     with pytest.raises(StoreError, match="definition of a table"):
         reopened(Queues, path)
-
-
-def harmed(content: bytes, rng: Random, count: int):
-    """Yield the content with one bit flipped where it is not zeros, or cut."""
-    used = [at for at, byte in enumerate(content) if byte]
-    for _ in range(count):
-        at = rng.choice(used)
-        yield content[:at] + bytes([content[at] ^ 1 << rng.randrange(8)]) + content[at + 1 :]
-    for _ in range(count // 5):
-        yield content[: rng.randrange(len(content))]
 
 
 @either_store

@@ -17,9 +17,9 @@ from dep2p.storage.factory import open_url
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis import store as redis
 from dep2p.storage.relational import store as relational
-from tests.node.messaging.services import servers
-from tests.node.messaging.services.cutting_proxy import CuttingProxy
 from tests.node.queues.nodes import running_engine
+from tests.storage import servers
+from tests.storage.cutting_proxy import CuttingProxy
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 

@@ -12,8 +12,8 @@ from dep2p.node.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.node.queues.types import SubscribeOptions, new_messages
 from dep2p.protocols.queues.attributes import Attributes, decode_attributes, encode_attributes
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle, WireMessage
-from tests.node.messaging.services import servers
 from tests.node.queues.nodes import running_engine
+from tests.storage import servers
 from tests.storage.conftest import DURABLE, fresh_place
 
 KEYS = 10

@@ -27,9 +27,10 @@ from dep2p.storage.sqlite.wal import spare_of
 from dep2p.traces.files import FileName, GrowingFile
 from dep2p.traces.places import DirectoryPlace
 from dep2p.traces.salvage import salvage
+from tests.storage.losses_setup import Outbox, Queues
 from tests.storage.power_loss import watching
-from tests.storage.sqlite.test_bad_sectors import damaged_files, everything, opened, sound
-from tests.storage.test_losses import Outbox, Queues
+from tests.storage.sqlite.bad_sectors_setup import damaged_files, sound
+from tests.storage.sqlite.blocks_setup import everything, opened
 
 __all__ = ["sound"]
 

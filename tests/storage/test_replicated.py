@@ -17,7 +17,7 @@ from dep2p.storage.postgres import primary
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis import store as redis
 from dep2p.storage.relational import store as relational
-from tests.node.messaging.services.servers import missing
+from tests.storage.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 only_postgres = pytest.mark.parametrize("pair", ["postgres"], indirect=True)

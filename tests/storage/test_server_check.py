@@ -15,7 +15,7 @@ from dep2p.storage.postgres.store import PostgresStore
 from dep2p.storage.redis.store import RedisStore
 from dep2p.storage.server_check import version_finding
 from tests.examples.programs import wait_for
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 real = pytest.mark.real
 

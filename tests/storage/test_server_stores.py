@@ -23,8 +23,8 @@ from dep2p.storage.postgres.primary import PostgresServers
 from dep2p.storage.postgres.store import PostgresStore
 from dep2p.storage.queue_store import QueueStore
 from dep2p.storage.redis.store import RedisStore
-from tests.node.messaging.services import servers
 from tests.node.queues.nodes import running_engine
+from tests.storage import servers
 
 pytestmark = pytest.mark.real
 

@@ -16,8 +16,8 @@ from dep2p.storage.postgres import shared_store as postgres_shared
 from dep2p.storage.postgres.shared_store import OwnedPostgresStore, PostgresStores
 from dep2p.storage.postgres.store import PostgresStore
 from dep2p.storage.relational import store as relational
-from tests.node.messaging.services import servers
-from tests.node.messaging.services.cutting_proxy import CuttingProxy
+from tests.storage import servers
+from tests.storage.cutting_proxy import CuttingProxy
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 

@@ -13,8 +13,8 @@ from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, 
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
 from tests.effort import examples
-from tests.node.messaging.services.servers import Server
 from tests.storage.conftest import ALL, DURABLE, POOLED, Stores, fresh_place
+from tests.storage.servers import Server
 
 in_all = pytest.mark.parametrize("stores", [*ALL, POOLED], indirect=True)
 in_durable = pytest.mark.parametrize("stores", [*DURABLE, POOLED], indirect=True)

@@ -10,7 +10,7 @@ import pytest
 from bench.harness import servers as harness
 from dep2p.errors import StoreError
 from dep2p.storage.factory import open_url
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = pytest.mark.real
 

@@ -1,35 +1,13 @@
 """The blocking client over a fork, at the exit of its program, and under Ctrl-C."""
 
-import subprocess
-import sys
 from itertools import islice
 
 import pytest
 
 from tests.examples.programs import wait_for
+from tests.sync.real_processes_setup import run, start
 
 pytestmark = pytest.mark.real
-HEAD = """
-import os, signal, sys, threading, time, warnings
-import dep2p.sync
-from dep2p.sync import Client
-signal.signal(signal.SIGINT, signal.default_int_handler)
-warnings.filterwarnings("ignore", ".*multi-threaded")
-client = Client(data_dir=sys.argv[1])
-"""
-
-
-def start(program, data_dir):
-    command = [sys.executable, "-c", HEAD + program, str(data_dir)]
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-
-
-def run(program, data_dir):
-    with start(program, data_dir) as process:
-        try:
-            return (*process.communicate(timeout=90), process.returncode)
-        finally:
-            process.kill()
 
 
 def test_a_forked_child_has_its_own_links_and_leaves_those_of_its_parent_alone(data_dir):

@@ -14,7 +14,7 @@ import sniffio
 
 from dep2p.client import Client, FeedEndedError
 from tests.client.queues.ending_worker import until
-from tests.embedded.test_embedded_client import in_memory
+from tests.embedded.embedded_client_setup import in_memory
 
 pytestmark = pytest.mark.real
 

@@ -18,11 +18,10 @@ from dep2p.client import (
     StoreError,
     StreamClosedError,
 )
+from tests.client.queues.producer_setup import Broker
 from tests.client.queues.running import Run, ScriptedRun
-from tests.client.queues.test_push_consumer import INFO
 from tests.client.scripted_daemon import Answer, Call, ScriptedDaemon, refused
 
-Fields = dict[str, object]
 FAST = Backoff(0.01, 0.05)
 
 
@@ -110,47 +109,6 @@ def test_a_full_queue_holds_strict_messages_and_a_timeout_withdraws_one(run: Run
         assert await _bodies(client) == [b"3"]
 
     run(body)
-
-
-# A daemon that goes away
-
-
-class Broker:
-    """The queue ``jobs`` behind a scripted daemon: it notes publishes, and knows numbers that come again."""
-
-    def __init__(self, daemon: ScriptedDaemon) -> None:
-        self.daemon = daemon
-        self.batches: list[Fields] = []
-        self.taken: list[str] = []
-        self.known: dict[tuple[str, int], list[str]] = {}
-        self.faults: list[Callable[[Call], Answer]] = []
-        """For the next publishes: what comes in place of the answer."""
-        daemon.answer = self.answer
-
-    def answer(self, call: Call) -> Answer:
-        if call.method == "GET":
-            return Answer(fields=INFO)
-        if call.path.endswith("/destinations"):
-            return Answer(fields={"destinations": ["1 node shard"]})
-        self.batches.append(call.json)
-        return self.faults.pop(0)(call) if self.faults else self.take(call)
-
-    def take(self, call: Call) -> Answer:
-        given = call.json
-        bodies = [each["body"] for each in cast(list[dict[str, str]], given["messages"])]
-        number = (cast(str, given.get("publisher", "")), cast(int, given.get("number", 0)))
-        ids = self.known.get(number)
-        if ids is None:
-            ids = [f"{len(self.taken) + n:016x}" for n in range(len(bodies))]
-            self.taken += bodies
-            if number[1]:
-                self.known[number] = ids
-        return Answer(201, fields={"ids": ids})
-
-    def lose_answer(self, call: Call) -> Answer:
-        """Take the batch; its answer is lost."""
-        self.take(call)
-        return Answer(cut=True)
 
 
 def test_a_strict_message_whose_answer_was_lost_is_taken_once(scripted: ScriptedRun) -> None:

@@ -29,11 +29,10 @@ from dep2p.client import (
 )
 from dep2p.protocols.queues.admin import ChannelInfo, OptionValue
 from dep2p.protocols.queues.clients.push_consumer import Mode
+from tests.client.queues.push_consumer_setup import INFO, Fields
 from tests.client.queues.running import Run, ScriptedRun
 from tests.client.scripted_daemon import Answer, Call, ScriptedDaemon, refused
 from tests.daemon.api.harness import Served
-
-Fields = dict[str, object]
 
 FAST = Backoff(0.01, 0.05)
 MODES: tuple[Mode, ...] = get_args(Mode)
@@ -480,18 +479,6 @@ class QueueScript:
     async def until(self, *results: tuple[str, str, int]) -> None:
         while not set(results) <= set(self.results):
             await self.changed.wait()
-
-
-NUMBERS = ("messages", "bytes", "in_flight", "deferred", "dead", "channel_count", "consumers")
-INFO: Fields = {
-    **dict.fromkeys(NUMBERS, 0),
-    "name": "jobs",
-    "is_paused": False,
-    "counts": {},
-    "options": {},
-    "access": {"publish": "members", "consume": "members", "administer": "members"},
-    "channels": [],
-}
 
 
 def test_it_goes_on_over_a_restart_and_cancels_handlers_of_messages_that_were_lost(scripted: ScriptedRun) -> None:

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from dep2p.client import Client, ClientPushedMessage
-from tests.cli.test_real_daemons import Person
-from tests.cli.test_real_restarts import restart
+from tests.cli.real_daemons_setup import Person
+from tests.cli.real_restarts_setup import restart
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from dep2p.client import Client, ClientOutboxRelay, StoreLockedError, StreamClosedError, create_outbox, publish_in
+from tests.client.queues.producer_setup import Broker
 from tests.client.queues.running import Run, ScriptedRun
-from tests.client.queues.test_producer import Broker
 from tests.client.scripted_daemon import Answer, Call, ScriptedDaemon, refused
 
 

@@ -7,7 +7,7 @@ from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.monitor.member_health import health_rows
 from dep2p.daemon.api.monitor.service import NodeMonitor
 from dep2p.testing import MemoryNetwork
-from tests.daemon.api.test_member_health import disks, reporting  # noqa: F401  (a fixture)
+from tests.daemon.api.member_health_setup import disks, reporting  # noqa: F401  (a fixture)
 
 
 async def test_check_and_netcheck_name_a_machine_that_is_off_and_no_ended_run(autojump_clock):

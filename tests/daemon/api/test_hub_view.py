@@ -23,7 +23,7 @@ from dep2p.daemon.api.monitor.spread import spread_of
 from dep2p.daemon.problems import Problem
 from dep2p.host.certificate_dates import CertificateDates
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.node.pubsub.test_hub_changes import open_site
+from tests.node.pubsub.hub_changes_setup import open_site
 
 CONFIG = load_config(flags={"node.data_dir": "/unused"})
 DAY_S = 86_400

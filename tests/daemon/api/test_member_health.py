@@ -1,7 +1,6 @@
 """Members report their health in their records, and any full member shows it."""
 
 import logging
-from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import get_args
 
@@ -9,43 +8,21 @@ import pytest
 import trio
 
 import dep2p
-from dep2p.config.loader import load_config
 from dep2p.control.monitor import AttentionKind, MonitorQuery
-from dep2p.daemon.api.context import open_control
 from dep2p.daemon.api.metrics.collector import render
 from dep2p.daemon.api.monitor import member_health, own_health, service
 from dep2p.daemon.api.monitor.drop_counters import SHOWN
 from dep2p.daemon.api.monitor.member_health import KIND_TEXTS, health_rows
-from dep2p.daemon.controlled_node import watch_health
 from dep2p.daemon.logs import MemberNames
 from dep2p.protocols.realm.announcements import HEALTH_KIND
 from dep2p.protocols.realm.health_report import FindingCode, HealthReport, decode_report, encode_report
 from dep2p.testing import open_nodes
-from tests.node.pubsub.test_hub_changes import open_site
+from tests.daemon.api.member_health_setup import disks, reporting
+from tests.node.pubsub.hub_changes_setup import open_site
+
+__all__ = ["disks"]
 
 READING_S = 35
-
-
-@pytest.fixture(autouse=True)
-def disks(monkeypatch):
-    """The free bytes of each data directory."""
-    free = {}
-
-    async def free_bytes(path):
-        return free.get(path.name, 10**12)
-
-    monkeypatch.setattr(service, "thread_time", lambda: 0.0)
-    monkeypatch.setattr(service, "free_bytes", free_bytes)
-    monkeypatch.setattr(own_health, "time", SimpleNamespace(time=trio.current_time))
-    return free
-
-
-@asynccontextmanager
-async def reporting(node, name, **settings):
-    flags = {"node.data_dir": f"/unused/{name}", **{f"node.{key}": value for key, value in settings.items()}}
-    async with open_control(node, load_config(flags=flags)) as control:
-        control.nursery.start_soon(watch_health, control)
-        yield control
 
 
 def row_of(member, viewer):

@@ -1,7 +1,6 @@
 """The monitor, on nodes in memory under a virtual clock."""
 
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from typing import get_args
 
 import httpx
@@ -10,8 +9,6 @@ import pytest
 import trio
 import trio.testing
 
-from dep2p import Node
-from dep2p.config.loader import load_config
 from dep2p.control.losses import LEDGER_CHANGES
 from dep2p.control.monitor import (
     BacklogRow,
@@ -23,7 +20,7 @@ from dep2p.control.monitor import (
     TableName,
 )
 from dep2p.daemon.api.app import ControlApp
-from dep2p.daemon.api.context import Control, open_control
+from dep2p.daemon.api.context import Control
 from dep2p.daemon.api.monitor import service
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.daemon.api.monitor.feeds import SAMPLE_ITEMS, topic_samples
@@ -34,29 +31,10 @@ from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.queues.attendance import DEPLOY_S, PAUSE_MAX_S
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.operations.offsets import FindOffsets
-from dep2p.testing import open_nodes
 from tests.daemon.api.harness import Served
+from tests.daemon.api.monitor_setup import reading_costs_nothing, watched
 
-
-@pytest.fixture(autouse=True)
-def reading_costs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The monitor's rests follow the machine's speed, which no test may."""
-    monkeypatch.setattr(service, "thread_time", lambda: 0.0)
-
-    async def plenty(_path: object) -> int:
-        return 10**12
-
-    monkeypatch.setattr(service, "free_bytes", plenty)
-
-
-@asynccontextmanager
-async def watched() -> AsyncGenerator[tuple[Node, Node, Control]]:
-    async with (
-        open_nodes(2) as (ann, bob),
-        open_control(ann, load_config(flags={"node.data_dir": "/unused"})) as control,
-    ):
-        ann.queues.of()  # loads their modules: the virtual clock would not wait for the monitor's thread
-        yield ann, bob, control
+__all__ = ["reading_costs_nothing"]
 
 
 def client_of(control: Control) -> httpx.AsyncClient:

@@ -17,7 +17,7 @@ from dep2p.topic_types import OnNoPeers
 from tests.daemon.api.fake_node import ANN, BOB
 from tests.daemon.api.fake_pubsub import FakePubSub
 from tests.daemon.api.harness import Served, serving
-from tests.daemon.api.test_subscriptions import framed, lines
+from tests.daemon.api.subscriptions_setup import framed, lines
 
 MESSAGES = "/v1/topics/chat/messages"
 ITEMS = {"content-type": "application/octet-stream"}

@@ -7,7 +7,7 @@ from dep2p import NoPeersSubscribedError
 from dep2p.control.monitor import MonitorQuery
 from dep2p.daemon.api.monitor.live_topics import live_topics
 from dep2p.daemon.api.monitor.service import INTERVAL_S, NodeMonitor
-from tests.daemon.api.test_monitor import reading_costs_nothing, watched
+from tests.daemon.api.monitor_setup import reading_costs_nothing, watched
 
 __all__ = ["reading_costs_nothing"]
 

@@ -21,15 +21,14 @@ from bench.dashboard.browser import CHROMIUM, chromium
 from bench.harness.servers import free_port
 from bench.messaging.daemon import directory_in
 from dep2p import Realm, sync
+from tests.daemon.dashboard.browser_setup import PICTURES, click, connection, submit
 from tests.daemon.dashboard.scene import MARKUP, WAIT_S, Scene, live_scene, until
 from tests.daemon.dashboard.views import screens_of_top, show
 from tests.daemon.mqtt.world import connect_packet, packet, string
 from tests.daemon.processes import DaemonProcess
-from tests.node.messaging.services.servers import missing
+from tests.storage.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
-
-PICTURES = Path(__file__).resolve().parents[3] / "build/screenshots"
 PAGES = {
     "overview": "1 member is down: dave",
     "members": MARKUP,
@@ -94,14 +93,6 @@ def page(scene: Scene, browser: Browser) -> Iterator[Page]:
     assert not [fault for fault in faults if not re.match("Failed to load resource|.*TrustedHTML", fault)]
 
 
-def connection(page: Page) -> Locator:
-    return page.get_by_role("status", name="Connection")
-
-
-def click(within: Page | Locator, name: str) -> None:
-    within.get_by_role("button", name=name, exact=True).click()
-
-
 def click_until(page: Page, name: str, shown: Locator) -> None:
     """Repeat an action whose own deadline of five seconds a busy machine can miss."""
 
@@ -111,14 +102,6 @@ def click_until(page: Page, name: str, shown: Locator) -> None:
         return shown.is_visible()
 
     until(has_worked, name)
-
-
-def submit(page: Page, title: str, **values: str) -> Locator:
-    form = page.get_by_role("form", name=title)
-    for name, value in values.items():
-        form.locator(f"[name={name}]").fill(value)
-    form.get_by_role("button").click()
-    return form
 
 
 def findings(page: Page, name: str, *rules: str) -> list[str]:

@@ -22,13 +22,13 @@ from dep2p import HandlerError, sync
 from dep2p.calls import durable_retries
 from dep2p.client import Client
 from dep2p.daemon.http.certificate import make_certificate
+from tests.daemon.dashboard.browser_setup import PICTURES, click, connection, submit
 from tests.daemon.dashboard.pair import quiet_pair
 from tests.daemon.dashboard.scene import WAIT_S, until
-from tests.daemon.dashboard.test_browser import PICTURES, click, connection, submit
 from tests.daemon.dashboard.views import show
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import text_of
-from tests.node.messaging.services.servers import missing
+from tests.storage.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 

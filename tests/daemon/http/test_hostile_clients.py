@@ -15,7 +15,7 @@ import trio.testing
 from dep2p.daemon.bounds import ControlBounds
 from tests.daemon.api.fake_node import ANN
 from tests.daemon.api.harness import Served, serving
-from tests.daemon.api.test_routes import DATA, problem
+from tests.daemon.api.routes_setup import DATA, problem
 
 GET = b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n"
 # Long for a busy machine, short beside what would have to end before (a body has 30 s).

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from tests.daemon.mqtt.test_shared_jobs import JOBS, SHARE
-from tests.daemon.mqtt.test_sites import publish_all
+from tests.daemon.mqtt.shared_jobs_setup import JOBS, SHARE
+from tests.daemon.mqtt.sites_setup import publish_all
 from tests.daemon.mqtt.world import open_sites, packet
 
 

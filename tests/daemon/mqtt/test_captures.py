@@ -6,7 +6,7 @@ import trio
 from dep2p import Limits
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.daemon.mqtt.test_sites import NUMBERS
+from tests.daemon.mqtt.sites_setup import NUMBERS
 from tests.daemon.mqtt.world import Site
 from tests.node.realm.rights.certificates import bodies
 

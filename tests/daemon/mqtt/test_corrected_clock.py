@@ -7,7 +7,7 @@ import trio
 
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.cloud import StandInCloud
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import PERSISTENT, open_sites
 
 SEASON_S = 90 * 86_400

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p.daemon.tokens import TokenTable
-from tests.daemon.mqtt.test_limits import issue
+from tests.daemon.mqtt.limits_setup import issue
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites, packet
-from tests.node.delivery.log.test_log import in_a_fleet, no_room_for_losses
+from tests.node.delivery.log.log_setup import in_a_fleet, no_room_for_losses
 
 EXPIRES_SOON, TAKES_64_BYTES = b"\x11" + (10).to_bytes(4), b"\x27" + (64).to_bytes(4)
 

@@ -5,7 +5,7 @@ import trio
 
 from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import RightSet
-from tests.daemon.mqtt.test_failover import open_pair
+from tests.daemon.mqtt.failover_setup import open_pair
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet
 
 RETAINED, NOT_RETAINED = 0x28, 0x08

@@ -1,30 +1,19 @@
 """A client that uses either of two sites."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 
 from dep2p.daemon.tokens import TokenTable
 from dep2p.protocols.rights.right_set import ALL_RIGHTS
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.daemon.mqtt.test_leaves import hub_and_leaves, updated_sites
-from tests.daemon.mqtt.test_logins import HA, PLUG, password_line
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.failover_setup import open_pair, users
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves, updated_sites
+from tests.daemon.mqtt.logins_setup import HA, PLUG, password_line
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import PERSISTENT, Site
 from tests.node.realm.rights.certificates import certify
 
-
-@asynccontextmanager
-async def open_pair(network=None, tokens=None, *, is_mutual=True):
-    async with open_nodes(2, network=network) as nodes:
-        both = tuple(each.peer_id for each in nodes)
-        async with (
-            Site(nodes[0], tokens, failover_sites=both * is_mutual).running() as one,
-            Site(nodes[1], tokens, failover_sites=both).running() as other,
-        ):
-            await trio.sleep(5)
-            yield one, other
+__all__ = ["users"]
 
 
 @pytest.mark.parametrize("fault", ["none", "partition", "crash"])
@@ -69,12 +58,6 @@ async def test_an_abandoned_connect_does_not_make_a_client_skip_its_subscription
         await one.connect("door", **PERSISTENT)
         await trio.sleep(5)
         assert [(await one.subscriber("set", "door", **PERSISTENT)).has_session for _ in range(2)] == [0, 1]
-
-
-@pytest.fixture
-def users(tmp_path):
-    (tmp_path / "passwords").write_text(password_line("ha") + password_line("plug"))
-    return {"password_file": str(tmp_path / "passwords"), "allow_anonymous": True}
 
 
 @pytest.mark.parametrize("difference", [None, "user", "anonymous", "prefix", "rights"])

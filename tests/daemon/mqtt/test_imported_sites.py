@@ -9,8 +9,16 @@ import trio
 from bench.harness.servers import free_port
 from dep2p.cli.commands.mosquitto_conf import import_mosquitto
 from dep2p.testing import open_nodes
-from tests.daemon.mqtt import test_beside_mosquitto as beside
-from tests.daemon.mqtt.test_beside_mosquitto import WAIT_S, certificate, dial, log_in, mosquitto, publish, topics_so_far
+from tests.daemon.mqtt import beside_mosquitto_setup as beside
+from tests.daemon.mqtt.beside_mosquitto_setup import (
+    WAIT_S,
+    certificate,
+    dial,
+    log_in,
+    mosquitto,
+    publish,
+    topics_so_far,
+)
 from tests.daemon.mqtt.world import Site
 
 pytestmark = beside.pytestmark

@@ -5,9 +5,9 @@ import trio
 
 from dep2p.protocols.delivery.lanes import HELD_JOB_LANES
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_leaves import hub_and_leaves
-from tests.daemon.mqtt.test_shared_jobs import JOBS, SHARE, publish_natively
-from tests.daemon.mqtt.test_sites import isolate, publish_all
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves
+from tests.daemon.mqtt.shared_jobs_setup import JOBS, SHARE, publish_natively
+from tests.daemon.mqtt.sites_setup import isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.node.realm.rights.certificates import certify
 

@@ -8,7 +8,7 @@ from dep2p.node.history.retained.service import RetainedValues
 from dep2p.node.history.retained.value_copy import ValueCopy
 from dep2p.protocols.capture.retained_wire import PutValues
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import PERSISTENT, open_sites
 
 

@@ -12,9 +12,9 @@ from dep2p.config.mqtt import MqttConfig
 from dep2p.daemon.mqtt.listeners import mqtt_certificates
 from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_leaves import hub_and_leaves
-from tests.daemon.mqtt.test_sites import isolate
-from tests.daemon.mqtt.test_uplink import IMAGE, images_crossing
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves
+from tests.daemon.mqtt.sites_setup import isolate
+from tests.daemon.mqtt.uplink_setup import IMAGE, images_crossing
 
 frugal_leaves = partial(hub_and_leaves, retained_topics=())
 

@@ -11,14 +11,10 @@ from dep2p.daemon.api.monitor.drop_counters import shown_as
 from dep2p.daemon.mqtt.server import MqttServer
 from dep2p.daemon.tokens import TokenTable
 from dep2p.errors import ConfigError
-from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import open_nodes
-from tests.daemon.mqtt.test_sites import publish_all
+from tests.daemon.mqtt.limits_setup import issue
+from tests.daemon.mqtt.sites_setup import publish_all
 from tests.daemon.mqtt.world import PERSISTENT, RawClient, connect_packet, open_sites, packet
-
-
-async def issue(site, name, rights):
-    return (await site.tokens.create(name, RightSet.parse(rights)))[1]
 
 
 async def test_a_token_gets_its_part_of_a_filter_until_it_is_revoked(autojump_clock, tmp_path):

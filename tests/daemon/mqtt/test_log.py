@@ -5,7 +5,7 @@ import trio
 from dep2p import Lagged
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
-from tests.node.delivery.log.test_log import in_a_fleet, read
+from tests.node.delivery.log.log_setup import in_a_fleet, read
 
 SENT = [b"%d" % each for each in range(300)]
 

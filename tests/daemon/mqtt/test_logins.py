@@ -16,16 +16,10 @@ from dep2p.errors import ConfigError
 from dep2p.protocols.mqtt.acl import AclFile
 from dep2p.protocols.mqtt.topics import native_name
 from dep2p.protocols.rights.right_set import ALL_RIGHTS, RightKind
+from tests.daemon.mqtt.logins_setup import HA, PLUG, password_line
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet, string
 
 ACL = "pattern home/%c/#\nuser ha\ntopic #\ntopic deny home/+/secret\n"
-HA, PLUG = {"user": "ha", "password": "pw"}, {"user": "plug", "password": "pw"}
-
-
-def password_line(user, password="pw"):
-    salt = b"twelve bytes"
-    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, 101)
-    return f"{user}:$7$101${b64encode(salt).decode()}${b64encode(digest).decode()}\n"
 
 
 @pytest.fixture

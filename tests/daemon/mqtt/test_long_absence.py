@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_leaves import hub_and_leaves
-from tests.daemon.mqtt.test_sites import NUMBERS, isolate, publish_all
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves
+from tests.daemon.mqtt.sites_setup import NUMBERS, isolate, publish_all
 
 DAY_S = 86_400
 

@@ -12,9 +12,9 @@ from dep2p.daemon.api.routes import mqtt as routes
 from dep2p.daemon.mqtt.session_file import SessionFile
 from dep2p.daemon.problems import Problem
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.daemon.mqtt.test_failover import users
-from tests.daemon.mqtt.test_leaves import hub_and_leaves
-from tests.daemon.mqtt.test_logins import HA, PLUG
+from tests.daemon.mqtt.failover_setup import users
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves
+from tests.daemon.mqtt.logins_setup import HA, PLUG
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 
 __all__ = ["users"]

@@ -9,7 +9,7 @@ from dep2p import Limits
 from dep2p.errors import StoreError
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.daemon.mqtt.test_sites import NUMBERS, isolate, publish_all
+from tests.daemon.mqtt.sites_setup import NUMBERS, isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.node.realm.rights.certificates import bodies, certify
 

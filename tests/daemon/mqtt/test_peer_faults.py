@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_leaves import hub_and_leaves
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet
 
 ONE_AT_A_TIME = PERSISTENT | {"properties": PERSISTENT["properties"] + b"\x21\0\1\x27" + (64).to_bytes(4)}

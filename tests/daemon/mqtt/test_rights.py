@@ -14,10 +14,10 @@ from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.site import SiteUpdate
 from dep2p.protocols.rights.roles import Role
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.daemon.mqtt.test_failover import users
-from tests.daemon.mqtt.test_limits import issue
-from tests.daemon.mqtt.test_logins import HA
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.failover_setup import users
+from tests.daemon.mqtt.limits_setup import issue
+from tests.daemon.mqtt.logins_setup import HA
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.node.realm.rights.certificates import bodies, certify
 

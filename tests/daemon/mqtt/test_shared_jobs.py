@@ -5,11 +5,9 @@ import trio
 
 from dep2p.protocols.mqtt.packets import MqttMessage
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_sites import isolate, publish_all
+from tests.daemon.mqtt.shared_jobs_setup import JOBS, SHARE, publish_natively
+from tests.daemon.mqtt.sites_setup import isolate, publish_all
 from tests.daemon.mqtt.world import PERSISTENT, open_sites
-
-JOBS = [b"%d" % each for each in range(400)]
-SHARE = "$share/g/jobs"
 
 
 @pytest.mark.long_except("0-0-1")
@@ -55,11 +53,6 @@ async def test_jobs_end_with_their_subscription_and_are_counted(autojump_clock):
         await worker.drop()
         assert await (await site.subscriber(SHARE)).payloads() == []
         assert site.server.counts["messages_dropped_session_expired"] == len(JOBS)
-
-
-async def publish_natively(node, jobs):
-    for each in jobs:
-        await node.publish_reliably("jobs", each)
 
 
 @pytest.mark.long_except("True")

@@ -7,9 +7,9 @@ import trio
 
 from dep2p.daemon.tokens import TokenTable
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_leaves import hub_and_leaves
-from tests.daemon.mqtt.test_limits import issue
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.leaves_setup import hub_and_leaves
+from tests.daemon.mqtt.limits_setup import issue
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import open_sites
 from tests.node.realm.rights.certificates import bodies
 

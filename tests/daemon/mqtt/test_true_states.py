@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p.testing import MemoryNetwork
-from tests.daemon.mqtt.test_sites import isolate
+from tests.daemon.mqtt.sites_setup import isolate
 from tests.daemon.mqtt.world import PERSISTENT, open_sites, packet
 
 

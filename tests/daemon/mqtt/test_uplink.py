@@ -1,9 +1,5 @@
 """Only what is wanted leaves a site, and its own clients never wait for that."""
 
-import random
-from contextlib import contextmanager
-from unittest import mock
-
 import pytest
 import trio
 
@@ -12,17 +8,9 @@ from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.listeners import mqtt_certificates
 from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
+from tests.daemon.mqtt.uplink_setup import IMAGE, images_crossing
 from tests.daemon.mqtt.world import open_sites
 from tests.node.realm.rights.certificates import bodies
-
-IMAGE = random.Random(1).randbytes(100_000)
-
-
-@contextmanager
-def images_crossing(network, count):
-    with mock.patch.object(network, "post", wraps=network.post) as post:
-        yield
-    assert round(sum(sum(call.args[3:]) for call in post.call_args_list) / len(IMAGE)) == count
 
 
 async def with_many_filters(site):

@@ -5,7 +5,7 @@ import trio.testing
 
 from dep2p.errors import StoreError
 from dep2p.storage.memory import MemoryStore
-from tests.daemon.nsq.test_http import bodies, serving
+from tests.daemon.nsq.http_setup import bodies, serving
 from tests.daemon.nsq.world import nsq_world
 
 OK = (200, "")

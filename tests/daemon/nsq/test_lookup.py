@@ -19,7 +19,7 @@ from dep2p.protocols.rights.member_rights import EqualMembers
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import open_nodes
 from dep2p.types import PeerId
-from tests.daemon.nsq.test_http import serving
+from tests.daemon.nsq.http_setup import serving
 from tests.node.realm.rights.certificates import certify
 
 

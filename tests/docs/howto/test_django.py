@@ -24,7 +24,7 @@ import pytest
 from dep2p.sync import Client, decode_body
 from tests.docs.howto.pages import text_of
 from tests.examples.programs import SIGNALS, WAIT_S, Member, wait_for
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 SERVICES = {

@@ -17,6 +17,7 @@ import dep2p
 from dep2p import Realm
 from dep2p.client import Client
 from dep2p.testing import FaultProxy, MemoryNetwork, open_nodes
+from tests.docs.guides_setup import PROGRAMS
 from tests.docs.howto.fragments import (
     WAIT_S,
     embedded,
@@ -30,7 +31,6 @@ from tests.docs.howto.fragments import (
 )
 from tests.docs.howto.pages import HOWTO
 from tests.docs.programs import daemon_in_a_realm
-from tests.docs.test_guides import PROGRAMS
 
 RUN_ELSEWHERE = {"blocking-programs", "monitoring", "nsq-clients", "ship", "simulate", "spark"}
 NEEDS_A_SERVER = ("consumers", "pool.acquire")  # asyncpg has its own tests, in tests/sql/

@@ -18,11 +18,11 @@ from playwright.sync_api import expect
 
 from bench.dashboard.browser import CHROMIUM, chromium
 from dep2p.daemon.http.certificate import make_certificate
-from tests.cli.test_real_daemons import wait_for
+from tests.cli.real_daemons_setup import wait_for
 from tests.daemon.dashboard.views import show
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import HOWTO, HowtoReader
-from tests.node.messaging.services.servers import free_port, missing
+from tests.storage.servers import free_port, missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 ROOT = HOWTO.parents[1]

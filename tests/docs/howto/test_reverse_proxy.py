@@ -17,7 +17,7 @@ from dep2p.client import Client, FeedResumed
 from dep2p.daemon.http.certificate import make_certificate
 from tests.daemon.processes import DaemonProcess
 from tests.docs.howto.pages import HOWTO
-from tests.node.messaging.services.servers import free_port
+from tests.storage.servers import free_port
 from tests.tools import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]

@@ -8,7 +8,7 @@ import trio
 from dep2p import Limits
 from dep2p.host.hole_punching import local_paths
 from dep2p.protocols.hole_punching.targets import TARGETS_MAX, local_targets
-from tests.host.test_long_jobs import greet, quiet_jobs
+from tests.host.long_jobs_setup import greet, quiet_jobs
 from tests.host.wires import open_wires, paths
 
 AT_HOME = [ip_interface("192.168.4.9/22")]

@@ -15,7 +15,7 @@ from dep2p.host.transports.relay.messages import HOP, STOP, read_hop_status, sen
 from dep2p.host.transports.relay.server import CIRCUIT_FIRST_S, CIRCUIT_IDLE_S
 from dep2p.protocols.relay.bounds import CircuitBounds
 from dep2p.types import peer_id_bytes
-from tests.host.transports.test_relay_limits import Relayed, is_alive
+from tests.host.transports.relay_limits_setup import Relayed, is_alive
 from tests.host.wires import open_wires
 
 DEFAULT = Limits()

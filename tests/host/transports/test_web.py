@@ -18,7 +18,7 @@ from dep2p.host.addresses import parse_address
 from dep2p.host.transports import registry
 from dep2p.host.transports.web import WebOptions
 from dep2p.host.transports.websocket import WebSocketStream
-from tests.host.test_handshake_splits import JOINED, wire_pair
+from tests.host.handshake_splits_setup import JOINED, wire_pair
 
 NAME = "hub.example"
 TCP, WSS, QUIC = "/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/tcp/0/tls/ws", "/ip4/127.0.0.1/udp/0/quic-v1"

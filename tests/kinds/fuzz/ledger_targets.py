@@ -25,8 +25,8 @@ from dep2p.protocols.realm.ledger.messages import (
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.wire.frame import FrameDecoder, encode_error
 from tests.kinds.fuzz.engine import Target
-from tests.kinds.fuzz.test_fuzz_handshake import feed, handshake, sent
-from tests.protocols.realm.ledger.test_vectors import AUTHORITY, INVITE, KEY, NEXT, REALM, A, B, C, T, in_spec
+from tests.kinds.fuzz.fuzz_handshake_setup import feed, handshake, sent
+from tests.protocols.realm.ledger.vectors_setup import AUTHORITY, INVITE, KEY, NEXT, REALM, A, B, C, T, in_spec
 
 _SPEC = in_spec()
 _NAMES = "charter admin invitation claim certificate withdrawal removal successor epoch envelopes".split()

@@ -18,7 +18,7 @@ from dep2p.protocols.control_link.caller import LinkCaller
 from dep2p.protocols.wire.frame import FINAL, FrameType, encode_frame
 from tests.daemon.api.fake_node import ANN, FakeNode, as_node_api
 from tests.kinds.fuzz.engine import Target, split
-from tests.protocols.control_link.test_caller import OPENED, answer, problem
+from tests.protocols.control_link.caller_setup import OPENED, answer, problem
 
 _CONFIG = load_config(flags={"node.data_dir": f"{tempfile.gettempdir()}/dep2p-fuzz-absent"})
 

@@ -71,10 +71,10 @@ from dep2p.types import parse_peer_id, peer_id_bytes, with_base58_peers
 from tests.host.certificates import NOW, Recipe
 from tests.kinds.fuzz.discovery_targets import DISCOVERY_TARGETS
 from tests.kinds.fuzz.engine import Target, split
+from tests.kinds.fuzz.fuzz_yamux_setup import Side
 from tests.kinds.fuzz.ledger_targets import LEDGER_TARGETS
 from tests.kinds.fuzz.link_targets import LINK_TARGETS
 from tests.kinds.fuzz.mqtt_targets import MQTT_TARGETS
-from tests.kinds.fuzz.test_fuzz_yamux import Side
 
 _OWN = Identity(bytes(range(32)))
 _PSK = bytes(range(32, 64))

@@ -26,7 +26,7 @@ from dep2p.identity import Identity
 from dep2p.types import peer_id_bytes
 from tests.gossipsub.hostile import some_event
 from tests.gossipsub.network import make_router, merge_rpcs
-from tests.gossipsub.test_state_machine import SMALL, check, check_effects
+from tests.gossipsub.state_machine_setup import SMALL, check, check_effects
 
 pytestmark = pytest.mark.fuzz
 

@@ -6,19 +6,11 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from dep2p.errors import NotMemberError, OverloadedError, ProtocolError, RateLimitedError
-from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
-    HandshakeBytes,
-    HandshakeChannel,
     HandshakeEffect,
     HandshakeFailed,
-    HandshakeInitiator,
-    HandshakeResponder,
     PeerAuthenticated,
-    ResponderKeys,
-    SendBytes,
 )
-from dep2p.protocols.realm.keys import derive_keys
 from dep2p.protocols.realm.member_record import LIFE_MS, MemberRecord, seal_record
 from dep2p.protocols.realm.member_table import MemberTable
 from dep2p.protocols.realm.messages import (
@@ -34,18 +26,14 @@ from dep2p.protocols.realm.record_store import RecordStore
 from dep2p.protocols.realm.table_events import AddrsChanged, ClockObserved, LinkOpened, MessageReceived
 from dep2p.protocols.wire.frame import HEADERS, FrameDecoder, FrameType, encode_error, encode_frame
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
+from tests.kinds.fuzz.fuzz_handshake_setup import KEYS, A, B, Side, feed, handshake, sent
 from tests.protocols.realm.records import verify_record
 
 pytestmark = pytest.mark.fuzz
-
-KEYS = derive_keys(bytes(range(32)))
-A, B = Identity(bytes([1]) * 32), Identity(bytes([2]) * 32)
 NOW_MS = 1_700_000_000_000
 RECORD = MemberRecord(A.peer_id, ("/ip4/192.0.2.1/tcp/1",), 7, NOW_MS, NOW_MS + LIFE_MS, "active", ("zstd",))
 ENVELOPE = seal_record(RECORD, KEYS, A.sign).envelope
 INTERESTING = (0, 1, 23, 24, 25, 26, 27, 31, 0x5B, 0x7F, 0x80, 0x9B, 0x9F, 0xBB, 0xBF, 0xC0, 0xF9, 0xFB, 0xFE, 0xFF)
-
-Side = HandshakeInitiator | HandshakeResponder
 
 
 def mutated(data: bytes, rng: random.Random) -> bytes:
@@ -65,38 +53,6 @@ def mutated(data: bytes, rng: random.Random) -> bytes:
             case _:
                 made[at:at] = made[at : at + rng.randint(1, 40)]
     return bytes(made)
-
-
-def feed(side: Side, data: bytes, step: int) -> list[HandshakeEffect]:
-    effects: list[HandshakeEffect] = []
-    for at in range(0, len(data), step):
-        effects += side.handle(HandshakeBytes(data[at : at + step]), 0.0)
-    return effects
-
-
-def sent(effects: list[HandshakeEffect]) -> bytes:
-    return b"".join(effect.data for effect in effects if isinstance(effect, SendBytes))
-
-
-def handshake(rng: random.Random) -> tuple[HandshakeInitiator, HandshakeResponder]:
-    seed = rng.getrandbits(32)
-    i = HandshakeInitiator(
-        KEYS,
-        HandshakeChannel(A.peer_id, B.peer_id, bytes(32)),
-        features=["zstd"],
-        rng=random.Random(seed),
-        now=0.0,
-        timeout_s=5.0,
-    )
-    r = HandshakeResponder(
-        ResponderKeys((KEYS,), derive_keys(b"\xdd" * 32)),
-        HandshakeChannel(B.peer_id, A.peer_id, bytes(32)),
-        features=[],
-        rng=random.Random(~seed),
-        now=0.0,
-        timeout_s=5.0,
-    )
-    return i, r
 
 
 def hostile(rng: random.Random) -> bytes:

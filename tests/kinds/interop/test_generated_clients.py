@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.daemon.processes import DaemonProcess
-from tests.node.messaging.services.servers import free_port
+from tests.storage.servers import free_port
 from tests.tools import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(600)]

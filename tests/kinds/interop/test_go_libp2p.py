@@ -10,7 +10,7 @@ from dep2p.host.host import HostOptions, LibP2PHost
 from dep2p.host.interface import ByteStream
 from dep2p.identity import Identity
 from tests.kinds.interop.go_daemon import GoDaemon, go_daemon
-from tests.kinds.interop.test_go_pubsub import until
+from tests.kinds.interop.go_pubsub_setup import until
 
 pytestmark = [pytest.mark.interop, pytest.mark.real, pytest.mark.timeout(120)]
 

@@ -1,6 +1,5 @@
 """Public pub/sub against go-libp2p's GossipSub."""
 
-from collections.abc import Callable
 from contextlib import AsyncExitStack
 
 import pytest
@@ -9,17 +8,13 @@ import trio
 from dep2p import Identity, MessageTooLargeError, Node, Subscription, Topic, TopicMessage
 from dep2p.types import PeerId
 from tests.kinds.interop.go_daemon import GoDaemon, GoStream, go_daemon
+from tests.kinds.interop.go_pubsub_setup import until
 
 pytestmark = [pytest.mark.interop, pytest.mark.real, pytest.mark.timeout(240)]
 
 OVERHEAD_BYTES = (1 + 3) + (2 + 38) + (1 + 3) + (2 + 8) + (2 + 4) + (2 + 64)
 """Bytes of an RPC beside those of its message: the message's own tag and length, the author, tag and length of the
 data, seqno, the topic "chat", the signature."""
-
-
-async def until(is_true: Callable[[], bool]) -> None:
-    while not is_true():  # noqa: ASYNC110 - another process does it
-        await trio.sleep(0.01)
 
 
 async def meshed(topic: Topic, go: GoDaemon, ours: Node) -> None:

@@ -17,7 +17,7 @@ from bench.network.daemons import daemons_on, wait_for
 from bench.network.internet import Internet
 from bench.network.lab import run_in
 from tests.daemon.dashboard.views import show
-from tests.packaging.test_prometheus import PACKAGING, program
+from tests.packaging.prometheus_setup import PACKAGING, program
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(1_200)]
 

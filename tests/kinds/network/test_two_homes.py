@@ -10,7 +10,7 @@ from bench.network.daemons import daemons_on, wait_for
 from bench.network.internet import LISTEN, Internet
 from bench.network.lab import Lab
 from bench.network.translation import Kind
-from tests.cli.test_real_daemons import Person
+from tests.cli.real_daemons_setup import Person
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

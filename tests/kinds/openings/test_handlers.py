@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Literal
@@ -15,14 +15,13 @@ from dep2p import (
     HandlerError,
     InvalidBodyError,
     MessageTooLargeError,
-    QueueOptions,
     Response,
     TopicMessage,
     add_handler_hook,
 )
+from tests.kinds.openings.handlers_setup import KINDS, served
 from tests.kinds.openings.world import MESSAGE_BYTES_MAX, covers, until
 
-KINDS = ("request", "notify", "stream", "topic", "queue")
 USER = ContextVar("user", default=None)
 
 
@@ -41,29 +40,6 @@ def logged():
         yield texts
     finally:
         logging.getLogger("dep2p").removeHandler(handler)
-
-
-@asynccontextmanager
-async def served(program, me, kind, name, handler):
-    """Register a handler, and yield a function that sends it a body."""
-
-    async def stream(body):
-        async with program.stream(me, name, body) as opened:
-            await opened.receive()
-
-    if kind == "queue":
-        queue = await program.queues.create(name, QueueOptions(max_attempts=1))
-        async with queue.consumer("workers", handler, concurrency=1):
-            yield queue.publish
-        return
-    await (await getattr(program, "on_message" if kind == "topic" else f"on_{kind}")(name))(handler)
-    await program.handlers_ready()
-    yield {
-        "request": lambda body: program.request(me, name, body),
-        "notify": lambda body: program.notify(me, name, body),
-        "stream": stream,
-        "topic": lambda body: program.publish(name, body),
-    }[kind]
 
 
 @covers(Node="on_message")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_real_daemons import Person
+from tests.cli.real_daemons_setup import Person
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]

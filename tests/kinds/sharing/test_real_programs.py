@@ -15,7 +15,7 @@ import pytest
 from dep2p import NotInFlightError, Realm, sync
 from dep2p.client import Client
 from tests.examples.programs import Member, wait_for
-from tests.sync.test_real_processes import run, start
+from tests.sync.real_processes_setup import run, start
 
 pytestmark = pytest.mark.real
 needs_fork = pytest.mark.skipif(sys.platform != "linux", reason="it calls the C library's fork")

@@ -17,8 +17,8 @@ from dep2p.node.delivery.forwarding.packing import sign_parcel
 from dep2p.protocols.delivery.mesh import MeshAddress, MeshParcel
 from dep2p.protocols.delivery.records import TopicRecord
 from dep2p.testing import open_nodes
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, publish_as_batch, read
-from tests.node.history.capture.test_repair import cut_off
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, publish_as_batch, read
+from tests.node.history.capture.repair_setup import cut_off
 from tests.node.realm.rights.certificates import certify
 
 

@@ -11,7 +11,7 @@ from dep2p.gossipsub.missed import Heard, PublishLog
 from dep2p.protocols.realm import member_table
 from dep2p.protocols.realm.peer_selection import PeerSelection
 from dep2p.testing import MemoryNetwork
-from tests.node.delivery.log.test_log import in_a_fleet, read
+from tests.node.delivery.log.log_setup import in_a_fleet, read
 from tests.node.pubsub.fleet import open_fleet
 from tests.node.pubsub.nodes import pubsub_nodes, take, until
 

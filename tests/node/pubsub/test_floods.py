@@ -11,7 +11,6 @@ import trio.testing
 from dep2p import Limits, Node, TopicMessage
 from dep2p.base.encoding.length_prefixed import encode_length_prefixed
 from dep2p.gossipsub.codecs.libp2p import Libp2pCodec
-from dep2p.gossipsub.codecs.realm import RealmCodec, derive_pubsub_key
 from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.messages.message_id import MessageIds
 from dep2p.gossipsub.params import GossipParams
@@ -19,11 +18,12 @@ from dep2p.gossipsub.rpc import IHave, Prune, Rpc, RpcMessage, SubscriptionChang
 from dep2p.gossipsub.state.control_rate import CONTROL_FLOOD_S, CONTROL_ITEMS_BURST, CONTROL_ITEMS_PER_S
 from dep2p.host.interface import ByteStream, Connection
 from dep2p.node.pubsub.validation import Validation
-from dep2p.node.pubsub.wire_formats import MESHSUB_1_2, pubsub_protocol
+from dep2p.node.pubsub.wire_formats import MESHSUB_1_2
 from dep2p.protocols.fairness.turns import UNITS_PER_TURN
 from dep2p.protocols.wire.frame import FrameType, encode_frame
 from dep2p.testing import MemoryHost, MemoryNetwork
 from dep2p.types import PeerId, peer_id_bytes
+from tests.node.pubsub.floods_setup import member_at
 from tests.node.pubsub.nodes import joined, pubsub_nodes, take, until
 
 Clock = trio.testing.MockClock
@@ -38,15 +38,6 @@ async def stranger_at(network: MemoryNetwork, node: Node) -> tuple[MemoryHost, C
     stream = await connection.open_stream(MESHSUB_1_2)
     codec = Libp2pCodec(peer_id_bytes(host.peer_id), host.identity.sign, MessageIds("go"), GossipParams())
     return host, connection, stream, codec
-
-
-async def member_at(member: Node, node: Node) -> tuple[Connection, ByteStream, RealmCodec]:
-    """A further stream of pub/sub of a member to the node."""
-    realm = node.realm()
-    connection = await member.membership().connect(node.peer_id)
-    stream = await connection.open_stream(pubsub_protocol(realm.realm_id))
-    key = derive_pubsub_key(realm.psk, realm.realm_id)
-    return connection, stream, RealmCodec(peer_id_bytes(member.peer_id), member.identity.sign, key, GossipParams())
 
 
 def subscriptions(number: int) -> Rpc:

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.node.delivery.jobs.moves import JobMoves
-from tests.node.history.capture.test_capture import fleet
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.capture_setup import fleet
+from tests.node.history.capture.clients_setup import two_clients
 
 
 async def work(jobs, done):

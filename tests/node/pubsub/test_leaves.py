@@ -8,7 +8,7 @@ import trio
 
 from dep2p import Lagged, Limits, NoPeersSubscribedError, SealedNames
 from dep2p.gossipsub.router import Router
-from tests.node.delivery.log.test_log import in_a_fleet
+from tests.node.delivery.log.log_setup import in_a_fleet
 from tests.node.pubsub.fleet import open_fleet
 from tests.node.pubsub.nodes import take, until
 from tests.node.realm.rights.certificates import bodies, certify

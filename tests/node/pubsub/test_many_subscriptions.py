@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.node.pubsub.test_entry_costs import bystander_costs, count_missed_replies, median_request_s
+from tests.node.pubsub.entry_costs_setup import bystander_costs, count_missed_replies, median_request_s
 from tests.node.pubsub.web_app import ignore, web_app
-from tests.node.realm.test_member_events import lines_by_function
+from tests.node.realm.member_events_setup import lines_by_function
 
 
 async def test_a_visitor_costs_a_bystander_a_few_kilobytes(autojump_clock):

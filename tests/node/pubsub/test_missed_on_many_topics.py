@@ -9,7 +9,7 @@ import trio
 from dep2p.errors import RateLimitedError
 from dep2p.node.pubsub.missed_messages import PUBLISHED_NAME, MissedMessages
 from dep2p.testing import open_nodes
-from tests.node.pubsub.test_hub_changes import open_site
+from tests.node.pubsub.hub_changes_setup import open_site
 
 
 async def gaps_after_an_outage(count):

@@ -13,9 +13,9 @@ from dep2p.gossipsub.headers import NO_HEADERS, message_headers
 from dep2p.protocols.rights.seal_mark import MARK
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.node.pubsub.fleet import open_fleet
+from tests.node.pubsub.floods_setup import member_at
 from tests.node.pubsub.nodes import joined, pubsub_nodes, take
-from tests.node.pubsub.test_floods import member_at
-from tests.node.pubsub.test_whole_batches import frames
+from tests.node.pubsub.whole_batches_setup import frames
 from tests.node.realm.rights.certificates import certify
 
 HEADERS = (NO_HEADERS, message_headers({"unit": "°C"}), message_headers(None, {12: 1, 14: "lamp"}))

@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from tests.node.pubsub.test_hub_changes import open_site
-from tests.node.pubsub.test_topologies import realm_of
+from tests.node.pubsub.hub_changes_setup import open_site
+from tests.node.pubsub.topologies_setup import realm_of
 
 
 def counted(nodes, ending):

@@ -1,41 +1,26 @@
 """Public pub/sub between nodes of ours; against js-libp2p see tests/kinds/interop."""
 
-from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from unittest.mock import Mock
 
 import pytest
 import trio
 import trio.testing
 
-from dep2p import MessageTooLargeError, Node, NotInRealmError, PublicPubSub, Realm, TopicMessage
+from dep2p import MessageTooLargeError, NotInRealmError, PublicPubSub, Realm, TopicMessage
 from dep2p.gossipsub.effects import Effect
 from dep2p.gossipsub.rpc import Rpc
 from dep2p.gossipsub.scoring.peer_gater import GaterParams
 from dep2p.gossipsub.signing.policy import SigningPolicy
 from dep2p.gossipsub.subscriptions import allow_topics
 from dep2p.node.pubsub.wire_formats import MESHSUB_1_1, MESHSUB_1_2, Pace
-from dep2p.testing import MemoryHost, MemoryNetwork
+from dep2p.testing import MemoryHost
 from dep2p.types import PeerId
 from tests.node.pubsub.nodes import host_of, joined, pubsub_nodes, take, until
+from tests.node.pubsub.public_setup import public_pair
 
 Clock = trio.testing.MockClock
 UNSIGNED = PublicPubSub(policy=SigningPolicy.STRICT_NO_SIGN)
-
-
-@asynccontextmanager
-async def public_pair(
-    first: bool | PublicPubSub = True, second: bool | PublicPubSub = True
-) -> AsyncGenerator[tuple[Node, Node]]:
-    """Two connected nodes in no realm."""
-    network = MemoryNetwork()
-    a_host, b_host = network.host(), network.host()
-    async with (
-        Node.open(host=a_host, identity=a_host.identity, public_pubsub=first) as a,
-        Node.open(host=b_host, identity=b_host.identity, public_pubsub=second) as b,
-    ):
-        await a.host.dial(b.peer_id, b.listen_addrs())
-        yield a, b
 
 
 @pytest.mark.parametrize("options", [PublicPubSub(), UNSIGNED, PublicPubSub(protocols=(MESHSUB_1_1,))], ids=repr)

@@ -18,7 +18,7 @@ from dep2p.node.pubsub.topic import Topic
 from dep2p.node.pubsub.wire_formats import MESHSUB_1_2
 from dep2p.types import peer_id_bytes
 from tests.node.pubsub.nodes import host_of, pubsub_nodes, take, until
-from tests.node.pubsub.test_public import public_pair
+from tests.node.pubsub.public_setup import public_pair
 
 Clock = trio.testing.MockClock
 AUTHOR = Identity(bytes(range(32)))

@@ -13,9 +13,9 @@ from dep2p.errors import NoPeersSubscribedError
 from dep2p.host.interface import PeerConnected
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.proxy import FaultProxy
+from tests.node.pubsub.hub_changes_setup import hubs_of, open_site, two_hubs
 from tests.node.pubsub.nodes import until
-from tests.node.pubsub.test_hub_changes import hubs_of, open_site, two_hubs
-from tests.node.pubsub.test_topologies import echo, realm_of
+from tests.node.pubsub.topologies_setup import echo, realm_of
 from tests.outboxes import with_outbox
 
 

@@ -8,9 +8,9 @@ from dep2p.node.queues.own_consumers import OwnConsumers
 from dep2p.node.queues.types import SubscribeOptions
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire import admin
-from tests.node.queues.broker.test_exclusive import put
-from tests.node.queues.distributed.test_distributed import cluster, make
-from tests.node.queues.distributed.test_repair import _backup, _restore
+from tests.node.queues.broker.exclusive_setup import put
+from tests.node.queues.distributed.distributed_setup import cluster, make
+from tests.node.queues.distributed.repair_setup import _backup, _restore
 from tests.node.queues.failover.nodes import set_of_nodes
 
 pytestmark = pytest.mark.usefixtures("machine_clock")

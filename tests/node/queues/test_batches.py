@@ -9,8 +9,8 @@ from dep2p import JobError, ProtocolError, RejectMessage
 from dep2p.calls.queues import job_batch
 from dep2p.errors import MessageTooLargeError, QueueExistsError, QueueMessageNotFoundError, QueueNotFoundError
 from dep2p.testing import MemoryRealm, open_nodes
-from tests.node.queues.distributed.test_distributed import cluster, make
-from tests.node.queues.distributed.test_moves import _move
+from tests.node.queues.distributed.distributed_setup import cluster, make
+from tests.node.queues.distributed.moves_setup import _move
 from tests.simulation.scripted import play
 
 

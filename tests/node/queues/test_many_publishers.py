@@ -3,7 +3,7 @@
 import trio
 from trio.testing import MockClock
 
-from tests.node.queues.distributed.test_distributed import cluster
+from tests.node.queues.distributed.distributed_setup import cluster
 from tests.node.queues.nodes import exported
 
 

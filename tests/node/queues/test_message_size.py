@@ -15,7 +15,7 @@ from dep2p.node.queues.distributed.repair import CHECK_S
 from dep2p.protocols.queues.options import options_as_dict
 from dep2p.protocols.queues.repeated_create import OF_SETTINGS
 from dep2p.testing import MemoryNetwork
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make
 
 MIB = 1 << 20
 

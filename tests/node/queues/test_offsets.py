@@ -9,7 +9,7 @@ import trio
 from dep2p.protocols.queues.operations.offsets import DescribeProducer, FindOffsets, ReadColumns
 from dep2p.protocols.queues.wire.frames import WireMessage
 from tests.node.queues.nodes import queue_sides
-from tests.node.queues.test_replay import everywhere, history, jobs
+from tests.node.queues.replay_setup import everywhere, history, jobs
 
 
 async def find(queues, **fields):

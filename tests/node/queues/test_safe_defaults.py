@@ -7,7 +7,7 @@ from dep2p import Dep2pError, Node, QueueOptions, QueueSettings, Realm
 from dep2p.errors import StoreError
 from dep2p.testing import MemoryNetwork, open_nodes
 from dep2p.testing.memory_realm import MemoryRealm
-from tests.node.queues.distributed.test_distributed import cluster, key_at
+from tests.node.queues.distributed.distributed_setup import cluster, key_at
 
 STEPS = [b"created", b"paid", b"sent"]
 

@@ -16,8 +16,8 @@ from dep2p.protocols.queues.ordering.group_member import MemberCore
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.stalls import STALL_S, Stall, StallCause, StallClock
 from dep2p.testing import MemoryRealm
-from tests.node.queues.distributed.test_distributed import cluster, make
-from tests.node.queues.distributed.test_stalls import publish_keys, spread_or_not
+from tests.node.queues.distributed.distributed_setup import cluster, make
+from tests.node.queues.distributed.stalls_setup import publish_keys, spread_or_not
 from tests.node.queues.nodes import queue_sides
 
 NAMED_S = STALL_S + 30

@@ -8,7 +8,7 @@ import trio
 from dep2p import Backoff, ChannelLimits, QueueOptions
 from dep2p.testing import MemoryRealm
 from dep2p.testing.virtual_time import run_seeded
-from tests.node.queues.distributed.test_distributed import cluster
+from tests.node.queues.distributed.distributed_setup import cluster
 from tests.node.queues.nodes import queue_sides
 
 PATIENT, DOUBLING, AT_ONCE = [1, 10, 100, 900], [1, 2, 4, 8], [0, 0, 0, 0]

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 import trio
 
-from dep2p import Lagged
 from dep2p.protocols.realm import record_store
+from tests.node.realm.absent_crowds_setup import greet, is_settled, read
 from tests.node.realm.crowd import DEVICE, ENDED_RUN, Crowd, identities, known_readers
 
 QUOTA = 20
@@ -17,28 +17,6 @@ LONGER_THAN_HEARSAY_S = 1_300
 @pytest.fixture(autouse=True)
 def small_quota(monkeypatch):
     monkeypatch.setitem(record_store.RecordStore.__init__.__kwdefaults__, "unproved_per_introducer_max", QUOTA)
-
-
-async def greet(node, task_status):
-    @node.on_request("greet", group="greeters")
-    async def answer(who: str) -> str:
-        return f"hello {who}"
-
-    task_status.started()
-    await trio.sleep_forever()
-
-
-async def read(got, node, task_status):
-    async with node.subscribe("orders") as orders:
-        task_status.started()
-        async for each in orders:
-            got.append(each.count if isinstance(each, Lagged) else each.body)
-
-
-async def is_settled(published):
-    with trio.move_on_after(10) as scope:
-        await published.wait()
-    return not scope.cancelled_caught
 
 
 async def assert_waits_for_the_subscriber(crowd, nursery, hub, publisher, got):

@@ -9,8 +9,8 @@ import trio
 
 from dep2p.testing import run_seeded
 from tests.fast_loop import fast_loop
+from tests.node.realm.absent_crowds_setup import greet, is_settled, read
 from tests.node.realm.crowd import DEVICE, ENDED_RUN, Crowd, identities
-from tests.node.realm.test_absent_crowds import greet, is_settled, read
 from tests.simulation.previous_release import PACKAGE, previous_daemon
 
 STORED, RUNS, DAYS = 5_000, 150, 3

@@ -3,33 +3,14 @@
 The cost is the number of lines of dep2p that run, which does not depend on the machine.
 """
 
-import sys
-from collections import Counter
-from contextlib import contextmanager
-
 import pytest
 import trio
 
 from dep2p import InviteTerms, Realm
 from tests.node.realm.crowd import DEVICE, ENDED_RUN, SERVER, Crowd, identities
+from tests.node.realm.member_events_setup import lines_by_function
 
 FEW, MANY = 100, 600
-
-
-@contextmanager
-def lines_by_function():
-    counts = Counter()
-
-    def on_line(frame, event, _argument):
-        counts[frame.f_code] += event == "line"
-        return on_line
-
-    before = sys.gettrace()
-    sys.settrace(lambda frame, *_: on_line if "/dep2p/" in frame.f_code.co_filename else None)
-    try:
-        yield counts
-    finally:
-        sys.settrace(before)
 
 
 async def cost_of_a_visit(root, count, marks, *, has_ledger=False):

@@ -20,7 +20,7 @@ from dep2p.protocols.realm.marks import CROWDED_MARK
 from dep2p.protocols.realm.member_record import seal_fitting
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
 from dep2p.testing import MemoryNetwork
-from tests.node.realm.ledger.test_governance import meshed, problems, talks
+from tests.node.realm.ledger.governance_setup import meshed, problems, talks
 from tests.node.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
 FEATURES_OF_0_12 = tuple(each for each in FEATURES if each != "changes")

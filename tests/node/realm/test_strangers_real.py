@@ -14,8 +14,8 @@ from dep2p.protocols.realm.handshake import AUTH_PROTOCOL
 from dep2p.protocols.realm.messages import members_protocol
 from dep2p.types import RealmId
 from tests.host.conftest import eventually
+from tests.node.realm.membership_real_setup import LISTEN, memberships, until_all_up
 from tests.node.realm.realm_nodes import OTHER, TEAM
-from tests.node.realm.test_membership_real import LISTEN, memberships, until_all_up
 
 pytestmark = pytest.mark.real
 MEMBERS = members_protocol(TEAM.realm_id)

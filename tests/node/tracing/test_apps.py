@@ -17,7 +17,7 @@ from dep2p.node.queues.trace_events import queue_message_id
 from dep2p.node.sessions.service import Session
 from dep2p.node.tracing.settings import TraceSettings
 from tests.node.pubsub.nodes import joined, pubsub_nodes, take, until
-from tests.node.tracing.test_tracing import BARE, events_in, of_kind
+from tests.node.tracing.tracing_setup import BARE, events_in, of_kind
 
 MESSAGES = 40
 

@@ -10,8 +10,8 @@ from dep2p.protocols.timing.clock_sync import ClockExchange
 from dep2p.traces import schema
 from dep2p.traces.files import partition_of, read_events, trace_files
 from tests.node.pubsub.nodes import joined, pubsub_nodes
-from tests.node.tracing.test_files import NODE, T_US, made, publishes
-from tests.node.tracing.test_tracing import assert_whole, events_in
+from tests.node.tracing.files_setup import NODE, T_US, made, publishes
+from tests.node.tracing.tracing_setup import assert_whole, events_in
 from tests.node.tracing.virtual_time import HOUR_S, start_traces
 
 

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from tests.compatibility.test_meanings import node_and_client
-from tests.node.tracing.test_tracing import events_in, of_kind
+from tests.compatibility.meanings_setup import node_and_client
+from tests.node.tracing.tracing_setup import events_in, of_kind
 
 pytestmark = pytest.mark.real
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from dep2p import HandlerError, MessageStream, Node, NoHandlerError, Notification, Realm, Request
+from dep2p import HandlerError, MessageStream, NoHandlerError, Notification, Realm, Request
 from dep2p.errors import TraceError, TraceRunningError
 from dep2p.gossipsub.rpc import IHave, Rpc
 from dep2p.gossipsub.tracing.libp2p_events import AddPeer, RecvRpc
@@ -23,23 +23,7 @@ from dep2p.traces.schema import IHAVE_IDS_MAX, SCHEMA_VERSION, AddPeerEvent, Joi
 from dep2p.types import PeerId
 from tests.gossipsub.network import connect, make_router
 from tests.node.pubsub.nodes import joined, pubsub_nodes, take, until
-
-BARE = TraceSettings(snapshot_s=0, clock_s=0)
-
-
-def events_in(directory: Path, node: Node | None = None) -> list[dict[str, Any]]:
-    """All events of the complete files, of one node or of all."""
-    return [
-        event
-        for path in trace_files([directory])
-        for event in read_events(path)
-        if node is None or event["node"] == node.peer_id
-    ]
-
-
-def of_kind(events: list[dict[str, Any]], *kinds: str) -> list[dict[str, Any]]:
-    """Without restated events, which a test gets if it runs past a full hour."""
-    return [event for event in events if event["kind"] in kinds and event.get("reason") != "restated"]
+from tests.node.tracing.tracing_setup import BARE, assert_whole, events_in, of_kind
 
 
 def runs_in(directory: Path) -> Iterator[list[dict[str, Any]]]:
@@ -50,13 +34,6 @@ def runs_in(directory: Path) -> Iterator[list[dict[str, Any]]]:
         assert name is not None
         runs.setdefault((name.node, name.start_ns), []).extend(read_events(path))
     yield from runs.values()
-
-
-def assert_whole(events: list[dict[str, Any]]) -> None:
-    """One run, from its start to its end in order, with no number missing."""
-    assert [event["seq"] for event in events] == list(range(len(events)))
-    assert [event["kind"] for event in (events[0], events[-1])] == ["node_start", "node_stop"]
-    assert len({event["node"] for event in events}) == 1
 
 
 async def test_the_files_hold_what_the_nodes_count(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:

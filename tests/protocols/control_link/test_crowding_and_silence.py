@@ -12,7 +12,7 @@ from dep2p.control.link import FinishOp, NotifyOp, QueuePublishOp, RequestOp, Ro
 from dep2p.protocols.control_link.caller import GRACE_S, LinkCaller, LinkSilentError
 from dep2p.protocols.control_link.opening import HEARTBEAT_ID
 from dep2p.protocols.wire.frame import FrameType
-from tests.protocols.control_link.test_caller import WELCOME, answer, opened, problem, sent
+from tests.protocols.control_link.caller_setup import WELCOME, answer, opened, problem, sent
 
 CALLS_MAX, BYTES_MAX = 96, 96_000
 HEARTBEAT = (FrameType.REQUEST, HEARTBEAT_ID, b"\x80")

@@ -15,7 +15,7 @@ from dep2p.protocols.realm.table_events import (
     RosterChanged,
     SearchRequested,
 )
-from tests.protocols.realm.test_member_table import KEYS, OWN, A, B, envelope, give, invented, table
+from tests.protocols.realm.member_table_setup import KEYS, OWN, A, B, envelope, give, invented, table
 
 DAY = 86_400.0
 

@@ -17,7 +17,7 @@ from dep2p.protocols.realm.table_events import (
     RecordsLoaded,
     SearchRequested,
 )
-from tests.protocols.realm.test_member_table import (
+from tests.protocols.realm.member_table_setup import (
     ADDR,
     KEYS,
     NOW_MS,

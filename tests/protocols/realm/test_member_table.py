@@ -15,17 +15,14 @@ from dep2p.protocols.realm.anti_entropy import (
     PASSED_ON_BURST,
     SUMMARY_DELAY_S,
     WANTED_PER_LINK_MAX,
-    SendFrames,
 )
 from dep2p.protocols.realm.hub_messages import HubMessage
 from dep2p.protocols.realm.keys import derive_keys
 from dep2p.protocols.realm.member_record import LIFE_MS, SKEW_MS, MemberRecord, State, seal_record
 from dep2p.protocols.realm.member_table import MemberTable
-from dep2p.protocols.realm.messages import Digest, Records, Summary, Want, decode_members, in_turns
-from dep2p.protocols.realm.own_record import OwnRecord
+from dep2p.protocols.realm.messages import Digest, Records, Summary, Want, in_turns
 from dep2p.protocols.realm.record_store import (
     CHANGES_KEPT,
-    UNPROVED_PER_INTRODUCER_MAX,
     Applied,
     OwnRecordSeen,
     RecordStore,
@@ -40,7 +37,6 @@ from dep2p.protocols.realm.table_events import (
     LeaveRequested,
     LinkClosed,
     LinkOpened,
-    MemberChanged,
     MembershipEnded,
     MessageReceived,
     PeerUnverified,
@@ -53,72 +49,29 @@ from dep2p.protocols.realm.table_events import (
     TableEffect,
     TableEvent,
 )
-from dep2p.protocols.wire.frame import FrameDecoder
 from dep2p.types import PeerId
 from tests.effort import examples
+from tests.protocols.realm.member_table_setup import (
+    ADDR,
+    IDENTITIES,
+    KEYS,
+    NOW_MS,
+    OWN,
+    OWN_ADDR,
+    WALL_S,
+    A,
+    B,
+    C,
+    changes,
+    envelope,
+    give,
+    invented,
+    messages,
+    table,
+)
 
-KEYS = derive_keys(bytes(range(32)))
 OTHER_KEYS = derive_keys(bytes(32))
-WALL_S = 1_700_000_000.0
-NOW_MS = int(WALL_S * 1000)
-IDENTITIES = [Identity(bytes([n + 1]) * 32) for n in range(12)]
-OWN, A, B, C = IDENTITIES[:4]
-ADDR = "/ip4/192.0.2.1/tcp/4001"
-OWN_ADDR = "/ip4/192.0.2.200/tcp/4001"
 STATES: tuple[State, ...] = ("active", "left")
-
-
-def envelope(
-    owner: Identity, seq: int, *, state: State = "active", issued_ms: int = NOW_MS, addrs: tuple[str, ...] = (ADDR,)
-) -> bytes:
-    record = MemberRecord(owner.peer_id, addrs, seq, issued_ms, issued_ms + LIFE_MS, state)
-    return seal_record(record, KEYS, owner.sign).envelope
-
-
-def table(
-    own: Identity = OWN,
-    *,
-    members_max: int = 100,
-    kept_max: int = 64,
-    burst: float = 1e9,
-    unproved_max: int = UNPROVED_PER_INTRODUCER_MAX,
-) -> MemberTable:
-    store = RecordStore(
-        own.peer_id, KEYS, records_max=members_max, owner_burst=burst, unproved_per_introducer_max=unproved_max
-    )
-    made = MemberTable(
-        OwnRecord(own.peer_id, KEYS, own.sign),
-        store,
-        members_max=members_max,
-        rng=Random(own.private_seed[0]),
-        kept_max=kept_max,
-    )
-    made.handle(ClockObserved(WALL_S), 0.0)
-    made.handle(AddrsChanged((OWN_ADDR,)), 0.0)
-    return made
-
-
-def changes(effects: list[TableEffect]) -> list[tuple[str, PeerId]]:
-    return [(effect.kind, effect.peer) for effect in effects if isinstance(effect, MemberChanged)]
-
-
-def all_messages(effects: list[TableEffect]) -> list[tuple[int, object]]:
-    return [
-        (effect.link, decode_members(frame))
-        for effect in effects
-        if isinstance(effect, SendFrames)
-        for encoded in effect.frames
-        for frame in FrameDecoder(300_000).feed(encoded)
-    ]
-
-
-def messages(effects: list[TableEffect]) -> list[tuple[int, object]]:
-    """The messages about records. Those about hubs have their own tests."""
-    return [(link, message) for link, message in all_messages(effects) if not isinstance(message, HubMessage)]
-
-
-def give(target: MemberTable, *envelopes: bytes, link: int = 1, now: float = 0.0) -> list[TableEffect]:
-    return target.handle(MessageReceived(link, Records(envelopes)), now)
 
 
 def test_a_record_makes_a_member_that_is_down_until_it_proves_itself() -> None:
@@ -512,10 +465,6 @@ def test_claims_of_records_that_never_come_keep_none_from_the_others(liars: int)
             carry(own.on_deadline(now), now)
     assert [own.member(one.peer_id) is not None for one in others] == [True] * len(others)
     assert len(own._sync._claims) <= len(others)  # pyright: ignore[reportPrivateUsage]
-
-
-def invented(count: int, start: int = 1_000) -> list[Identity]:
-    return [Identity((start + n).to_bytes(32, "big")) for n in range(count)]
 
 
 def test_a_member_brings_a_bounded_number_of_members_that_were_never_met() -> None:

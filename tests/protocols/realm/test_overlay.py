@@ -13,7 +13,7 @@ from dep2p.protocols.realm.messages import decode_members
 from dep2p.protocols.realm.own_record import OwnRecord
 from dep2p.protocols.realm.record_store import RecordStore
 from dep2p.protocols.wire.frame import FrameDecoder
-from tests.protocols.realm.test_member_table import ADDR, KEYS, OWN, WALL_S, A, all_messages
+from tests.protocols.realm.member_table_setup import ADDR, KEYS, OWN, WALL_S, A, all_messages
 
 
 def table(identity, *marks):

@@ -20,7 +20,7 @@ from dep2p.protocols.realm.table_events import (
     PeerVerified,
     StatementChanged,
 )
-from tests.protocols.realm.test_member_table import (
+from tests.protocols.realm.member_table_setup import (
     IDENTITIES,
     KEYS,
     NOW_MS,

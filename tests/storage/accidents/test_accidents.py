@@ -15,8 +15,8 @@ from dep2p.storage.sqlite.connection import connect
 from tests.compatibility.data_directories.daemons import ENVIRONMENT, Refused, two_daemons, until
 from tests.compatibility.data_directories.sites import SETTINGS
 from tests.storage.accidents.rows import ROWS
-from tests.storage.test_disk_faults import IN_FRONT
-from tests.storage.test_full_disk import fill
+from tests.storage.disk_faults_setup import IN_FRONT
+from tests.storage.full_disk_setup import fill
 
 
 def body(row, word):

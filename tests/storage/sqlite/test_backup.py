@@ -17,7 +17,7 @@ from dep2p.storage.sqlite.backup import check_backup, restore
 from dep2p.storage.sqlite.store import SqliteStore
 from tests.node.queues.nodes import running_engine
 from tests.protocols.queues.world import World
-from tests.storage.test_finished_messages import sweep
+from tests.storage.finished_messages_setup import sweep
 
 
 def test_commits_between_the_steps_are_in_the_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

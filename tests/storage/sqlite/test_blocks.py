@@ -20,19 +20,11 @@ from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.backup import count_messages
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.storage.sqlite.wal import log_of
+from tests.storage.sqlite.blocks_setup import everything, opened
 
 
 def readings(count):
     return list(past_rows(FleetPast(count, 1, 1.8e9), Identity(bytes(32)), 1))
-
-
-def opened(folder, losses=None):
-    store = SqliteStore(folder / "q", sync="never", reserve_bytes=0)
-    store.on_loss = (lambda loss: pytest.fail(loss.text)) if losses is None else losses.append
-    store.open()
-    store.history.watch(1)
-    store.history.block_items = 100
-    return store
 
 
 def killed(store, folder):
@@ -40,10 +32,6 @@ def killed(store, folder):
     shutil.copytree(store.path.parent, folder)
     store.close()
     return folder
-
-
-def everything(store):
-    return store.scan(1, 1, items_max=10**6, bytes_max=10**9)
 
 
 def sealed(folder, rows):

@@ -23,7 +23,7 @@ from dep2p.host.transports.quic.congestion import SLOW_START_BYTES
 from dep2p.host.transports.quic.mtu import PROBES_BYTES
 from dep2p.host.transports.quic.receiving import LIGHT_DATAGRAMS_MAX, LIGHT_PERIOD_S, Load
 from dep2p.host.transports.quic.sending import OneSender
-from tests.host.transports.quic.test_sending import ADDR, OTHER, FakeSocket, borrowed_fake_sockets
+from tests.host.transports.quic.sending_setup import ADDR, OTHER, FakeSocket, borrowed_fake_sockets
 
 __all__ = ["borrowed_fake_sockets"]
 

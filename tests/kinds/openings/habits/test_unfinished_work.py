@@ -12,8 +12,8 @@ import trio
 from dep2p import Dep2pError, QueueOptions, RetryMessage
 from dep2p.calls import unentered
 from dep2p.testing import run_seeded
+from tests.kinds.openings.handlers_setup import KINDS, served
 from tests.kinds.openings.program import Program
-from tests.kinds.openings.test_handlers import KINDS, served
 from tests.kinds.openings.virtual_world import virtual_world
 
 asynchronous = pytest.mark.parametrize("opening", ["node", "embedded"])

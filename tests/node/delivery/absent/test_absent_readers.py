@@ -8,8 +8,8 @@ import pytest
 import trio
 from msgspec import msgpack
 
+from tests.node.realm.absent_crowds_setup import read
 from tests.node.realm.crowd import DEVICE, Crowd, identities
-from tests.node.realm.test_absent_crowds import read
 
 ABSENT, ROUNDS, AT_ONCE = 40, 4, 64
 

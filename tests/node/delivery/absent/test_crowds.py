@@ -7,8 +7,8 @@ import trio
 
 from dep2p import DeliveryFailedError
 from dep2p.protocols.delivery import crowds
+from tests.node.realm.absent_crowds_setup import read
 from tests.node.realm.crowd import DEVICE, Crowd, identities
-from tests.node.realm.test_absent_crowds import read
 
 NAMES = ("ann", "bob", "cat")
 

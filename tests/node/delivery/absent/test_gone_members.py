@@ -4,8 +4,8 @@ from functools import partial
 
 import trio
 
+from tests.node.realm.absent_crowds_setup import read
 from tests.node.realm.crowd import Crowd, known_readers
-from tests.node.realm.test_absent_crowds import read
 
 
 async def test_only_a_forgotten_members_table_stays_to_correct_older_ones(tmp_path, autojump_clock):

@@ -11,8 +11,8 @@ from msgspec import msgpack, structs
 from dep2p.protocols.delivery.readers.rows import ReaderRow, ReaderTable
 from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.types import peer_id_bytes
+from tests.node.realm.absent_crowds_setup import read
 from tests.node.realm.crowd import Crowd, known_readers
-from tests.node.realm.test_absent_crowds import read
 
 
 @asynccontextmanager

@@ -8,8 +8,8 @@ import trio
 from dep2p import InviteTerms, MemberTerms, Realm
 from dep2p.errors import NoPeersSubscribedError
 from dep2p.node.delivery.types import AWAITS_SUCCESSOR
-from tests.node.delivery.accepting.test_client_lanes import publish as publish_for_client
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
+from tests.node.delivery.accepting.client_lanes_setup import publish as publish_for_client
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
 async def invite(fleet, machine, **terms):

@@ -14,7 +14,7 @@ from dep2p.protocols.delivery.lanes import PRECAUTION_LANE
 from dep2p.storage.delivery_store import DeliveryBatch, SendWindowRow
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks, run_with_clocks
-from tests.node.delivery.log.test_log import read
+from tests.node.delivery.log.log_setup import read
 from tests.outboxes import with_outbox
 
 DAY_S = 86_400

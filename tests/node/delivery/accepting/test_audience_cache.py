@@ -12,8 +12,8 @@ from dep2p.node.delivery.readers.audience import Audience
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.types import TopicDraft
 from dep2p.topic_types import Acknowledgement
-from tests.node.delivery.accepting.test_client_lanes import publish as publish_for_client
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.node.delivery.accepting.client_lanes_setup import publish as publish_for_client
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
 from tests.simulation.audiences import compared_audiences
 
 TOPICS = [f"a.{each}" for each in range(20)]

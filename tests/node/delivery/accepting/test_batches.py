@@ -16,7 +16,7 @@ from dep2p.protocols.delivery.wire import encode_batch
 from dep2p.protocols.messaging.incoming import Notification
 from dep2p.protocols.wire.frame import HEADERS, Frame, FrameType, encode_frame
 from dep2p.testing import MemoryNetwork
-from tests.node.delivery.receiving.test_hostile import HEAD, Raw, hello, listen, message
+from tests.node.delivery.receiving.hostile_setup import HEAD, Raw, hello, listen, message
 from tests.node.pubsub.nodes import pubsub_nodes, until
 
 BATCH = int(FrameType.ACK_REQUESTS)

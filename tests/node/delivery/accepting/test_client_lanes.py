@@ -4,26 +4,13 @@ import pytest
 import trio
 
 from dep2p import Identity
-from dep2p.daemon.mqtt.headers import native_headers
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES
 from dep2p.protocols.delivery.readers.exchange import EqualExchange
 from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.protocols.delivery.sender_keys import will_id_for
-from dep2p.protocols.mqtt.packets import MqttMessage
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read
-from tests.node.delivery.readers.test_changing_readers import capture, history
-
-
-async def publish(site, client, topic, body, will_id=0):
-    """Return the lane that the message takes to its reader's programs."""
-    topics = site.delivery().topics
-    await topics.prepare_for_client(topic)
-    audience = topics.audience_of_client(topic, WEEK_S, [], [])
-    headers = native_headers(MqttMessage(b"", b"", 1, will_id=will_id), client, 0.0)
-    entry = await topics.entry_of_client(audience, topic, body, headers, WEEK_S)
-    await site.delivery().log.append(entry)
-    await entry.stored()
-    return entry.receipts[0].lane
+from tests.node.delivery.accepting.client_lanes_setup import publish
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
+from tests.node.delivery.readers.changing_readers_setup import capture, history
 
 
 @in_a_fleet

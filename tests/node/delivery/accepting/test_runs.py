@@ -23,8 +23,8 @@ from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork, run_seeded
-from tests.node.history.capture.test_capture import all_of, fleet, numbered
-from tests.node.history.capture.test_repair import stored as stored_bodies
+from tests.node.history.capture.capture_setup import all_of, fleet, numbered
+from tests.node.history.capture.repair_setup import stored as stored_bodies
 
 HEADERS = [
     NO_HEADERS,

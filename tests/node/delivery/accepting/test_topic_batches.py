@@ -13,7 +13,7 @@ from dep2p.errors import DeliveryUnknownError, StoreError
 from dep2p.node.delivery.base.journal import Journal
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork, run_seeded
-from tests.node.delivery.log.test_log import numbers, read
+from tests.node.delivery.log.log_setup import numbers, read
 
 
 @asynccontextmanager

@@ -9,10 +9,10 @@ from msgspec import structs
 from dep2p import DeliveryFailedError
 from dep2p.node.delivery.base.signatures import sign_records
 from dep2p.testing import open_nodes
-from tests.node.delivery.forwarding.test_holders import visit_and_publish, visit_and_read
-from tests.node.delivery.log.test_log import in_a_fleet
-from tests.node.history.capture.test_capture import fleet as capturing
-from tests.node.history.capture.test_repair import stored
+from tests.node.delivery.forwarding.holders_setup import visit_and_publish, visit_and_read
+from tests.node.delivery.log.log_setup import in_a_fleet
+from tests.node.history.capture.capture_setup import fleet as capturing
+from tests.node.history.capture.repair_setup import stored
 
 
 def forging(module):

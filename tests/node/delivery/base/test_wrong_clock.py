@@ -8,8 +8,8 @@ from dep2p import Realm
 from dep2p.node.delivery.base.ages import MessageAges
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks
-from tests.node.delivery.log.test_log import WEEK_S, Fleet, numbers
-from tests.node.delivery.log.test_restore import Machine, accept
+from tests.node.delivery.log.log_setup import WEEK_S, Fleet, numbers
+from tests.node.delivery.log.restore_setup import Machine, accept
 
 
 @pytest.mark.parametrize("wrong_by_s", [-86_400, 86_400])

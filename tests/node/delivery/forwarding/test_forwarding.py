@@ -9,7 +9,7 @@ import trio
 
 from dep2p import Lagged, MemberTerms, RightSet
 from dep2p.errors import DeliveryFailedError, NoPeersSubscribedError
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
 from tests.node.realm.rights.certificates import certify
 
 

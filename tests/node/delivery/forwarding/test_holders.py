@@ -6,18 +6,8 @@ import pytest
 import trio
 
 from dep2p import GossipParams, MemberTerms, RightSet
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
-
-
-async def visit_and_publish(fleet, bodies):
-    async with fleet.running("author") as author:
-        for body in bodies:
-            await author.publish_reliably("a", body, ttl_s=WEEK_S)
-
-
-async def visit_and_read(fleet):
-    async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
-        return await read(messages, 20)
+from tests.node.delivery.forwarding.holders_setup import visit_and_publish, visit_and_read
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
 @in_a_fleet

@@ -7,7 +7,7 @@ from dep2p.errors import Dep2pError
 from dep2p.node.delivery.jobs.offers import OFFER_REQUEST
 from dep2p.testing import open_nodes
 from tests.node.delivery.daemons import Readers, at_a_site, send
-from tests.node.delivery.log.test_log import numbers
+from tests.node.delivery.log.log_setup import numbers
 
 
 async def work_briefly(daemon):

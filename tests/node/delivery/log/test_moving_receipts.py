@@ -10,8 +10,8 @@ from dep2p.daemon.api.resources.receipts import ReceiptTable
 from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.protocols.delivery.late_readers import LateReaders
 from dep2p.protocols.mqtt.refused_places import was_refused, with_refusal
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, read
-from tests.node.history.capture.test_repair import cut_off
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, read
+from tests.node.history.capture.repair_setup import cut_off
 
 
 async def capture(node):

@@ -10,7 +10,7 @@ from dep2p.node.delivery.patience import alarm
 from dep2p.node.delivery.sending.disk_tail import REACH
 from dep2p.node.delivery.sending.pager import LanePager
 from dep2p.testing import open_nodes
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet
 
 
 async def ignore(_message):

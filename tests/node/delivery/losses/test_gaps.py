@@ -11,7 +11,7 @@ from dep2p.errors import StoreError
 from dep2p.node.delivery.losses.gaps import GapReports
 from dep2p.node.delivery.receipts import Receipt
 from tests.daemon.mqtt.world import Site
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 
 @in_a_fleet

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from dep2p import Lagged
 from dep2p.protocols.delivery.receiver import ReceiveWindow
 from dep2p.protocols.delivery.wire import Hello
-from tests.node.delivery.log.test_log import in_a_fleet, read
+from tests.node.delivery.log.log_setup import in_a_fleet, read
 
 
 @pytest.mark.parametrize("author_restarts", [False, True])

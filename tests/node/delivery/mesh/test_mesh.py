@@ -9,7 +9,7 @@ import trio
 
 from dep2p import GossipParams
 from dep2p.testing import MemoryNetwork, open_nodes, run_seeded
-from tests.node.delivery.log.test_log import numbers
+from tests.node.delivery.log.log_setup import numbers
 
 D_HI = GossipParams().d_hi
 SIZE = 200_000

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from dep2p import GossipParams
-from tests.daemon.mqtt.test_sites import publish_all
+from tests.daemon.mqtt.sites_setup import publish_all
 from tests.daemon.mqtt.world import Site
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 SMALL_MESH = GossipParams(d=3, d_lo=2, d_hi=4, d_out=1, d_score=2)
 

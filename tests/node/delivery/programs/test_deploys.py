@@ -1,6 +1,6 @@
 """A subscription's seat outlives its program, and goes to the next process of its script."""
 
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack
 from unittest.mock import Mock, patch
 
 import pytest
@@ -11,23 +11,12 @@ from dep2p import Lagged
 from dep2p.calls.topics import ReaderOptions, TopicFailure
 from dep2p.client.confirmation import ClientHold, HandledMessages, TopicReader
 from dep2p.client.topics import ClientSubscription, TopicPlace
-from dep2p.daemon.api.caller_names import subscriber_of
 from dep2p.errors import StoreFullError
 from dep2p.gossipsub.headers import NO_HEADERS
-from dep2p.node.pubsub.subscription import SUBSCRIBER
 from dep2p.testing import open_nodes
-from tests.node.delivery.log.test_log import in_a_fleet, numbers, read
-from tests.node.delivery.programs.test_returning_programs import SENT, publish
-
-
-@asynccontextmanager
-async def program(node, script, pid, pattern="a.>", **options):
-    agent = f"dep2p-client ({script}, pid {pid})".encode()
-    before = SUBSCRIBER.set(subscriber_of({"headers": [(b"user-agent", agent)]}, None))
-    async with node.subscribe(pattern, **options) as messages:
-        SUBSCRIBER.reset(before)
-        await trio.sleep(1)
-        yield messages
+from tests.node.delivery.log.log_setup import in_a_fleet, numbers, read
+from tests.node.delivery.programs.deploys_setup import program
+from tests.node.delivery.programs.returning_programs_setup import SENT, publish
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import trio
 
 from dep2p import Dep2pError
 from tests.node.delivery.daemons import Readers, run_at_a_site, send
-from tests.node.realm.test_member_events import lines_by_function
+from tests.node.realm.member_events_setup import lines_by_function
 
 SENT = [b"0", b"1", b"2"]
 

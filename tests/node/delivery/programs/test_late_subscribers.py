@@ -5,10 +5,10 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from tests.node.delivery.accepting.test_client_lanes import publish as publish_for_client
-from tests.node.delivery.log.test_log import in_a_fleet, read
-from tests.node.delivery.programs.test_deploys import program
-from tests.node.delivery.programs.test_returning_programs import SENT, publish
+from tests.node.delivery.accepting.client_lanes_setup import publish as publish_for_client
+from tests.node.delivery.log.log_setup import in_a_fleet, read
+from tests.node.delivery.programs.deploys_setup import program
+from tests.node.delivery.programs.returning_programs_setup import SENT, publish
 
 BACKLOG, NEWER = SENT[:3], SENT[3:]
 

@@ -5,8 +5,8 @@ import trio
 
 from dep2p.errors import DeliveryFailedError
 from dep2p.protocols.delivery.states import DeliveryState
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read
-from tests.node.delivery.programs.test_deploys import program
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
+from tests.node.delivery.programs.deploys_setup import program
 
 SENT = numbers(5)
 

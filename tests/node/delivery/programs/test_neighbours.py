@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.node.history.capture.test_capture import fleet
+from tests.node.history.capture.capture_setup import fleet
 
 DAY_S = 86_400
 

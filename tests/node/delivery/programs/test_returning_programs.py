@@ -7,14 +7,8 @@ import trio
 
 from dep2p import Lagged, MemberTerms, RightSet
 from dep2p.errors import AccessDeniedError
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read
-
-SENT = numbers(5)
-
-
-async def publish(fleet, bodies):
-    for body in bodies:
-        await fleet.hub.publish_reliably("a.b", body, ttl_s=WEEK_S)
+from tests.node.delivery.log.log_setup import in_a_fleet, numbers, read
+from tests.node.delivery.programs.returning_programs_setup import SENT, publish
 
 
 async def leave_a_backlog(fleet):

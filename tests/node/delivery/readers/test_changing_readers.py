@@ -12,33 +12,12 @@ from dep2p.errors import NoPeersSubscribedError
 from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.delivery.types import AWAITS_CAPTURE, AWAITS_WORKER
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read, without_holder
-
-
-async def publish(node, bodies, topic="a.b", **options):
-    return [await node.publish_reliably(topic, body, ttl_s=WEEK_S, **options) for body in bodies]
-
-
-async def capture(node, name="history", **options):
-    await node.queues.of("fleet").create(name, {"capture": "a.>", **options})
-    await trio.sleep(5)
-
-
-async def history(node):
-    async with node.subscribe("a.>", since_s=WEEK_S) as messages:
-        return await read(messages, 30)
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read, without_holder
+from tests.node.delivery.readers.changing_readers_setup import capture, dead_capture, history, publish
 
 
 def is_clean(node):
     return not (node.delivery().outbox() or node.delivery().lost() or node.losses.unacknowledged)
-
-
-async def dead_capture(fleet, is_leaf=False):
-    """Return the id of a capturing member that the site knows, and that has stopped."""
-    async with fleet.running("old") as old, fleet.running("site", is_leaf=is_leaf) as site:
-        await capture(old)
-        await (await publish(site, [b"first"]))[0].wait()
-    return old.peer_id
 
 
 @pytest.mark.long_except("True-True")

@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p import Identity, Lagged, Node, Realm
-from tests.node.delivery.log.test_log import in_a_fleet, numbers, read
-from tests.node.delivery.readers.test_changing_readers import capture, dead_capture, history, publish
+from tests.node.delivery.log.log_setup import in_a_fleet, numbers, read
+from tests.node.delivery.readers.changing_readers_setup import capture, dead_capture, history, publish
 
 
 def state(node):

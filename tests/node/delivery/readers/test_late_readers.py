@@ -10,7 +10,7 @@ from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.protocols.delivery.readers.rows import ReaderKind
 from dep2p.protocols.mqtt.reasons import ReasonCode
 from tests.daemon.mqtt.world import Site
-from tests.node.delivery.log.test_log import WEEK_S, in_a_fleet, numbers, read
+from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
 
 ROOM = 20
 

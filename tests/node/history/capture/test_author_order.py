@@ -8,16 +8,10 @@ import trio
 from dep2p.cli.commands.queue.history import QueueHistory, history_lines
 from dep2p.node.history.capture.repairing.repair import Repair
 from dep2p.node.history.capture.service import Captures
+from tests.node.history.capture.author_order_setup import miss, publish
 from tests.node.history.capture.hubs import billing, findings, hubs_and_app
 from tests.node.history.capture.small_blocks import small_blocks
-from tests.node.tracing.test_tracing import BARE, events_in, of_kind
-
-
-async def publish(node, numbers, pause_s=0):
-    """All have one key, so that the order of a worker is exactly that of its channel."""
-    for number in numbers:
-        await node.publish_reliably("shop.placed", b"%d" % number, ttl_s=86_400, wait_for="any")
-        await trio.sleep(pause_s)
+from tests.node.tracing.tracing_setup import BARE, events_in, of_kind
 
 
 @asynccontextmanager
@@ -46,14 +40,6 @@ def slow_repair(monkeypatch):
             await store(repair, peer, other, rows[at : at + 4], clock)
 
     monkeypatch.setattr(Repair, "_store", store_slowly)
-
-
-async def miss(hubs, app, first, numbers):
-    """Let the channel's copy get 0, and be down while the other one gets ``numbers``."""
-    await publish(app, [0], 2)
-    await hubs.stop(first)
-    await publish(app, numbers)
-    await trio.sleep(20)
 
 
 @asynccontextmanager

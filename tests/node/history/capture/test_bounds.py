@@ -3,13 +3,8 @@
 import pytest
 import trio
 
-from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
-from tests.node.history.capture.test_capture import fleet, numbered, reliably
-
-
-def findings(node):
-    histories = [("test", each) for each in node.services().captures.short_histories()]
-    return [each.text for each in attention_of(NodeCondition(histories=histories))]
+from tests.node.history.capture.bounds_setup import findings
+from tests.node.history.capture.capture_setup import fleet, numbered, reliably
 
 
 @pytest.mark.parametrize(

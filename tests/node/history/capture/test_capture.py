@@ -1,7 +1,5 @@
 """Queues capture topics, and subscribers catch up from them."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 
@@ -20,46 +18,7 @@ from dep2p.node.history.capture.envelope import attributes_of, envelope_in, mess
 from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.testing import MemoryNetwork, open_nodes
-
-
-@asynccontextmanager
-async def fleet(count=3, capturing=1, options=None, **arguments):
-    """Nodes of which the first ones capture ``sensors.>``."""
-    async with open_nodes(count, **arguments) as nodes:
-        for node in nodes[:capturing]:
-            await node.queues.of().create("readings", {"capture": "sensors.>", **(options or {})})
-        await trio.sleep(3)
-        yield nodes
-
-
-async def take(messages, count):
-    """So many items, with the bodies in place of messages."""
-    with trio.fail_after(200):
-        items = [await anext(messages) for _ in range(count)]
-    return [getattr(item, "body", item) for item in items]
-
-
-async def all_of(messages, quiet_s=30):
-    found = []
-    while True:
-        with trio.move_on_after(quiet_s) as quiet:
-            item = await anext(messages)
-        if quiet.cancelled_caught:
-            return found
-        found.append(getattr(item, "body", item))
-
-
-def numbered(low, high):
-    return [b"%d" % number for number in range(low, high)]
-
-
-async def reliably(node, bodies, topic="sensors.a", **options):
-    return [await node.publish_reliably(topic, body, **options) for body in bodies]
-
-
-def isolate(network, node, others):
-    for other in others:
-        network.partition(node.peer_id, other.peer_id)
+from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
 
 
 async def test_a_consumer_reads_captured_messages_with_topic_sender_and_headers(autojump_clock):
@@ -117,10 +76,6 @@ async def test_a_queue_of_last_values_stays_small_and_live_readers_get_everythin
         assert (await keeper.queues.of().info("readings")).kept == 3
         async with reader.subscribe("sensors.>", last=True) as messages:
             assert await all_of(messages) == numbered(297, 300)
-
-
-def gaps_marked(items):
-    return ["gap" if isinstance(each, HistoryGap) else each for each in items]
 
 
 @pytest.mark.long_except("start0-sensors.a", "start0-sensors.>", "start1-sensors.*", "start2-sensors.a")

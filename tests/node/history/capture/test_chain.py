@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p import Node, Realm
-from tests.node.history.capture.test_capture import all_of, gaps_marked, reliably
-from tests.node.history.capture.test_repair import add_copy, cut_off
-from tests.node.history.capture.test_repair import network as network
+from tests.node.history.capture.capture_setup import all_of, gaps_marked, reliably
+from tests.node.history.capture.repair_setup import add_copy, cut_off
+from tests.node.history.capture.repair_setup import network as network
 
 
 @pytest.mark.parametrize(("ttl_s", "between"), [(2, "gap"), (3_600, b"between")])

@@ -6,25 +6,15 @@ from types import SimpleNamespace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
+from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.history.capture.chain import Chain, chain_place, exact_previous
 from dep2p.protocols.capture.chains import ReadChains
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.wire import decode, encode
+from tests.node.history.capture.chains_setup import OF_CLIENT, PATTERN, STREAM, publish
 
-PATTERN, STREAM = "a.>", b"the author's keyr"
-OF_CLIENT = message_headers(None, {OwnHeader.MQTT_QOS: 1})
 PUBLISHES = st.lists(st.tuples(st.booleans(), st.sampled_from(["a.one", "a.two"]), st.booleans()), max_size=80)
-
-
-def publish(notes, seqno, topic, is_from_client=False):
-    """Its author has restarted since the last one."""
-    chain = Chain(lambda: 1, SimpleNamespace(notes=notes, note=notes.__setitem__, note_all=notes.update))
-    message = RpcMessage(b"", b"", seqno.to_bytes(8), topic, b"")
-    message.headers = chain.headers(OF_CLIENT if is_from_client else NO_HEADERS, topic, [PATTERN], [])
-    chain.published(message, [PATTERN])
-    return message
 
 
 def read(position, message, name):

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from dep2p.node.history.capture.recording.history import History
 from dep2p.node.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.position import OUT_OF_TURN, Position, Step
-from tests.node.delivery.log.test_log import in_a_fleet
+from tests.node.delivery.log.log_setup import in_a_fleet
+from tests.node.history.capture.capture_setup import all_of, fleet, numbered, reliably
 from tests.node.history.capture.mixed_site import signed_by
-from tests.node.history.capture.test_capture import all_of, fleet, numbered, reliably
-from tests.node.history.capture.test_repair import add_copy, cut_off, network
+from tests.node.history.capture.repair_setup import add_copy, cut_off, network
 
 __all__ = ["network"]
 

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p import Node, Realm
-from tests.node.history.capture.test_capture import fleet, numbered, reliably
-from tests.node.history.capture.test_repair import add_copy, cut_off, stored
-from tests.node.history.capture.test_repair import network as network
+from tests.node.history.capture.capture_setup import fleet, numbered, reliably
+from tests.node.history.capture.repair_setup import add_copy, cut_off, stored
+from tests.node.history.capture.repair_setup import network as network
 
 
 async def work(node, channel="jobs"):

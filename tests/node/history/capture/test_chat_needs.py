@@ -5,10 +5,10 @@ import trio
 
 from dep2p import CaughtUp
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
-from tests.node.history.capture.test_capture import all_of, fleet
-from tests.node.history.capture.test_clients import capturing_client
-from tests.node.history.capture.test_repair import network as network
-from tests.node.history.capture.test_resume import STARTS
+from tests.node.history.capture.capture_setup import all_of, fleet
+from tests.node.history.capture.clients_setup import capturing_client
+from tests.node.history.capture.repair_setup import network as network
+from tests.node.history.capture.resume_setup import STARTS
 
 
 @pytest.mark.long_except("0-{'durable': 'page'}", "1100-{'since_s': 20}")

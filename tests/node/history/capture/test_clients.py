@@ -1,7 +1,7 @@
 """History through the control API: an embedded client."""
 
 import time
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 import pytest
 import trio
@@ -9,8 +9,8 @@ import trio
 from dep2p import HandlerError, Identity, Realm, TopicMessage, sync
 from dep2p.client import Client, FeedEndedError, HistoryGap, NotCapturedError
 from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of
-from tests.outboxes import with_outbox
+from tests.node.history.capture.capture_setup import all_of
+from tests.node.history.capture.clients_setup import capturing_client, two_clients
 
 
 async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
@@ -47,32 +47,6 @@ async def test_a_client_goes_on_behind_what_it_has_handled(autojump_clock):
             async with client.subscribe("sensors.>", durable="x"):
                 with pytest.raises(FeedEndedError, match="taken the durable name"):
                     await anext(first)
-
-
-@asynccontextmanager
-async def capturing_client(backlog=0, **options):
-    host = MemoryNetwork().host()
-    async with Client.embedded(
-        Realm.generate("team"), host=host, identity=host.identity, **with_outbox(options)
-    ) as client:
-        await client.queues.of("team").create("readings", {"capture": "sensors.>"})
-        for number in range(backlog):
-            await client.publish("sensors.a", b"%d" % number)
-        await trio.sleep(1)
-        yield client
-
-
-@asynccontextmanager
-async def two_clients(**options):
-    network, realm = MemoryNetwork(), Realm.generate("team")
-    one, two = network.host(), network.host()
-    async with (
-        Client.embedded(realm, host=one, identity=one.identity, **with_outbox(options)) as first,
-        Client.embedded(realm, host=two, identity=two.identity, **with_outbox(options)) as second,
-    ):
-        await second.connect((await first.listen_addrs())[0])
-        await trio.sleep(1)
-        yield first, second
 
 
 async def test_progress_within_a_backlog_is_saved_as_it_goes_and_after_an_error(autojump_clock):

@@ -1,59 +1,23 @@
 """Handlers with `concurrency`, and loops that `hold` their messages, confirm only what they have finished."""
 
-import random
 from collections import Counter
-from contextlib import asynccontextmanager
 from unittest import mock
 
 import pytest
 import trio
 
-from dep2p import DeliveryFailedError, HandlerError, Identity, Node, Realm, SubscriptionTakenError
+from dep2p import DeliveryFailedError, HandlerError, SubscriptionTakenError
 from dep2p.client import Client, FeedEndedError
-from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of, numbered
+from tests.node.history.capture.capture_setup import all_of, numbered
+from tests.node.history.capture.concurrent_handlers_setup import COUNT, Work, realm
 
-COUNT = 200
+__all__ = ["realm"]
 TAKEN = (SubscriptionTakenError, FeedEndedError)
-
-
-@pytest.fixture(params=[Node.open, Client.embedded], ids=["node", "client"])
-async def realm(request):
-    """A hub with a backlog, and a function that runs a program on another member."""
-    network, secret, identity = MemoryNetwork(), Realm.generate("team"), Identity.generate()
-
-    @asynccontextmanager
-    async def program():
-        async with request.param(secret, host=network.host(identity), identity=identity, outbox="memory") as member:
-            await member.connect(hub.listen_addrs()[0])
-            await trio.sleep(3)
-            yield member
-
-    host = network.host()
-    async with Node.open(secret, host=host, identity=host.identity, outbox="memory") as hub:
-        await hub.queues.of().create("orders", {"capture": "shop.>"})
-        for number in range(COUNT):
-            await hub.publish(f"shop.{number % 5}", b"%d" % number)
-        yield hub, program
 
 
 async def unconfirmed(hub):
     async with hub.subscribe("shop.>", durable="x") as messages:
         return [int(each) for each in await all_of(messages, 5)]
-
-
-class Work:
-    """A handler that takes a random time."""
-
-    def __init__(self, stuck=None):
-        self.stuck, self.rng = stuck, random.Random(1)
-        self.begun, self.done, self.most = [], [], 0
-
-    async def handle(self, message):
-        self.begun.append(number := int(message.body))
-        self.most = max(self.most, len(self.begun) - len(self.done))
-        await trio.sleep(1e6 if number == self.stuck else self.rng.uniform(0.1, 0.4))
-        self.done.append(number)
 
 
 @pytest.mark.parametrize(("order_by", "most"), [(None, 8), ("topic", 5), ("sender", 1)])

@@ -6,8 +6,8 @@ import trio
 from dep2p import HistoryGap, QueueMessageNotFoundError, SubscriptionTakenError
 from dep2p.node.history.capture.positions import durable_names, saved_positions
 from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of, fleet, numbered, reliably, take
-from tests.node.history.capture.test_repair import cut_off
+from tests.node.history.capture.capture_setup import all_of, fleet, numbered, reliably, take
+from tests.node.history.capture.repair_setup import cut_off
 from tests.node.realm.rights.certificates import certify
 
 

@@ -5,10 +5,10 @@ import trio
 
 from dep2p.protocols.queues.aging.withheld import OVERTAKEN
 from dep2p.protocols.timing.steady_clock import SETTLE_S
-from tests.node.history.capture.test_capture import all_of, gaps_marked, numbered
-from tests.node.history.capture.test_long_history import hubs, read, send
-from tests.node.history.capture.test_reading_and_recording import warnings
-from tests.node.history.capture.test_repair import add_copy, network, stored
+from tests.node.history.capture.capture_setup import all_of, gaps_marked, numbered
+from tests.node.history.capture.long_history_setup import hubs, read, send
+from tests.node.history.capture.reading_and_recording_setup import warnings
+from tests.node.history.capture.repair_setup import add_copy, network, stored
 from tests.node.queues.conftest import machine_clock
 
 __all__ = ["hubs", "machine_clock", "network"]

@@ -10,8 +10,8 @@ from bench.history.virtual import simulate, start_with_key
 from dep2p import Realm
 from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.capture.position import Position
-from tests.node.history.capture.test_capture import all_of, fleet, gaps_marked, numbered, take
-from tests.node.history.capture.test_repair import add_copy, cut_off, network
+from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, numbered, take
+from tests.node.history.capture.repair_setup import add_copy, cut_off, network
 
 __all__ = ["network"]
 

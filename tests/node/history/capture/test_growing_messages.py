@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dep2p import DeliveryFailedError, Limits, MessageTooLargeError
-from tests.node.history.capture.test_capture import all_of, fleet, reliably, take
-from tests.node.history.capture.test_repair import stored
+from tests.node.history.capture.capture_setup import all_of, fleet, reliably, take
+from tests.node.history.capture.repair_setup import stored
 
 
 async def test_the_advised_limit_of_the_node_is_enough_for_a_captured_topic(autojump_clock):

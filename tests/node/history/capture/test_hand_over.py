@@ -1,7 +1,5 @@
 """A durable name passes from one running subscription to the next."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 
@@ -9,24 +7,11 @@ from dep2p import SubscriptionTakenError
 from dep2p.client import FeedEndedError
 from dep2p.node.history.capture.sources import CaptureSource
 from dep2p.protocols.capture.wire import Capture, HandedOver, HandOver, TakeOver
-from tests.node.history.capture.test_capture import fleet, reliably, take
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.capture_setup import fleet, reliably, take
+from tests.node.history.capture.hand_over_setup import members
 from tests.node.realm.rights.certificates import certify
 
 COUNT = 100
-
-
-@asynccontextmanager
-async def members(kind):
-    """Yield a capturing member and others."""
-    if kind == "nodes":
-        async with fleet() as nodes:
-            yield nodes
-    else:
-        async with two_clients() as clients:
-            await clients[0].queues.of("team").create("readings", {"capture": "sensors.>"})
-            await trio.sleep(3)
-            yield clients
 
 
 @pytest.mark.long_except(

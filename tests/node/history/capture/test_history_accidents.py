@@ -14,9 +14,9 @@ from dep2p.daemon.api.context import open_control
 from dep2p.errors import StoreError
 from dep2p.storage.losses import LossRecord
 from dep2p.storage.sqlite.backup import check_backup
-from tests.node.history.capture.test_capture import numbered
-from tests.node.history.capture.test_long_history import DAMAGE, columns, hubs, photos, read, send
-from tests.node.history.capture.test_repair import add_copy, network, stored
+from tests.node.history.capture.capture_setup import numbered
+from tests.node.history.capture.long_history_setup import DAMAGE, columns, hubs, photos, read, send
+from tests.node.history.capture.repair_setup import add_copy, network, stored
 from tests.node.queues.conftest import machine_clock
 from tests.node.realm.rights.matrix.ways import call_asgi
 

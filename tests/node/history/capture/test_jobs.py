@@ -3,7 +3,7 @@
 import trio
 
 from dep2p.protocols.queues.operations.offsets import FindOffsets
-from tests.node.history.capture.test_capture import fleet
+from tests.node.history.capture.capture_setup import fleet
 
 
 async def jobs_at(node):

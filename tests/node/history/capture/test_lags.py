@@ -8,7 +8,7 @@ import trio
 from dep2p.cli.commands.top.text import cell_text
 from dep2p.control.monitor import MonitorQuery
 from dep2p.node.history.capture.positions import durable_names
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.clients_setup import two_clients
 
 
 @pytest.mark.long_except("retention_s-2", "ttl_s-100", "retention_items-2", "retention_bytes-2", "retention_bytes-100")

@@ -15,8 +15,9 @@ from dep2p.protocols.capture.position import Position
 from dep2p.protocols.capture.wire import FetchPositions, Save, Saved, SaveDifference, encode
 from dep2p.protocols.queues.queue import Queue
 from dep2p.testing import MemoryNetwork
+from tests.node.history.capture.capture_setup import all_of, fleet, isolate, numbered
 from tests.node.history.capture.hubs import hubs_and_app, publish
-from tests.node.history.capture.test_capture import all_of, fleet, isolate, numbered, reliably, take
+from tests.node.history.capture.large_positions_setup import read_slowly
 
 RANDOM = Random(1)
 DEVICES = {RANDOM.randbytes(38): (RANDOM.getrandbits(60), 1, True, 0) for _ in range(500)}
@@ -45,13 +46,6 @@ def sizes(asked, kind):
 def queue_of(node):
     (queue,) = node.services().captures._running
     return queue
-
-
-async def read_slowly(author, messages, bodies, pause_s=1):
-    for body in bodies:
-        await reliably(author, [body])
-        assert await take(messages, 1) == [body]
-        assert await all_of(messages, pause_s) == []
 
 
 async def read(node, pattern="sensors.>"):

@@ -12,7 +12,7 @@ from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.capture.position import Position
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of, fleet, isolate
+from tests.node.history.capture.capture_setup import all_of, fleet, isolate
 
 LAST_ONLY = {"capture_last": True}
 

@@ -12,11 +12,11 @@ from dep2p.node.history.capture.repairing.repair import Repair
 from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import summary
 from dep2p.protocols.queues.message import NewMessage
+from tests.node.history.capture.capture_setup import numbered
+from tests.node.history.capture.long_history_setup import hubs, read, send, signed
+from tests.node.history.capture.reading_and_recording_setup import warnings
+from tests.node.history.capture.repair_setup import add_copy, network, stored
 from tests.node.history.capture.small_blocks import small_blocks
-from tests.node.history.capture.test_capture import numbered
-from tests.node.history.capture.test_long_history import hubs, read, send, signed
-from tests.node.history.capture.test_reading_and_recording import warnings
-from tests.node.history.capture.test_repair import add_copy, network, stored
 
 __all__ = ["hubs", "network"]
 

@@ -26,7 +26,7 @@ from tests.node.history.capture.hubs import (
     running,
     work,
 )
-from tests.node.history.capture.test_repair import cut_off
+from tests.node.history.capture.repair_setup import cut_off
 
 
 async def test_workers_that_name_their_channel_share_it_and_a_new_one_is_created_at_the_owner(autojump_clock, tmp_path):

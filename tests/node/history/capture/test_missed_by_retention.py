@@ -3,10 +3,10 @@
 import pytest
 import trio
 
+from tests.node.history.capture.author_order_setup import miss, publish
+from tests.node.history.capture.capture_setup import all_of, fleet
 from tests.node.history.capture.hubs import ROUND_S, billing, findings, hubs_and_app, running, work
-from tests.node.history.capture.test_author_order import miss, publish
-from tests.node.history.capture.test_capture import all_of, fleet
-from tests.node.history.capture.test_repair import add_copy, cut_off, network
+from tests.node.history.capture.repair_setup import add_copy, cut_off, network
 
 __all__ = ["network"]
 

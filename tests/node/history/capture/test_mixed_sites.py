@@ -8,8 +8,8 @@ import trio
 from dep2p import CaughtUp
 from dep2p.base.topic_patterns import matcher
 from dep2p.node.history.capture.service import Captures
+from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, numbered
 from tests.node.history.capture.mixed_site import PATTERN, is_from_client, signed_by
-from tests.node.history.capture.test_capture import all_of, fleet, gaps_marked, numbered
 
 TOPICS = ["sensors.a.1", "sensors.a.2", "sensors.b"]
 FILTERS = [PATTERN, "sensors.a.*", "sensors.b"]

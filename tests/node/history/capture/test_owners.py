@@ -15,8 +15,8 @@ from dep2p.node.history.capture.positions import saved_positions
 from dep2p.protocols.capture.wire import SavedPosition, encode
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.testing import MemoryNetwork
-from tests.cli.test_real_daemons import Person
-from tests.node.history.capture.test_capture import all_of, fleet, isolate, numbered, reliably
+from tests.cli.real_daemons_setup import Person
+from tests.node.history.capture.capture_setup import all_of, fleet, isolate, numbered, reliably
 from tests.node.realm.rights.certificates import certify
 
 

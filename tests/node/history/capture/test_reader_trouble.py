@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 import trio
 
-from tests.node.history.capture.test_capture import all_of, fleet
-from tests.node.history.capture.test_hand_over import members
+from tests.node.history.capture.capture_setup import all_of, fleet
+from tests.node.history.capture.hand_over_setup import members
 from tests.node.realm.rights.certificates import certify
 
 

@@ -3,20 +3,15 @@
 import pytest
 import trio
 
-from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.protocols.capture.disk_budget import DiskBudget
 from dep2p.protocols.queues.capturing import unfinished_bounds
 from dep2p.protocols.queues.options import QueueOptions
-from tests.node.history.capture.test_capture import numbered
-from tests.node.history.capture.test_long_history import disk, hubs, photos, send
-from tests.node.history.capture.test_repair import add_copy, network, stored
+from tests.node.history.capture.capture_setup import numbered
+from tests.node.history.capture.long_history_setup import disk, hubs, photos, send
+from tests.node.history.capture.reading_and_recording_setup import warnings
+from tests.node.history.capture.repair_setup import add_copy, network, stored
 
 __all__ = ["disk", "hubs", "network"]
-
-
-def warnings(node):
-    captures = [("test", each) for each in node.services().captures.conditions()]
-    return " ".join(each.text for each in attention_of(NodeCondition(captures=captures)))
 
 
 @pytest.mark.parametrize("bound", ["items_max", "bytes_max"])

@@ -15,8 +15,8 @@ from dep2p.node.history.capture.reading.reader import Reader
 from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.capture.position import StepRun
 from dep2p.protocols.capture.wire import encode
+from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, numbered
 from tests.node.history.capture.mixed_site import PATTERN, signed_by
-from tests.node.history.capture.test_capture import all_of, fleet, gaps_marked, numbered
 from tests.node.realm.rights.certificates import certify
 
 

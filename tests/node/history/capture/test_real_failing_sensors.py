@@ -14,7 +14,7 @@ import pytest
 
 from bench.upgrade.releases import PREVIOUS_RELEASE, export_commit, python_of
 from dep2p.sync import Client
-from tests.cli.test_real_daemons import DEP2P, Person, see_each_other
+from tests.cli.real_daemons_setup import DEP2P, Person, see_each_other
 from tests.compatibility.data_directories.daemons import until
 
 pytestmark = pytest.mark.real

@@ -11,30 +11,10 @@ from dep2p.base.seams import time
 from dep2p.daemon.api.monitor.attention import NodeCondition, attention_of
 from dep2p.node.history.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.protocols.queues.message import NewMessage
-from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of, fleet, gaps_marked, isolate, numbered, reliably, take
+from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, numbered, reliably, take
+from tests.node.history.capture.repair_setup import add_copy, cut_off, network, stored
 
-
-@pytest.fixture
-def network(autojump_clock):
-    return MemoryNetwork()
-
-
-async def cut_off(network, node, others):
-    isolate(network, node, others)
-    for other in others:
-        await other.host.disconnect(node.peer_id)
-        await node.host.disconnect(other.peer_id)
-
-
-async def stored(node):
-    async with node.queues.of().export("readings") as exported:
-        return [each.body async for each in exported]
-
-
-async def add_copy(node, **options):
-    await node.queues.of().create("readings", {"capture": "sensors.>", **options})
-    await trio.sleep(8)
+__all__ = ["network"]
 
 
 async def test_a_new_copy_gets_messages_in_order_with_their_times_and_positions(autojump_clock, network):

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dep2p import NotCapturedError
-from tests.node.history.capture.test_capture import fleet, take
+from tests.node.history.capture.capture_setup import fleet, take
 
 
 async def test_a_durable_reader_waits_for_the_replacement_of_a_removed_member(autojump_clock):

@@ -3,7 +3,7 @@
 import trio
 
 from dep2p import Realm
-from tests.node.history.capture.test_concurrent_handlers import COUNT, Work, realm
+from tests.node.history.capture.concurrent_handlers_setup import COUNT, Work, realm
 
 __all__ = ["realm"]
 

@@ -7,12 +7,11 @@ from dep2p import Node, Realm
 from dep2p.client.reconnection.feeds import Feed
 from dep2p.daemon.api.resources.subscriptions import SubscriptionRegistry
 from dep2p.topic_types import CatchUp
-from tests.node.history.capture.test_capture import all_of, fleet, gaps_marked, numbered, reliably
-from tests.node.history.capture.test_clients import capturing_client
-from tests.node.history.capture.test_repair import add_copy
-from tests.node.history.capture.test_repair import network as network
-
-STARTS = pytest.mark.parametrize("start", [{"durable": "page"}, {"last": True}, {"since_s": 20}], ids=str)
+from tests.node.history.capture.capture_setup import all_of, fleet, gaps_marked, numbered, reliably
+from tests.node.history.capture.clients_setup import capturing_client
+from tests.node.history.capture.repair_setup import add_copy
+from tests.node.history.capture.repair_setup import network as network
+from tests.node.history.capture.resume_setup import STARTS
 
 
 async def visit(node, start, bookmark=""):

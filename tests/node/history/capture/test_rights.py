@@ -3,11 +3,12 @@
 import pytest
 import trio
 
-from dep2p import AccessDeniedError, HistoryGap, NotCapturedError, QueueAccessError
+from dep2p import AccessDeniedError, NotCapturedError, QueueAccessError
 from dep2p.node.history.capture.envelope import attributes_of, envelope_in, message_of
 from dep2p.protocols.queues.message import NewMessage
-from tests.node.history.capture.test_capture import all_of, fleet
-from tests.node.history.capture.test_repair import add_copy, stored
+from tests.node.history.capture.capture_setup import all_of, fleet
+from tests.node.history.capture.repair_setup import add_copy, stored
+from tests.node.history.capture.rights_setup import read_bodies
 from tests.node.realm.rights.certificates import certify
 
 INSUFFICIENT = ["subscribe,queue-host:other", "subscribe:sensors.a,queue-host"]
@@ -17,11 +18,6 @@ async def publish_to(device, names):
     for name in names:
         await device.publish(f"sensors.{name}", name.encode())
         await trio.sleep(0.1)
-
-
-async def read_bodies(reader, **start):
-    async with reader.subscribe("sensors.>", **start) as messages:
-        return [each for each in await all_of(messages, 5) if not isinstance(each, HistoryGap)]
 
 
 @pytest.mark.parametrize("start", [{"since_s": 60}, {"last": True}, {"durable": "x"}], ids=str)

@@ -7,8 +7,8 @@ import trio
 
 from dep2p import TopicMessage
 from dep2p.testing import MemoryNetwork
-from tests.node.delivery.accepting.test_client_lanes import publish
-from tests.node.history.capture.test_capture import fleet
+from tests.node.delivery.accepting.client_lanes_setup import publish
+from tests.node.history.capture.capture_setup import fleet
 
 _BACKLOG = 600
 

@@ -8,10 +8,10 @@ from dep2p.base.seams import time
 from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.time_stretches import TimeStretch, decode_stretches, encode_stretches
-from tests.node.history.capture.test_capture import numbered
-from tests.node.history.capture.test_long_history import hubs, read, send
-from tests.node.history.capture.test_reading_and_recording import warnings
-from tests.node.history.capture.test_repair import add_copy, network, stored
+from tests.node.history.capture.capture_setup import numbered
+from tests.node.history.capture.long_history_setup import hubs, read, send
+from tests.node.history.capture.reading_and_recording_setup import warnings
+from tests.node.history.capture.repair_setup import add_copy, network, stored
 from tests.node.queues.conftest import machine_clock
 
 __all__ = ["hubs", "machine_clock", "network"]

@@ -15,8 +15,8 @@ from dep2p.node.history.retained.service import RetainedValues
 from dep2p.node.history.retained.table import KeptValue, ValueTable
 from dep2p.protocols.capture.retained_wire import PrepareValue, PutValues
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.node.history.capture.test_capture import all_of
-from tests.node.history.retained.test_retained import kept, read, service
+from tests.node.history.capture.capture_setup import all_of
+from tests.node.history.retained.retained_setup import kept, read, service
 from tests.node.realm.rights.certificates import certify
 
 KEY = attrgetter("key")

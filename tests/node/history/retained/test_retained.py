@@ -32,26 +32,11 @@ from dep2p.protocols.capture.retained_wire import (
 )
 from dep2p.testing import MemoryNetwork, open_nodes
 from dep2p.topic_types import Acknowledgement
-from tests.node.history.capture.test_capture import all_of, isolate, take
+from tests.node.history.capture.capture_setup import all_of, isolate, take
+from tests.node.history.retained.retained_setup import kept, read, service, table_of
 from tests.node.pubsub.fleet import open_fleet
 from tests.node.pubsub.nodes import until
 from tests.node.realm.rights.certificates import certify
-
-
-def service(node):
-    return node.services(None).retained
-
-
-def table_of(node):
-    return service(node)._kept[0].table
-
-
-def kept(node):
-    return {each.topic: each.body for each in service(node).current(">")}
-
-
-async def read(node, topic=">"):
-    return {each.topic: each.body for each in await node.retained(topic)}
 
 
 def shift_clock(monkeypatch, seconds):

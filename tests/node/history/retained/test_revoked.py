@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dep2p import HistoryGap, Identity, InviteTerms, MemberTerms, Node, Realm, RightSet, TopicMessage
-from tests.node.history.capture.test_repair import cut_off
-from tests.node.history.capture.test_repair import network as network
-from tests.node.history.retained.test_retained import kept
+from tests.node.history.capture.repair_setup import cut_off
+from tests.node.history.capture.repair_setup import network as network
+from tests.node.history.retained.retained_setup import kept
 
 
 @pytest.mark.parametrize("is_removed", [True, False], ids=["of the member", "of its right"])

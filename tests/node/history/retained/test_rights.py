@@ -12,7 +12,7 @@ from dep2p.protocols.capture.key_set import KeySet
 from dep2p.protocols.capture.reconcile import Reconciliation
 from dep2p.protocols.capture.retained_wire import CompareValues, FetchValues, ValuesCompared, ValuesPage
 from dep2p.testing import open_nodes
-from tests.node.history.retained.test_retained import kept, read, service, table_of
+from tests.node.history.retained.retained_setup import kept, read, service, table_of
 from tests.node.pubsub.fleet import open_fleet
 from tests.node.realm.rights.certificates import certify
 

@@ -1,8 +1,7 @@
 """Requests to any member that offers a service: who is chosen, what is tried at another member, and what errors say."""
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from unittest.mock import Mock
 
 import pytest
@@ -34,6 +33,7 @@ from dep2p.protocols.messaging.incoming import Request
 from dep2p.protocols.messaging.request import Job
 from dep2p.protocols.realm.statement import ServiceOffer
 from dep2p.testing import MemoryNetwork
+from tests.node.messaging.services.member_services_setup import offer, realm_of
 from tests.node.realm.realm_nodes import TEAM, until
 
 Clock = trio.testing.MockClock
@@ -42,37 +42,6 @@ OFFER = ServiceOffer("resize", "workers")
 
 async def echo(request: Request) -> bytes:
     return request.body
-
-
-@asynccontextmanager
-async def realm_of(count: int) -> AsyncGenerator[list[Node]]:
-    """Nodes of one realm, each connected to all others."""
-    network = MemoryNetwork()
-    async with AsyncExitStack() as stack:
-        nodes: list[Node] = []
-        for _ in range(count):
-            host = network.host()
-            addrs = nodes[0].listen_addrs() if nodes else []
-            nodes.append(
-                await stack.enter_async_context(Node.open(TEAM, host=host, identity=host.identity, bootstrap=addrs))
-            )
-        await until(lambda: all(node.realms()[0].members_up == count - 1 for node in nodes), timeout_s=120)
-        yield nodes
-
-
-def offer(
-    node: Node, answer: Callable[[Request], bytes] = lambda request: request.body, **options: str
-) -> Counter[str]:
-    """Offer ``resize``; count the requests."""
-    counts = Counter[str]()
-
-    @node.on_request("resize", **({"group": "workers"} | options))  # type: ignore[arg-type]  # pyright: ignore
-    async def resize(request: Request) -> bytes:
-        counts["requests"] += 1
-        await trio.sleep(0.01)
-        return answer(request)
-
-    return counts
 
 
 async def known(node: Node, count: int) -> None:

@@ -10,7 +10,7 @@ from dep2p.node.messaging.member_services import MemberServices
 from dep2p.protocols.fairness.shares import MemberShares
 from dep2p.protocols.services.waiting import WAITING_NAME
 from dep2p.testing import open_nodes
-from tests.node.messaging.services.test_member_services import realm_of
+from tests.node.messaging.services.member_services_setup import realm_of
 from tests.node.realm.realm_nodes import until
 from tests.node.realm.rights.certificates import certify
 

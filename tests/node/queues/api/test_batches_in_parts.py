@@ -9,7 +9,7 @@ import trio
 
 from dep2p import QueueFullError, QueueOptions
 from dep2p.calls.queues.staged_rows import StagedRows, StageTarget
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.clients_setup import two_clients
 from tests.node.queues.nodes import exported, queue_sides
 
 BODIES = [b"%02d" % number for number in range(18)]

@@ -10,7 +10,7 @@ from dep2p.errors import StoreUnknownError
 from dep2p.node.queues.public import push_consumer as node_consumer
 from dep2p.node.queues.remote.consumer import RemoteConsumer
 from dep2p.testing import MemoryRealm
-from tests.node.queues.api.test_prefetch import remote_queue
+from tests.node.queues.api.prefetch_setup import remote_queue
 
 both_kinds = pytest.mark.parametrize("kind", ["node", "client"])
 

@@ -7,7 +7,7 @@ import trio
 
 from dep2p import RejectMessage, RetryMessage
 from dep2p.client import ChannelLimits
-from tests.node.queues.api.test_prefetch import remote_queue
+from tests.node.queues.api.prefetch_setup import remote_queue
 
 pytestmark = pytest.mark.parametrize("kind", ["node", "client"])
 

@@ -13,7 +13,7 @@ from dep2p import create_outbox_async, publish_in, publish_in_async
 from dep2p.base.files.formats import LaterReleaseError
 from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.protocols.queues.attributes import decode_attributes
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = pytest.mark.real
 

@@ -27,7 +27,7 @@ from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.testing import open_nodes
 from tests.docs.howto.pages import HOWTO
 from tests.examples.programs import wait_for
-from tests.node.messaging.services import servers
+from tests.storage import servers
 
 pytestmark = pytest.mark.real
 OUTSIDE = "outside a transaction"

@@ -21,8 +21,8 @@ from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.node.queues.broker.ownership import StoreOwnership
 from dep2p.node.queues.service.realm_queues import LocalQueues
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.node.messaging.services import servers
 from tests.node.queues.nodes import exported
+from tests.storage import servers
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 

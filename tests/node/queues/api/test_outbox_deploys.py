@@ -12,7 +12,7 @@ from dep2p.calls.app_outbox.relay_database import OutboxDatabase
 from dep2p.calls.app_outbox.relay_owner import RelayOwner
 from dep2p.errors import StoreLockedError, StreamClosedError
 from dep2p.protocols.queues.operations.offsets import DescribeProducer
-from tests.node.queues.api.test_outbox import App, Shaky, app  # noqa: F401  (a fixture)
+from tests.node.queues.api.outbox_setup import App, Shaky, app  # noqa: F401  (a fixture)
 from tests.node.queues.nodes import exported, queue_sides
 
 # ruff: noqa: F811

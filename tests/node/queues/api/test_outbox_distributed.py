@@ -17,7 +17,7 @@ from dep2p.node.queues.public.queues import Queues
 from dep2p.node.queues.service.realm_queues import RemoteQueues
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.wire.frames import WireMessage
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make
 from tests.node.queues.nodes import QueueSide, exported, queue_sides
 
 KEYS = 12

@@ -1,24 +1,11 @@
 """Push consumers hold as many messages as the speed of their handlers calls for."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 
-from tests.node.history.capture.test_clients import two_clients
-from tests.node.queues.nodes import queue_sides
+from tests.node.queues.api.prefetch_setup import remote_queue
 
 pytestmark = pytest.mark.parametrize("kind", ["node", "client"])
-
-
-@asynccontextmanager
-async def remote_queue(kind, **options):
-    if kind == "node":
-        async with queue_sides(2) as (broker, other):
-            yield await other.at(broker).create("jobs", options)
-    else:
-        async with two_clients() as (broker, other):
-            yield await other.queues.at(await broker.peer_id()).create("jobs", options)
 
 
 def worker(jobs, begun, **options):

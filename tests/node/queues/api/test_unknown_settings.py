@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.node.queues.api.test_prefetch import remote_queue
+from tests.node.queues.api.prefetch_setup import remote_queue
 
 
 @pytest.mark.parametrize("kind", ["node", "client"])

@@ -9,7 +9,7 @@ from dep2p import Identity, Realm
 from dep2p.client import Client
 from dep2p.testing import MemoryNetwork
 from tests.daemon.processes import DaemonProcess
-from tests.node.history.capture.test_clients import two_clients
+from tests.node.history.capture.clients_setup import two_clients
 from tests.node.queues.nodes import queue_sides
 
 

@@ -10,8 +10,8 @@ from dep2p.node.queues.client_metrics import Durations, FlowCounts, Handovers
 from dep2p.node.queues.distributed.consumer import DistributedConsumer
 from dep2p.node.queues.ordered_consumer import ExclusiveConsumer
 from dep2p.node.queues.public.push_consumer import PushedMessage
-from tests.node.queues.broker.test_exclusive import until
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make
+from tests.node.queues.broker.exclusive_setup import until
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make
 from tests.node.queues.nodes import queue_sides
 
 

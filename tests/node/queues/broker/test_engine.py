@@ -1,6 +1,6 @@
 """The engine on real stores: restarts, full disks, failing stores, clocks that jump, bounds. Bug reports by name."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -14,29 +14,12 @@ from dep2p.node.queues.broker.engine import EngineBounds, QueueEngine
 from dep2p.node.queues.broker.local_consumer import LocalConsumer
 from dep2p.node.queues.settings import QueueSettings
 from dep2p.node.queues.types import MessageDelivery, SubscribeOptions
-from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.records import MessageRow, StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.store import SqliteStore
+from tests.node.queues.broker.engine_setup import PersistentMemoryStore, messages
 from tests.node.queues.nodes import running_engine
-
-
-class PersistentMemoryStore(MemoryStore):
-    """Outlives the engines that open it, as a server does. ``trouble`` is called before each commit."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.trouble: Callable[[StoreBatch], None] = lambda _batch: None
-
-    def commit(self, batch: StoreBatch) -> None:
-        self.trouble(batch)
-        super().commit(batch)
-
-
-def messages(*bodies: bytes, delay_s: float = 0.0) -> list[NewMessage]:
-    return [NewMessage(body, delay_s=delay_s) for body in bodies]
 
 
 async def test_a_restart_keeps_the_due_time(autojump_clock: trio.testing.MockClock) -> None:

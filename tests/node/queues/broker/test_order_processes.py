@@ -10,7 +10,7 @@ from bench.harness.servers import NotInstalledError
 from bench.ordering.crash import run
 from bench.ordering.failover import run as run_failovers
 from bench.ordering.options import OrderRun
-from tests.node.messaging.services.servers import missing
+from tests.storage.servers import missing
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1_200)]
 

@@ -12,7 +12,7 @@ from dep2p.node.queues.access import Access, Rights
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
-from tests.node.queues.broker.test_engine import PersistentMemoryStore, messages
+from tests.node.queues.broker.engine_setup import PersistentMemoryStore, messages
 from tests.node.queues.nodes import queue_sides, running_engine
 
 _CHANGES: dict[str, Callable[[QueueEngine], Awaitable[object]]] = {

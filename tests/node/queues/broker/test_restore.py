@@ -16,7 +16,7 @@ from dep2p.protocols.queues.names import message_id, parse_message_id
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.storage.sqlite.backup import restore
 from dep2p.storage.sqlite.store import SqliteStore
-from tests.node.queues.broker.test_engine import PersistentMemoryStore, messages
+from tests.node.queues.broker.engine_setup import PersistentMemoryStore, messages
 from tests.node.queues.nodes import running_engine
 
 pytestmark = pytest.mark.usefixtures("machine_clock")

@@ -10,7 +10,7 @@ from dep2p.protocols.queues.operations.schedules import SetSchedule
 from dep2p.protocols.queues.options import QueueOptions
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.protocols.timing.steady_clock import SETTLE_S, SteadyClock
-from tests.node.queues.broker.test_engine import PersistentMemoryStore, messages
+from tests.node.queues.broker.engine_setup import PersistentMemoryStore, messages
 from tests.node.queues.nodes import running_engine
 
 DAY_S = 86_400

@@ -7,7 +7,7 @@ from dep2p import ChannelLimits, QueueLimits
 from dep2p.errors import QueueFullError, QueueNotFoundError
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.wire.frames import WireMessage
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make, shards
 from tests.node.queues.nodes import exported
 
 pytestmark = pytest.mark.usefixtures("machine_clock")

@@ -14,7 +14,7 @@ from dep2p.protocols.queues.admin import (
     PauseQueue,
     ReplayDeadLetters,
 )
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make, shards
 
 DELETIONS = {
     r"messages \(3\)": EmptyQueue(queue="jobs", channel="waiting"),

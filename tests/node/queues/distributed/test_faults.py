@@ -26,7 +26,7 @@ from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.wire.admin import parse_request
 from dep2p.protocols.queues.wire.frames import WireMessage
 from tests.node.messaging.nodes import REALM
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make, shards
 from tests.node.queues.nodes import queue_sides
 
 OWNER_ONLY = {"publish": "owner", "consume": "owner", "administer": "owner"}

@@ -19,8 +19,8 @@ from dep2p.node.queues.access import Access
 from dep2p.protocols.queues.admin import operation_of
 from dep2p.protocols.queues.wire.admin import parse_request
 from tests.node.messaging.nodes import REALM
-from tests.node.queues.broker.test_exclusive import put, until
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
+from tests.node.queues.broker.exclusive_setup import put, until
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make, shards
 from tests.node.queues.nodes import queue_sides
 
 

@@ -11,8 +11,8 @@ from dep2p.errors import Dep2pError, PeerNotFoundError, QueueAccessError
 from dep2p.node.queues.access import Access
 from dep2p.protocols.queues.admin import QueueAccess, operation_of
 from tests.node.messaging.nodes import REALM
-from tests.node.queues.broker.test_exclusive import put, until
-from tests.node.queues.distributed.test_distributed import Cluster, cluster, make, shards
+from tests.node.queues.broker.exclusive_setup import put, until
+from tests.node.queues.distributed.distributed_setup import Cluster, cluster, make, shards
 from tests.node.queues.nodes import queue_sides
 
 

@@ -5,7 +5,7 @@ import trio
 
 from dep2p import QueueFullError
 from dep2p.node.queues.distributed.key_order import OrderedPublish
-from tests.node.queues.distributed.test_distributed import make
+from tests.node.queues.distributed.distributed_setup import make
 from tests.node.queues.nodes import queue_sides
 
 

@@ -12,7 +12,7 @@ from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import BrowsedMessage, DeadLetterInfo, ExportPage
 from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.wire.admin import parse_request
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make, shards
 from tests.node.queues.nodes import exported, queue_sides
 
 

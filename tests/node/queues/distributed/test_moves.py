@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -17,7 +16,6 @@ from dep2p.base.limits import Limits
 from dep2p.errors import Dep2pError, ProtocolError, QueueAccessError, QueueExistsError
 from dep2p.node.queues.broker.operations import moves
 from dep2p.node.queues.distributed.shard_client import ShardClient
-from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.operations.moves import ReadShard, ShardState, StageShard
@@ -28,28 +26,11 @@ from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.storage.factory import open_url
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.testing.memory import MemoryNetwork
-from tests.node.messaging.services import servers
-from tests.node.queues.broker.test_exclusive import Seen, consume_all, in_order, put
-from tests.node.queues.distributed.test_distributed import cluster, make, shards
+from tests.node.queues.broker.exclusive_setup import Seen, consume_all, in_order, put
+from tests.node.queues.distributed.distributed_setup import cluster, make, shards
+from tests.node.queues.distributed.moves_setup import _begin, _move, _until
 from tests.node.queues.nodes import QueueSide, exported, queue_sides
-
-
-async def _begin(queues: Queues, to: QueueSide) -> None:
-    await queues.move("jobs", (await queues.info("jobs")).shards[0].partition, to.peer)
-
-
-async def _until(queues: Queues, is_so: Callable[[str], bool] = lambda moving: not moving) -> str:
-    """Wait for a state of the first partition's move; its node then."""
-    until_s = trio.current_time() + 120
-    while not is_so((first := (await queues.route("jobs")).partitions[0]).moving):
-        assert trio.current_time() < until_s, first.moving
-        await trio.sleep(0.05)
-    return first.node
-
-
-async def _move(queues: Queues, to: QueueSide) -> None:
-    await _begin(queues, to)
-    assert await _until(queues) == to.peer
+from tests.storage import servers
 
 
 async def _everything_moves_along(sides: list[QueueSide]) -> None:

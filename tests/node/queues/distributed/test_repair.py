@@ -8,23 +8,11 @@ from dep2p.errors import Dep2pError, QueueExistsError, QueueNotFoundError
 from dep2p.node.queues.distributed.repair import CHECK_S
 from dep2p.node.queues.types import SubscribeOptions
 from dep2p.storage.memory import MemoryStore
-from tests.node.queues.broker.test_exclusive import Seen, consume_all, put
-from tests.node.queues.distributed.test_distributed import LEASE_S, cluster, key_at, make, shards
+from tests.node.queues.broker.exclusive_setup import Seen, consume_all, put
+from tests.node.queues.distributed.distributed_setup import LEASE_S, cluster, key_at, make, shards
+from tests.node.queues.distributed.repair_setup import _backup, _restore
 
 pytestmark = pytest.mark.usefixtures("machine_clock")
-
-
-def _backup(nodes, index):
-    """A copy of a store without messages."""
-    store = MemoryStore()
-    store._definitions = nodes._stores[index].load()
-    return store
-
-
-async def _restore(nodes, index, store):
-    await nodes.kill(index)
-    nodes._stores[index] = store
-    await nodes.restart(index)
 
 
 async def _problems(queues):

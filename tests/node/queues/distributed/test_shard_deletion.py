@@ -4,7 +4,7 @@ import pytest
 
 from dep2p.errors import QueueAccessError
 from dep2p.protocols.queues.admin import DeleteQueue
-from tests.node.queues.distributed.test_distributed import cluster, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, make, shards
 
 
 @pytest.mark.parametrize("asker", ["its node", "the controller's node", "another member", "its node and controller"])

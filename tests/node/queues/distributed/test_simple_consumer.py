@@ -17,61 +17,20 @@ from dep2p.errors import (
 )
 from dep2p.node.queues.broker import receive as queue_simple
 from dep2p.node.queues.public.queues import Queues
-from dep2p.protocols.queues.admin import Done, QueueRoute, ReceivedMessage
-from dep2p.protocols.queues.names import logical_partition, message_id, parse_message_id
+from dep2p.protocols.queues.admin import Done, ReceivedMessage
+from dep2p.protocols.queues.names import message_id, parse_message_id
 from dep2p.protocols.queues.wire.admin import parse_request
 from tests.node.messaging.nodes import REALM
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make
+from tests.node.queues.distributed.simple_consumer_setup import drain, fill, held, partition_of, until, waiting
 from tests.node.queues.nodes import QueueSide, queue_sides
 
 Clock = trio.testing.MockClock
 
 
-async def fill(queues: Queues, count: int) -> list[str]:
-    return [await queues.publish("jobs", b"%d" % number, key=f"k{number}") for number in range(count)]
-
-
-async def drain(queues: Queues, *, channel: str = "c", count: int = 16, wait_s: float = 0.0) -> list[ReceivedMessage]:
-    """Receive until there is nothing."""
-    consumer = queues.simple_consumer("jobs", channel)
-    found: list[ReceivedMessage] = []
-    while got := await consumer.receive(count, wait_s=wait_s):
-        found += got
-    return found
-
-
-def held(side: QueueSide) -> int:
-    """Messages in flight in all shards there."""
-    queues = [side.engine.registry.queues[REALM, name] for name in shards(side)]
-    return sum(
-        len(consumer.held)
-        for queue in queues
-        for channel in queue.channels.values()
-        for consumer in channel.consumers.values()
-    )
-
-
 def is_held(sides: list[QueueSide], count: int) -> bool:
     """Whether they have so many in flight."""
     return sum(map(held, sides)) == count
-
-
-def waiting(side: QueueSide) -> int:
-    """Receives that wait there."""
-    return side.engine.simple.waiting
-
-
-def partition_of(route: QueueRoute, key: str) -> int:
-    """Where a key belongs."""
-    logical = logical_partition(key)
-    (found,) = [each.partition for each in route.routes if each.low <= logical < each.high]
-    return found
-
-
-async def until(condition: Any, limit_s: float = 60.0) -> None:
-    with trio.fail_after(limit_s):
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.05)
 
 
 @pytest.mark.parametrize("requester", ["controller", "user"])

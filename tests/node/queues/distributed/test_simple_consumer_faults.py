@@ -16,8 +16,8 @@ from dep2p.errors import (
 from dep2p.protocols.queues.admin import ReceivedMessage, operation_of
 from dep2p.protocols.queues.names import message_id, parse_message_id
 from tests.node.messaging.nodes import REALM
-from tests.node.queues.distributed.test_distributed import cluster, key_at, make, shards
-from tests.node.queues.distributed.test_simple_consumer import drain, fill, held, partition_of, until, waiting
+from tests.node.queues.distributed.distributed_setup import cluster, key_at, make, shards
+from tests.node.queues.distributed.simple_consumer_setup import drain, fill, held, partition_of, until, waiting
 from tests.node.queues.nodes import queue_sides
 
 Clock = trio.testing.MockClock

@@ -16,9 +16,8 @@ from dep2p.protocols.queues.names import parse_message_id
 from dep2p.protocols.queues.operations.replays import PIECE_BYTES, AdoptDeadLetter
 from dep2p.protocols.queues.wire.frames import DeliveryResult, Settle
 from dep2p.testing import MemoryRealm
-from tests.node.queues.distributed.test_distributed import cluster, make
-
-spread_or_not = pytest.mark.parametrize("is_distributed", [False, True])
+from tests.node.queues.distributed.distributed_setup import cluster, make
+from tests.node.queues.distributed.stalls_setup import publish_keys, spread_or_not
 
 
 @asynccontextmanager
@@ -27,11 +26,6 @@ async def jobs_queue(is_distributed, **options):
     async with realm.client() as client, realm.client() as other:
         queues = client.queues.of("test")
         yield queues, await queues.create("jobs", options, nodes=[await other.peer_id()] if is_distributed else [])
-
-
-async def publish_keys(jobs, body, count, **options):
-    for number in range(count):
-        await jobs.publish(body, key=f"customer {number}", **options)
 
 
 async def test_a_busy_worker_leaves_the_jobs_of_other_shards_to_idle_ones(autojump_clock):

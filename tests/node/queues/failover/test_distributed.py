@@ -8,7 +8,7 @@ from dep2p.base.limits import Limits
 from dep2p.errors import NotInFlightError, NotOwnerError, ProtocolError, QueueAccessError
 from dep2p.node.queues.public.push_consumer import PushedMessage
 from dep2p.protocols.queues.names import parse_message_id
-from tests.node.queues.distributed.test_distributed import key_at
+from tests.node.queues.distributed.distributed_setup import key_at
 from tests.node.queues.failover.nodes import set_of_nodes
 from tests.node.queues.nodes import QueueSide, queue_sides
 

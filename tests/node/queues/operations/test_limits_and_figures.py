@@ -12,7 +12,7 @@ from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.flow.meter import ChannelMeter, percentile_s
 from dep2p.protocols.queues.wire.frames import WireMessage
 from tests.node.messaging.nodes import REALM
-from tests.node.queues.distributed.test_distributed import cluster, make, shards
+from tests.node.queues.distributed.distributed_setup import cluster, make, shards
 from tests.node.queues.nodes import queue_sides
 
 

@@ -8,8 +8,8 @@ import trio
 from dep2p import QueueOptions
 from dep2p.errors import QueueExistsError
 from dep2p.protocols.queues.flow.limits import ChannelLimits, QueueLimits
-from tests.node.queues.api.test_prefetch import remote_queue
-from tests.node.queues.distributed.test_distributed import cluster
+from tests.node.queues.api.prefetch_setup import remote_queue
+from tests.node.queues.distributed.distributed_setup import cluster
 
 both_kinds = pytest.mark.parametrize("kind", ["node", "client"])
 ADVICE = "`dep2p queue limit jobs --msg-timeout-max "

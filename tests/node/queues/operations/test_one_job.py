@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from dep2p.errors import QueueMessageNotFoundError
-from tests.node.queues.distributed.test_distributed import cluster
+from tests.node.queues.distributed.distributed_setup import cluster
 
 
 @pytest.mark.parametrize("kind", ["shared", "fifo", "no channel", "distributed"])

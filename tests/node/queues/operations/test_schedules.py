@@ -14,7 +14,7 @@ from dep2p.node.queues.broker.operations.timetable import Timetable
 from dep2p.node.queues.public.queues import Queues
 from dep2p.protocols.queues.records import StoreBatch
 from tests.node.queues.conftest import MachineClock
-from tests.node.queues.distributed.test_distributed import cluster, make
+from tests.node.queues.distributed.distributed_setup import cluster, make
 from tests.node.queues.nodes import exported, queue_sides
 
 START_S = MachineClock.START_S

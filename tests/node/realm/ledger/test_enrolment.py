@@ -7,7 +7,7 @@ from dep2p.calls.credentials import Realm
 from dep2p.errors import GovernanceError
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.right_set import RightSet
-from tests.node.realm.ledger.test_governance import ADMIN, AUTHORITY, governed_realm, invite, meshed, refused
+from tests.node.realm.ledger.governance_setup import ADMIN, AUTHORITY, governed_realm, invite, meshed, refused
 from tests.node.realm.realm_nodes import realm_nodes, until
 
 

@@ -10,7 +10,7 @@ from dep2p.calls.credentials import awaiting_founder, founded_by, stored_realm
 from dep2p.errors import GovernanceError, RealmFileError
 from dep2p.protocols.rights.roles import Role
 from dep2p.testing import MemoryHost, MemoryNetwork
-from tests.node.realm.ledger.test_governance import invite, meshed, refused
+from tests.node.realm.ledger.governance_setup import invite, meshed, refused
 from tests.node.realm.realm_nodes import realm_nodes
 
 DAY_S = 86_400

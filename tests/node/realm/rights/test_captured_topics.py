@@ -8,7 +8,7 @@ from dep2p.daemon.api.capture_rights import require_captured_topics
 from dep2p.daemon.tokens import IssuedToken
 from dep2p.protocols.rights.captured_topics import capture_denial
 from dep2p.protocols.rights.right_set import RightKind, RightSet
-from tests.node.queues.test_name_owners import claim_regardless
+from tests.node.queues.name_owners_setup import claim_regardless
 from tests.node.realm.rights.matrix.ways import HttpWay
 from tests.node.realm.rights.matrix.world import CAPTURED, CAPTURING, OF_TOPIC, PLAIN, REALM, open_world
 

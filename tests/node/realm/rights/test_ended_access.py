@@ -10,6 +10,7 @@ from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.rights.roles import Role
 from dep2p.testing import MemoryNetwork, open_nodes
 from tests.node.realm.realm_nodes import until
+from tests.node.realm.rights.ended_access_setup import NEED_A_RIGHT, USES
 
 
 @asynccontextmanager
@@ -32,21 +33,6 @@ async def remove(ann):
 
 async def demote(ann):
     await ann.governance().admit("bob", MemberTerms(role=Role.RELAY))
-
-
-USES = {
-    "topic": lambda node, other: node.subscribe("news"),
-    "pattern": lambda node, other: node.subscribe("news.*"),
-    "service": lambda node, other: node.reply("pay", group="banks"),
-    "consumer": lambda node, other: node.queues.at(other).consume("jobs", "c"),
-    "ordered consumer": lambda node, other: node.queues.at(other).consume("jobs", "d", exclusive=True),
-    "session": lambda node, other: node.sessions.open(other, "held"),
-    "requests": lambda node, other: node.reply("ask"),
-    "notifies": lambda node, other: node.listen("note"),
-    "streams": lambda node, other: node.accept("file"),
-    "sessions": lambda node, other: node.sessions.accept("feed"),
-}
-NEED_A_RIGHT = list(USES)[:6]
 
 
 @pytest.mark.parametrize("use", USES)

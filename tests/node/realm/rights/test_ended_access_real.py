@@ -11,8 +11,8 @@ from dep2p.client import Client
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
 from dep2p.topic_types import Lagged
-from tests.cli.test_real_daemons import WAIT_S, Person
-from tests.node.realm.rights.test_ended_access import NEED_A_RIGHT, USES
+from tests.cli.real_daemons_setup import WAIT_S, Person
+from tests.node.realm.rights.ended_access_setup import NEED_A_RIGHT, USES
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 

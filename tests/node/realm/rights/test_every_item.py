@@ -17,8 +17,8 @@ from dep2p.daemon.api.monitor.feeds import following
 from dep2p.daemon.tokens import TokenTable
 from dep2p.gossipsub.hubs.routing import hubs_yet_to_answer
 from dep2p.testing import open_nodes
-from tests.node.history.capture.test_repair import cut_off
-from tests.node.messaging.services.test_member_services import offer
+from tests.node.history.capture.repair_setup import cut_off
+from tests.node.messaging.services.member_services_setup import offer
 from tests.node.pubsub.fleet import open_fleet
 from tests.node.realm.rights.certificates import bodies, certify
 

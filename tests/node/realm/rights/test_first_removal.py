@@ -10,9 +10,9 @@ from dep2p.node.history.past_rights import could_publish
 from dep2p.node.history.retained.checks import AuthorWatch
 from dep2p.testing import MemoryNetwork
 from dep2p.types import peer_id_bytes
-from tests.node.history.capture.test_repair import add_copy, cut_off, stored
-from tests.node.history.capture.test_rights import read_bodies
-from tests.node.history.retained.test_retained import kept, read
+from tests.node.history.capture.repair_setup import add_copy, cut_off, stored
+from tests.node.history.capture.rights_setup import read_bodies
+from tests.node.history.retained.retained_setup import kept, read
 from tests.outboxes import with_outbox
 
 STORE = MemberTerms(rights=RightSet.parse("queue-host,subscribe"))

@@ -7,7 +7,7 @@ from dep2p import QueueAccessError, QueueNotFoundError
 from dep2p.protocols.queues.operations.moves import ReadShard
 from dep2p.protocols.queues.wire.frames import WireMessage
 from dep2p.testing import open_nodes
-from tests.node.queues.test_name_owners import claim_regardless
+from tests.node.queues.name_owners_setup import claim_regardless
 from tests.node.realm.rights.certificates import certify
 
 

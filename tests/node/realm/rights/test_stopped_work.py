@@ -24,8 +24,8 @@ from dep2p.base.seams import time
 from dep2p.client import Client
 from dep2p.node.history.capture.sources import PATIENCE_S
 from dep2p.testing import MemoryNetwork
-from tests.node.history.capture.test_capture import all_of, take
-from tests.node.history.capture.test_repair import cut_off
+from tests.node.history.capture.capture_setup import all_of, take
+from tests.node.history.capture.repair_setup import cut_off
 from tests.node.pubsub.nodes import until
 
 

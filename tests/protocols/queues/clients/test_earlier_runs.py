@@ -3,7 +3,7 @@
 from dep2p.protocols.queues.clients.lease_proof import LeaseProof
 from dep2p.protocols.queues.clients.push_consumer import Outcome
 from dep2p.protocols.queues.wire.frames import Settle
-from tests.protocols.queues.clients.test_push_consumer import arrivals, make, outcome, started
+from tests.protocols.queues.clients.push_consumer_setup import arrivals, make, outcome, started
 
 
 def stopped(core, patience_s=0.0):

@@ -10,8 +10,8 @@ from dep2p.protocols.realm.ledger.messages import LedgerDone, LedgerEnrol, Ledge
 from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT, LedgerSigner
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.rights.roles import Role
-from tests.protocols.realm.ledger.test_forgeries import with_wrong_signature
-from tests.protocols.realm.ledger.test_refusals import (
+from tests.protocols.realm.ledger.forgeries_setup import with_wrong_signature
+from tests.protocols.realm.ledger.refusals_setup import (
     ADMIN,
     ANOTHER,
     MEMBER,
@@ -20,7 +20,7 @@ from tests.protocols.realm.ledger.test_refusals import (
     knock,
     ticket_of,
 )
-from tests.protocols.realm.ledger.test_witnesses import isolate
+from tests.protocols.realm.ledger.witnesses_setup import isolate
 from tests.protocols.realm.ledger.world import AUTHORITY, peer
 
 

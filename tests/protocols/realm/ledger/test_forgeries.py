@@ -8,8 +8,8 @@ from msgspec import structs
 from dep2p.errors import GovernanceError
 from dep2p.identity import Identity
 from dep2p.protocols.realm.ledger.admission import UNLISTED_ENTRY_BYTES_MAX
-from dep2p.protocols.realm.ledger.effects import LinkBroken, SendLedger
-from dep2p.protocols.realm.ledger.entries import NEVER_MS, InviteClaim, MemberCertificate, MemberRemoval, sign_entry
+from dep2p.protocols.realm.ledger.effects import LinkBroken
+from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate, MemberRemoval
 from dep2p.protocols.realm.ledger.excerpt import key_proof
 from dep2p.protocols.realm.ledger.messages import (
     LedgerAnnounce,
@@ -25,21 +25,9 @@ from dep2p.protocols.realm.ledger.proposal import AuthorityProposal, proposal_of
 from dep2p.protocols.realm.ledger.signer import ADMIN_GRANT, CERTIFICATE_LIFE_S
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
 from dep2p.protocols.rights.roles import Role
-from tests.protocols.realm.ledger.test_leaves import Fleet
+from tests.protocols.realm.ledger.forgeries_setup import answers, claim_of, with_wrong_signature
+from tests.protocols.realm.ledger.leaves_setup import Fleet
 from tests.protocols.realm.ledger.world import AUTHORITY, CHARTER, WALL_MS, World, identity, peer
-
-
-def with_wrong_signature(entry, signer):
-    return replace(entry, signatures={**entry.signatures, signer: bytes(64)})
-
-
-def claim_of(fleet, node):
-    return sign_entry(InviteClaim(peer(node)), 0, fleet.keys.realm_id, [Identity(fleet.ticket.seed)])
-
-
-def answers(fleet, node, sender, message):
-    effects = fleet.nodes[node].received(fleet.meet(sender, node), message, fleet.time(node))
-    return [each for each in effects if isinstance(each, LinkBroken | SendLedger)]
 
 
 @pytest.mark.parametrize("is_passed_on", [False, True])

@@ -6,35 +6,19 @@ from dep2p.errors import GovernanceError
 from dep2p.protocols.realm.ledger.messages import LedgerEnrol
 from dep2p.protocols.realm.ledger.signer import CERTIFICATE_LIFE_S
 from dep2p.protocols.realm.ledger.terms import InviteTerms, MemberTerms
-from tests.protocols.realm.ledger.test_forgeries import answers, claim_of
-from tests.protocols.realm.ledger.test_leaves import Fleet
-from tests.protocols.realm.ledger.test_witnesses import ANN, BOB, CAT, EVE, NEW, invite, isolate, realm
-from tests.protocols.realm.ledger.world import World, peer
-
-ADMIN, MEMBER, NEWCOMER, ANOTHER = range(4)
-
-
-def admin_and_member():
-    world = World(4, is_governed=True)
-    world.act(ADMIN, lambda signer: signer.admit(peer(MEMBER), MemberTerms()))
-    world.connect(MEMBER, ADMIN)
-    world.calm()
-    return world
-
-
-def ticket_of(world, **terms):
-    ticket = world.nodes[ADMIN].signer(world.time(ADMIN)).invite(InviteTerms(**terms))
-    world.act(ADMIN, lambda _: None)
-    world.flush()
-    return ticket
-
-
-def knock(world, node, host, ticket=None):
-    if ticket is not None:
-        world.perform(node, world.nodes[node].present(ticket, world.time(node)))
-    link = world.connect(node, host)
-    world.calm()
-    return link
+from tests.protocols.realm.ledger.forgeries_setup import answers, claim_of
+from tests.protocols.realm.ledger.leaves_setup import Fleet
+from tests.protocols.realm.ledger.refusals_setup import (
+    ADMIN,
+    ANOTHER,
+    MEMBER,
+    NEWCOMER,
+    admin_and_member,
+    knock,
+    ticket_of,
+)
+from tests.protocols.realm.ledger.witnesses_setup import ANN, BOB, CAT, EVE, NEW, invite, isolate, realm
+from tests.protocols.realm.ledger.world import peer
 
 
 def check_refusal(world, link, reason):

@@ -6,7 +6,7 @@ from dep2p.protocols.realm.ledger.messages import LedgerDone, LedgerEntries, Led
 from dep2p.protocols.realm.ledger.news import QUIET_S
 from dep2p.protocols.realm.ledger.terms import MemberTerms
 from dep2p.protocols.realm.marks import LEAF_MARK
-from tests.protocols.realm.ledger.test_leaves import Fleet
+from tests.protocols.realm.ledger.leaves_setup import Fleet
 from tests.protocols.realm.ledger.world import peer
 
 

@@ -1,10 +1,7 @@
 """The vectors in docs/spec/realm.md §13 are what this implementation says."""
 
-import re
 from dataclasses import replace
-from pathlib import Path
 
-from dep2p.calls.credentials import Realm
 from dep2p.identity import Identity
 from dep2p.protocols.realm.ledger import entries, messages
 from dep2p.protocols.realm.ledger.entries import NEVER_MS, MemberCertificate, MemberGrant, sign_entry
@@ -13,20 +10,21 @@ from dep2p.protocols.realm.ledger.signer import InviteTicket
 from dep2p.protocols.realm.ledger.state import RealmLedger
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.protocols.rights.roles import AUDIENCES, Role
-from dep2p.types import RealmId
-
-SPEC = Path(__file__).resolve().parents[4] / "docs/spec/realm.md"
-A, B, C, AUTHORITY, INVITE, NEXT = (Identity(bytes([byte]) * 32) for byte in range(1, 7))
-T, DAY_MS = 1_700_000_000_000, 86_400_000
-KEY = EpochKey(3, b"\x44" * 32)
-CHARTER = sign_entry(entries.Charter(0, (AUTHORITY.peer_id,), 1, 14 * DAY_MS), 0, RealmId(""), [])
-REALM = Realm("team", bytes(range(32)), charter_id=CHARTER.id)
-
-
-def in_spec() -> dict[str, bytes]:
-    section = SPEC.read_text("utf-8").partition("\n## 13.")[2]
-    found = re.findall(r"^(\w+) +([0-9a-f]+(?:\n +[0-9a-f]+)*)$", section, re.MULTILINE)
-    return {name: bytes.fromhex(digits) for name, digits in found}
+from tests.protocols.realm.ledger.vectors_setup import (
+    AUTHORITY,
+    CHARTER,
+    DAY_MS,
+    INVITE,
+    KEY,
+    NEXT,
+    REALM,
+    SPEC,
+    A,
+    B,
+    C,
+    T,
+    in_spec,
+)
 
 
 def vectors(envelope: bytes) -> dict[str, bytes]:

@@ -37,7 +37,7 @@ from dep2p.protocols.rights.right_set import RightKind
 from dep2p.protocols.traces.collection import TraceAsk
 from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_frame
 from dep2p.testing import MemoryNetwork, open_nodes
-from tests.daemon.mqtt.test_logins import password_line
+from tests.daemon.mqtt.logins_setup import password_line
 from tests.daemon.mqtt.world import Site
 from tests.daemon.nsq.world import NsqWorld
 from tests.node.realm.rights.certificates import certify
