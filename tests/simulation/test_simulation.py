@@ -13,8 +13,8 @@ from bench.network.lab import why_not
 from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.site_values import SiteValues
 from dep2p.errors import StreamClosedError
+from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of
 from tests.simulation.features import featured_plan_of

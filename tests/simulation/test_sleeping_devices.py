@@ -161,7 +161,7 @@ def test_a_wake_costs_a_few_bytes_for_each_reader_that_is_gone(days):
 
 
 def test_a_busy_leaf_stops_keeping_copies_for_a_holder_and_its_reader_still_gets_all(monkeypatch):
-    monkeypatch.setattr("dep2p.node.delivery.readers.absent._OWN_BACKLOG_MAX", 3)
+    monkeypatch.setattr("dep2p.node.delivery.absent.subscribers._OWN_BACKLOG_MAX", 3)
 
     async def script(stage):
         await capture(stage, "readings.>")

@@ -2,8 +2,8 @@
 
 import pytest
 
+from dep2p.node.delivery.absent.vanished import VanishedReaders
 from dep2p.node.delivery.readers.known import KnownReaders
-from dep2p.node.delivery.readers.vanished import VanishedReaders
 from tests.simulation.contract import breaches_of
 from tests.simulation.plan import Actor, Plan, Step
 from tests.simulation.virtual import simulate

@@ -8,7 +8,7 @@ import trio
 
 from dep2p.daemon.mqtt.realm_broker import RealmBroker
 from dep2p.gossipsub.events import Verdict
-from dep2p.node.delivery.readers.audience import ReaderLanes
+from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.pubsub.validation import Validator
 from dep2p.testing.virtual_time import machine
@@ -32,8 +32,8 @@ def with_a_newcomer(kind, readers, *earlier, size=0, senders=(), later=(), optio
 @pytest.fixture
 def both_ways(monkeypatch):
     """Send both copies, as an author of release 0.15.0 does to a reader that it has never reached."""
-    monkeypatch.setattr(ReaderLanes, "needs_gossip", lambda *_: True)
-    monkeypatch.setattr(ReaderLanes, "ignoring_gossip", lambda _, audience: audience.workers)
+    monkeypatch.setattr(Audience, "needs_gossip", True)
+    monkeypatch.setattr(Audience, "ignoring_gossip", property(lambda audience: audience.workers))
 
 
 @pytest.fixture

@@ -6,29 +6,29 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dep2p.host.interface import Host
+from dep2p.node.delivery.absent.awaited_crowd import AwaitedCrowd
+from dep2p.node.delivery.absent.backfill import Backfill
+from dep2p.node.delivery.absent.capture_replacement import CaptureReplacement
+from dep2p.node.delivery.absent.ended_members import forget_ended_members
+from dep2p.node.delivery.absent.eviction import Eviction
+from dep2p.node.delivery.absent.member_replacement import MemberReplacement
+from dep2p.node.delivery.absent.offline_publishes import OfflinePublishes
+from dep2p.node.delivery.absent.subscribers import AbsentReaders
+from dep2p.node.delivery.absent.unclaimed_copies import release_unclaimed
+from dep2p.node.delivery.absent.vanished import VanishedReaders
 from dep2p.node.delivery.accepting.audience_finder import AudienceFinder, OfflineReaders
+from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import sent_to_marks
 from dep2p.node.delivery.migrations.inferred_readers import InferredReaders
 from dep2p.node.delivery.migrations.misplaced import move_misplaced
-from dep2p.node.delivery.readers.absent import AbsentReaders
-from dep2p.node.delivery.readers.audience import ReaderLanes
-from dep2p.node.delivery.readers.awaited_crowd import AwaitedCrowd
-from dep2p.node.delivery.readers.backfill import Backfill
-from dep2p.node.delivery.readers.capture_replacement import CaptureReplacement
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
-from dep2p.node.delivery.readers.ended_members import forget_ended_members
-from dep2p.node.delivery.readers.eviction import Eviction
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.readers.links import ReaderLinks
-from dep2p.node.delivery.readers.member_replacement import MemberReplacement
-from dep2p.node.delivery.readers.offline_publishes import OfflinePublishes
 from dep2p.node.delivery.readers.own_table import OwnTable
 from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.readers.table_flushes import TableFlushes
-from dep2p.node.delivery.readers.unclaimed_copies import release_unclaimed
 from dep2p.node.delivery.readers.unread_topics import UnreadTopics
-from dep2p.node.delivery.readers.vanished import VanishedReaders
 from dep2p.node.history.capture.service import Captures
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.pubsub.topic_readers import TopicReaders
@@ -42,8 +42,8 @@ from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.types import PeerId
 
 if TYPE_CHECKING:
+    from dep2p.node.delivery.absent.spare_copies import SpareCopies
     from dep2p.node.delivery.jobs.held_jobs import HeldJobs
-    from dep2p.node.delivery.readers.absent_captures import SpareCopies
 
 _FIRST_CONTACT_S: Final = 4.0
 _POLL_S: Final = 0.05
@@ -127,7 +127,7 @@ class RealmReaders:
     @cached_property
     def spare(self) -> "SpareCopies":
         """Knows which messages an absent copy of a capture can do without. It is created on first use."""
-        from dep2p.node.delivery.readers.absent_captures import SpareCopies
+        from dep2p.node.delivery.absent.spare_copies import SpareCopies
 
         return SpareCopies(self._log, self._captures.can_fetch, self.known)
 

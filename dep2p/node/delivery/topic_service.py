@@ -17,6 +17,7 @@ from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, 
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.host.interface import ByteStream
+from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.accepting.audience_cache import AudienceCache
 from dep2p.node.delivery.accepting.audience_finder import BrokerShares, ClientPublish, ProgramPublish
 from dep2p.node.delivery.accepting.topic_entry import PublisherParts, TopicEntry
@@ -24,7 +25,6 @@ from dep2p.node.delivery.jobs.feed import JobFeed
 from dep2p.node.delivery.log.entry import AppendedPublishes
 from dep2p.node.delivery.programs.feed import ProgramFeed
 from dep2p.node.delivery.programs.filters import ProgramFilters
-from dep2p.node.delivery.readers.audience import Audience
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
 from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.realm_readers import RealmReaders
@@ -101,18 +101,18 @@ class DeliveryTopics:
         self.seen: SeenSubscribers = self.readers.seen
         self.discovery: ReaderDiscovery = self.readers.discovery
         self._known = self.readers.known
-        self._lanes = self.readers.lanes
         self._finder = self.readers.finder
         self.parts: PublisherParts = PublisherParts(
             self._rights.own,
             log,
             pubsub,
             captures,
-            self._lanes,
+            self.readers.lanes,
             self._programs,
             self._finder,
             self.readers.vanished,
             self.readers.absent,
+            self._known.is_up,
         )
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
@@ -436,7 +436,7 @@ class DeliveryTopics:
         entry = TopicEntry(self.parts, audience, [TopicDraft(topic, body, headers, data)], ttl_s)
         # A leaf that names its readers has not asked about the others.
         has_unknown = bool(audience.named) and pubsub.hubs.watch(topic)
-        entry.is_gossiped = has_unknown or self._lanes.needs_gossip(audience)
+        entry.is_gossiped = has_unknown or audience.needs_gossip
         # Only subscribers that the publisher has left out depend on gossip alone.
         if (needs_room := entry.is_gossiped and bool(audience.named)) or not pubsub.logged.try_pace():
             await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)

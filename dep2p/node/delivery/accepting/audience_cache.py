@@ -16,8 +16,8 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.accepting.audience_finder import AudienceFinder, ClientPublish, FoundAudience, ProgramPublish
-from dep2p.node.delivery.readers.audience import Audience
 from dep2p.types import PeerId
 
 _CHECK_S: Final = 0.25

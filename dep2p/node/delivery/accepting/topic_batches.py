@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from dep2p.errors import Dep2pError
+from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.accepting.topic_entry import PublisherParts, TopicEntry
-from dep2p.node.delivery.readers.audience import Audience
 from dep2p.node.delivery.types import TopicDraft
 
 _MARGIN_BYTES: Final = 4_096
@@ -30,7 +30,7 @@ def append_batch(
     if not drafts or audience.version != parts.finder.version:
         return []
     parts.log.forget_idle()
-    is_gossiped = parts.lanes.needs_gossip(audience)
+    is_gossiped = audience.needs_gossip
     if len(drafts) > 1 and not is_gossiped and _share_lanes(parts, audience, drafts):
         runs = [drafts]
     else:

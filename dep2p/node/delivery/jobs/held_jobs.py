@@ -16,9 +16,9 @@ import trio
 from msgspec import structs
 
 from dep2p.errors import StoreError
+from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog, logger
 from dep2p.node.delivery.log.record_entry import MovedEntry
-from dep2p.node.delivery.readers.audience import ReaderLanes
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender

@@ -8,8 +8,8 @@ import trio
 from cachetools import FIFOCache
 
 from dep2p.errors import AccessDeniedError, Dep2pError, HandlerError, NoHandlerError
+from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.audience import ReaderLanes
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.messaging.service import Messaging
 from dep2p.protocols.delivery.job_rules import JobOffer

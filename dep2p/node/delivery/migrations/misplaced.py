@@ -9,8 +9,8 @@ from typing import Final
 
 import trio
 
+from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, MAIN_LANE, TOPIC_LANES

@@ -1,1 +1,1 @@
-"""Who reads which topics, and what becomes of waiting messages when readers come and go."""
+"""The table of readers: who reads which topics, how that spreads, and whether this node knows it yet."""

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from dep2p.node.delivery.readers.absent_captures import SpareCopies
+from dep2p.node.delivery.absent.spare_copies import SpareCopies
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lanes import MAIN_LANE, TOPIC_LANES
 from dep2p.protocols.delivery.states import DeliveryState

@@ -8,7 +8,7 @@ import trio
 from dep2p import InviteTerms, MemberTerms, Realm
 from dep2p.errors import NoPeersSubscribedError
 from dep2p.node.delivery.types import AWAITS_SUCCESSOR
-from tests.node.delivery.accepting.client_lanes_setup import publish as publish_for_client
+from tests.node.delivery.lane_choice.client_lanes_setup import publish as publish_for_client
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
 
 

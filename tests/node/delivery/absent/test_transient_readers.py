@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from dep2p import Identity, Lagged, Limits, Node, NoPeersSubscribedError, Realm
-from dep2p.node.delivery.readers.backfill import Backfill
-from dep2p.node.delivery.readers.vanished import VANISHED
+from dep2p.node.delivery.absent.backfill import Backfill
+from dep2p.node.delivery.absent.vanished import VANISHED
 from dep2p.protocols.delivery.lanes import PRECAUTION_LANE
 from dep2p.storage.delivery_store import DeliveryBatch, SendWindowRow
 from dep2p.testing import MemoryNetwork

@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from dep2p.gossipsub.headers import NO_HEADERS
+from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.accepting.audience_cache import AudienceCache
 from dep2p.node.delivery.accepting.audience_finder import AudienceFinder, FoundAudience
-from dep2p.node.delivery.readers.audience import Audience
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.types import TopicDraft
 from dep2p.topic_types import Acknowledgement
-from tests.node.delivery.accepting.client_lanes_setup import publish as publish_for_client
+from tests.node.delivery.lane_choice.client_lanes_setup import publish as publish_for_client
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
 from tests.simulation.audiences import compared_audiences
 

@@ -7,7 +7,7 @@ import trio
 
 from dep2p import Limits
 from dep2p.daemon.api.resources.receipts import ReceiptTable
-from dep2p.node.delivery.readers.backfill import Backfill
+from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.protocols.delivery.late_readers import LateReaders
 from dep2p.protocols.mqtt.refused_places import was_refused, with_refusal
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, read

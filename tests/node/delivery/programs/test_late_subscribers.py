@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
-from tests.node.delivery.accepting.client_lanes_setup import publish as publish_for_client
+from tests.node.delivery.lane_choice.client_lanes_setup import publish as publish_for_client
 from tests.node.delivery.log.log_setup import in_a_fleet, read
 from tests.node.delivery.programs.deploys_setup import program
 from tests.node.delivery.programs.returning_programs_setup import SENT, publish

@@ -9,7 +9,7 @@ import trio
 
 from dep2p import Identity, Lagged
 from dep2p.errors import NoPeersSubscribedError
-from dep2p.node.delivery.readers.backfill import Backfill
+from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.delivery.types import AWAITS_CAPTURE, AWAITS_WORKER
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read, without_holder
@@ -97,7 +97,7 @@ async def test_a_backfill_that_stops_halfway_goes_on_before_later_messages(fleet
         return pages[0]
 
     await dead_capture(fleet)
-    with patch.object(Backfill, "_copy_page", one_page), patch("dep2p.node.delivery.readers.backfill.PAGE_ITEMS", 8):
+    with patch.object(Backfill, "_copy_page", one_page), patch("dep2p.node.delivery.absent.backfill.PAGE_ITEMS", 8):
         async with fleet.running("site") as site:
             await publish(site, sent[:30])
             await capture(fleet.hub)

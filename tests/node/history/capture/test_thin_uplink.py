@@ -7,7 +7,7 @@ import trio
 
 from dep2p import TopicMessage
 from dep2p.testing import MemoryNetwork
-from tests.node.delivery.accepting.client_lanes_setup import publish
+from tests.node.delivery.lane_choice.client_lanes_setup import publish
 from tests.node.history.capture.capture_setup import fleet
 
 _BACKLOG = 600

@@ -12,10 +12,10 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from dep2p.node.delivery.absent.backfill import waiting_record
+from dep2p.node.delivery.absent.subscribers import ABSENT, AbsentReaders
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.log.message_log import DROPPED, MessageLog
-from dep2p.node.delivery.readers.absent import ABSENT, AbsentReaders
-from dep2p.node.delivery.readers.backfill import waiting_record
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import DISPENSABLE, Receipt
 from dep2p.node.delivery.sending.sender import PeerSender

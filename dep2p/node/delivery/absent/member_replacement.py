@@ -12,9 +12,9 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
+from dep2p.node.delivery.absent.backfill import Backfill
+from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.audience import ReaderLanes
-from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.types import TTL_MAX_S

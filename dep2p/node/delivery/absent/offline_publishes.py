@@ -13,9 +13,9 @@ import trio
 from msgspec import Struct, msgpack, structs
 
 from dep2p.base.topic_patterns import matches
+from dep2p.node.delivery.absent.backfill import Backfill
+from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.audience import ReaderLanes
-from dep2p.node.delivery.readers.backfill import Backfill
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt

@@ -8,7 +8,7 @@ from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES
 from dep2p.protocols.delivery.readers.exchange import EqualExchange
 from dep2p.protocols.delivery.readers.wire import TableNews
 from dep2p.protocols.delivery.sender_keys import will_id_for
-from tests.node.delivery.accepting.client_lanes_setup import publish
+from tests.node.delivery.lane_choice.client_lanes_setup import publish
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, read
 from tests.node.delivery.readers.changing_readers_setup import capture, history
 

@@ -18,12 +18,12 @@ import trio
 from msgspec import Struct, msgpack
 
 from dep2p.base.topic_patterns import includes
+from dep2p.node.delivery.absent.backfill import Backfill, waiting_record
+from dep2p.node.delivery.absent.member_replacement import HeirClaim, MemberReplacement
+from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import MovedEntry
-from dep2p.node.delivery.readers.audience import ReaderLanes
-from dep2p.node.delivery.readers.backfill import Backfill, waiting_record
 from dep2p.node.delivery.readers.known import KnownReaders
-from dep2p.node.delivery.readers.member_replacement import HeirClaim, MemberReplacement
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.types import AWAITS_CAPTURE, AWAITS_SUCCESSOR, TTL_MAX_S

@@ -17,8 +17,8 @@ from dep2p.errors import StoreError
 from dep2p.gossipsub.chained_headers import decoded_chained_headers
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
+from dep2p.node.delivery.lane_choice.client_lanes import ClientLanes
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.client_lanes import ClientLanes
 from dep2p.node.delivery.receipts import DISPENSABLE, Receipt, copy_of_receipt
 from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS, stored_receipts
 from dep2p.node.delivery.sending.sender import PeerSender

@@ -9,8 +9,8 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
+from dep2p.node.delivery.absent.subscribers import ABSENT, AbsentReaders
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.absent import ABSENT, AbsentReaders
 from dep2p.node.delivery.types import OutboxItem
 from dep2p.protocols.delivery.records import decode_topic_record
 from dep2p.types import PeerId

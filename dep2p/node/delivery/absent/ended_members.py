@@ -7,10 +7,10 @@ from typing import Final
 
 import trio
 
+from dep2p.node.delivery.absent.subscribers import ABSENT
+from dep2p.node.delivery.absent.vanished import VANISHED, VanishedReaders
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.absent import ABSENT
 from dep2p.node.delivery.readers.known import KnownReaders
-from dep2p.node.delivery.readers.vanished import VANISHED, VanishedReaders
 from dep2p.types import PeerId
 
 _SWEEP_S: Final = 600.0

@@ -10,8 +10,8 @@ from typing import Final
 import trio
 
 from dep2p.base.topic_patterns import matches
+from dep2p.node.delivery.absent.backfill import waiting_record
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.readers.backfill import waiting_record
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
