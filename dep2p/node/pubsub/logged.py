@@ -54,6 +54,12 @@ def mark_of(peer: PeerId) -> bytes:
     return peer_id_bytes(peer)[-_MARK_BYTES:]
 
 
+def has_mark(mark: bytes, headers: MessageHeaders) -> bool:
+    """Whether the publisher's log brings a message to the member with this mark."""
+    marks = headers.own.get(OwnHeader.LOGGED_FOR)
+    return isinstance(marks, bytes) and mark in marks
+
+
 def with_marks(headers: MessageHeaders, members: Iterable[PeerId]) -> MessageHeaders:
     """Return the headers for a message that gossip carries too. Raises ``ValueError`` when they are too large."""
     return message_headers(headers, {**headers.own, OwnHeader.LOGGED_FOR: b"".join(map(mark_of, members))})
@@ -148,8 +154,7 @@ class LoggedTopics:
 
     def is_brought(self, headers: MessageHeaders) -> bool:
         """Whether this node ignores the copy that gossip brings."""
-        marks = headers.own.get(OwnHeader.LOGGED_FOR)
-        return isinstance(marks, bytes) and self._mark in marks
+        return has_mark(self._mark, headers)
 
     def programs(self, topic: str, *, with_groups: bool = True) -> list[Subscription]:
         """Return the subscriptions of this node's programs to a topic."""

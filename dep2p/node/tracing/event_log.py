@@ -65,6 +65,7 @@ class TraceLog:
     """A bounded buffer of events. A full one takes no more and counts them, until the writer has taken its events."""
 
     __slots__ = (
+        "_comes_by_log",
         "_events",
         "_items_max",
         "_mark",
@@ -73,9 +74,9 @@ class TraceLog:
         "_state",
         "_state_changed",
         "_taken",
+        "_wake",
         "_wall",
         "_weight",
-        "comes_by_log",
         "dropped",
         "idle_polls",
         "is_on",
@@ -85,26 +86,33 @@ class TraceLog:
         "routine",
         "rpcs",
         "state_before",
-        "wake",
     )
 
-    def __init__(self, node: PeerId, items_max: int, *, wall: Callable[[], float] = time.time) -> None:
-        """``wall``: seconds since the Unix epoch."""
+    def __init__(
+        self,
+        node: PeerId,
+        items_max: int,
+        *,
+        wall: Callable[[], float] = time.time,
+        wake: Callable[[], None] = lambda: None,
+        comes_by_log: Callable[[MessageHeaders], bool] = lambda _headers: False,
+    ) -> None:
+        """``wall`` returns the seconds since the Unix epoch. ``wake`` is called when there are enough events to write.
+
+        ``comes_by_log`` tells whether this node's readers get a message from its publisher's log, so that gossip's copy
+        is a duplicate.
+        """
         self.is_on: bool = False
         """Whether a writer takes the events; add none while this is False."""
         self.rpcs: bool = False
         self.dropped: Counter[str] = Counter()
         """Events that were not taken, by reason, since the node began."""
-        self.wake: Callable[[], None] = lambda: None
-        """Called when there are enough events to write."""
         self.node: PeerId = node
         self.pending: list[Effect | LocalDelivery | RpcMessage | float] = []
         """Effects of routers, local deliveries and messages published without an effect, each followed by its time.
 
         A caller that adds to it calls `flush` at `PENDING_MAX`.
         """
-        self.comes_by_log: Callable[[MessageHeaders], bool] = lambda _headers: False
-        """Whether this node's readers get a message from its publisher's log, so that gossip's copy is a duplicate."""
         self.realm: str | None = None
         """The realm of what is pending, and of the events of pub/sub that are taken next; see `enter`."""
         self.routine: int = 0
@@ -118,6 +126,8 @@ class TraceLog:
         self._taken = 0
         self._items_max = items_max
         self._wall = wall
+        self._wake = wake
+        self._comes_by_log = comes_by_log
         self._sample_below = _ALL
         self._events: list[TraceEvent] = []
         self._mark = 0
@@ -232,7 +242,7 @@ class TraceLog:
         bound = self._items_max - self._weight
         if len(self._events) < bound:
             self._mark = bound
-            self.wake()
+            self._wake()
             return True
         self.dropped["buffer full"] += 1
         return False
@@ -298,7 +308,7 @@ class TraceLog:
                 event = schema.DeliverEvent(
                     V, node, 0, t, message.id, message.topic, effect.peer, len(message.data), effect.validation_us
                 )
-                if not message.headers.is_plain and self.comes_by_log(message.headers):
+                if not message.headers.is_plain and self._comes_by_log(message.headers):
                     event = schema.DuplicateEvent(V, node, 0, t, message.id, message.topic, effect.peer, event.size)
             elif isinstance(effect, DuplicateMessage):
                 message = effect.message

@@ -4,6 +4,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, Unpack
 
@@ -19,6 +20,7 @@ from dep2p.errors import NotInRealmError, TraceError, TraceRunningError
 from dep2p.host.interface import Host
 from dep2p.node.delivery.receipts import Statuses
 from dep2p.node.messaging.service import Messaging
+from dep2p.node.pubsub.logged import has_mark, mark_of
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.tracing.backlogs import LOOK_S, Backlog, BacklogLists
 from dep2p.node.tracing.clock_sync import Clocks
@@ -126,7 +128,9 @@ class Tracer:
         self, own: PeerId, items_max: int, sources: TraceSources, *, wall: Callable[[], float] = time.time
     ) -> None:
         """``items_max``: events that may wait to be written. ``wall``: seconds since the Unix epoch."""
-        self.log: TraceLog = TraceLog(own, items_max, wall=wall)
+        self.log: TraceLog = TraceLog(
+            own, items_max, wall=wall, wake=self._wake_writer, comes_by_log=partial(has_mark, mark_of(own))
+        )
         self._own = own
         self._sources = sources
         self._wall = wall
@@ -134,7 +138,6 @@ class Tracer:
         self._last: _TraceRun | None = None
         self._changing = trio.Lock()
         self._wake = trio.Event()
-        self.log.wake = lambda: self._wake.set()
         self._nursery: trio.Nursery | None = None
         self._past: Counter[str] = Counter()
         self._directories: tuple[Path, ...] = ()
@@ -180,7 +183,7 @@ class Tracer:
             log.put(schema.NodeStartEvent(V, self._own, 0, log.t_us(), __version__, sample=sample))
             self._name_realms(run)
             for pubsub in self._sources.pubsubs():
-                self._attach_pubsub(pubsub)
+                pubsub.trace_to(self.log)
             for messaging, delivery in self._sources.apps():
                 self._attach_apps(messaging, delivery)
             for part in self._sources.parts():
@@ -192,7 +195,7 @@ class Tracer:
     def attach(self, pubsub: PubSub, messaging: Messaging, delivery: "ReliableDelivery", sessions: Traceable) -> None:
         """Connect the parts of a realm that is joined while the trace may be running."""
         if self.is_on:
-            self._attach_pubsub(pubsub)
+            pubsub.trace_to(self.log)
             self._attach_apps(messaging, delivery)
             sessions.trace_to(self.log)
 
@@ -205,9 +208,8 @@ class Tracer:
             log.put_state(schema.RealmEvent(V, self._own, 0, log.t_us(), name, member or None, realm=realm))
         run.realms = realms
 
-    def _attach_pubsub(self, pubsub: PubSub) -> None:
-        self.log.comes_by_log = pubsub.logged.is_brought  # the same in every realm
-        pubsub.trace_to(self.log)
+    def _wake_writer(self) -> None:
+        self._wake.set()
 
     def _attach_apps(self, messaging: Messaging, delivery: "ReliableDelivery | None") -> None:
         messaging.trace_to(self.log)

@@ -143,9 +143,8 @@ async def test_a_realm_joined_later_is_traced_and_rpcs_can_be_left_out(
 
 
 async def test_a_full_buffer_drops_counts_and_says_so(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
-    log = TraceLog(PeerId("me"), 10)
     woken: list[int] = []
-    log.wake = lambda: woken.append(len(log))
+    log = TraceLog(PeerId("me"), 10, wake=lambda: woken.append(len(log)))
     log.start(rpcs=True)
     for number in range(25):
         log.put(JoinEvent(SCHEMA_VERSION, "me", 0, number, f"topic {number}"))
