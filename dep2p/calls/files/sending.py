@@ -246,7 +246,7 @@ class _Sending:
                     deadline_s += anyio.current_time() - course.accepted_at_s
                 continue
             if isinstance(outcome, FileVerdict):
-                if outcome.code is FileVerdictCode.BUSY:  # an older receiver has not yet noticed the interruption
+                if outcome.code is FileVerdictCode.BUSY:  # its part or its place has been taken meanwhile
                     continue
                 if course.may_be_stored and course.accepted_at_s is None:  # it may be refusing its own copy
                     return None

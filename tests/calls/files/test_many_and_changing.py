@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dep2p import FileTransfer, FileTransferError
+from dep2p.base.system.locks import lock_file
 from dep2p.calls.files.parts import unfinished
 from tests.calls.files.world import MIB
 
@@ -39,6 +40,21 @@ async def test_a_waiting_file_fails_as_busy_when_nothing_moves(opened, autojump_
         (error,) = await world.send_during(lambda: world.outage(30), world.file(1, "fifth"), after_s=12, timeout_s=10)
         assert isinstance(error, FileTransferError) and error.reason == "busy" and 21 <= world.took_s <= 24
         nursery.cancel_scope.cancel()
+
+
+async def test_a_transfer_whose_part_is_busy_after_an_interruption_continues_as_one(opened, autojump_clock):
+    async def overlap():
+        await world.cut()
+        await trio.sleep(0.01)
+        (part,) = world.inbox.glob(".*.part")
+        with part.open() as file:  # as an earlier receiving program that is slow to end
+            lock_file(file.fileno(), wait=False)
+            await trio.sleep(10)
+
+    async with opened() as world:
+        (sent,) = await world.send_during(overlap, path := world.file(6 * MIB))
+        assert sent.started_at_bytes == 0 and world.arrived[0].started_at_bytes > 0
+        world.assert_arrived_once(path)
 
 
 async def test_a_missing_file_does_not_wait_for_a_turn(opened, autojump_clock):
