@@ -1,9 +1,5 @@
-"""The stored files that a program's loop has yet to finish. They are listed on disk, so that its next run gets them.
+"""The single files that a program's loop has yet to finish. They are listed on disk, for its next run."""
 
-docs/spec/formats.md describes a list. Its receiver keeps it locked, so a list without a lock is free to take.
-"""
-
-import hashlib
 import logging
 import os
 from contextlib import ExitStack, suppress
@@ -14,33 +10,30 @@ from typing import Final
 import msgspec
 
 from dep2p.base.files.formats import UNREAD_FILES, LaterReleaseError
-from dep2p.base.seams import entropy, time
-from dep2p.base.system.files import NO_FOLLOW, NO_WAIT
-from dep2p.base.system.locks import lock_file, unlock_file
-from dep2p.calls.files.parts import is_at, is_own_part
 from dep2p.calls.files.transfer import FileTransfer
+from dep2p.calls.files.unread_lists import (
+    LineState,
+    ListedFile,
+    create_list,
+    key_digest,
+    migrated,
+    parse_line,
+    release_list,
+    set_state,
+    shown,
+    take_list,
+    warn_of_damage,
+    write_all_at,
+)
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.messaging.file_names import check_file_name
-from dep2p.types import PeerId
 
 _MARK: Final = "dep2p-unread-v"
 _FIRST_LINE: Final = f"{_MARK}{UNREAD_FILES.version}\n".encode()
-_TAKEN: Final = b" "
-"""Begins the line of a file that the loop has got, and has not finished. Earlier releases read it as unread."""
 _LIST_BYTES: Final = 262_144
 """A longer list gets no further line, so that it is deleted even if the loop never catches up."""
 
 _logger = logging.getLogger("dep2p.messaging")
-
-
-class ListedFile(msgspec.Struct):
-    name: str
-    mtime_ns: int
-    peer: PeerId
-    size_bytes: int
-    started_at_bytes: int
-    seconds: float
-    sha256: str
 
 
 @dataclass(eq=False, slots=True)
@@ -92,7 +85,7 @@ class FileBacklog:
             except FileNotFoundError:  # its receiver has just finished it
                 continue
             except (OSError, LaterReleaseError) as error:
-                _logger.warning("the files that %s lists are not yielded: %s", _shown(path), one_line(str(error)))
+                _logger.warning("the files that %s lists are not yielded: %s", shown(path), one_line(str(error)))
         self._latest = {each.file.path: each for each in found} | self._latest
         return found
 
@@ -102,11 +95,13 @@ class FileBacklog:
                 return []
             content = os.read(descriptor, 2 * _LIST_BYTES)
             UNREAD_FILES.check_mark("the list", content.decode(errors="replace"), _MARK)
+            content = migrated(descriptor, content, _FIRST_LINE)
             stack.pop_all()
         listed = self._lists[path] = _UnreadList(path, descriptor, is_inherited=True)
         found: list[UnreadFile] = []
         for line in content.splitlines(keepends=True):
-            if line != _FIRST_LINE and not line.startswith(b"-") and (unread := self._parse(line, listed)):
+            is_unfinished = line != _FIRST_LINE and not line.startswith(LineState.FINISHED)
+            if is_unfinished and (unread := self._parse(line, listed)):
                 found.append(unread)
             listed.size_bytes += len(line)
         listed.unread = len(found)
@@ -116,16 +111,12 @@ class FileBacklog:
 
     def _parse(self, line: bytes, listed: _UnreadList) -> UnreadFile | None:
         try:
-            entry = msgspec.json.decode(line.removeprefix(b"+"), type=ListedFile)
-            check_file_name(entry.name)
-        except ValueError, msgspec.DecodeError, RecursionError:
-            _logger.warning("%s has a damaged line: look for unhandled files in its directory", _shown(listed.path))
+            state, entry = parse_line(line)
+            file = entry.transfer(self._directory / check_file_name(entry.name))
+        except ValueError:
+            warn_of_damage(listed.path)
             return None
-        path, size_bytes = self._directory / entry.name, entry.size_bytes
-        file = FileTransfer(
-            path, entry.peer, size_bytes, size_bytes, entry.started_at_bytes, entry.seconds, entry.sha256
-        )
-        return UnreadFile(file, listed, listed.size_bytes, entry.mtime_ns, line.startswith(_TAKEN))
+        return UnreadFile(file, listed, listed.size_bytes, entry.mtime_ns, state is LineState.TAKEN)
 
     def add(self, file: FileTransfer) -> UnreadFile:
         """List a file. Call this before its sender is confirmed."""
@@ -135,22 +126,18 @@ class FileBacklog:
         except FileNotFoundError:  # another program has taken the file
             pass
         except OSError as error:
-            _logger.warning("%s would not be yielded after a restart: %s", _shown(file.path), error.strerror)
+            _logger.warning("%s would not be yielded after a restart: %s", shown(file.path), error.strerror)
         self._latest[file.path] = unread
         return unread
 
     def _write(self, file: FileTransfer) -> UnreadFile:
         mtime_ns = file.path.stat().st_mtime_ns
-        entry = ListedFile(
-            file.path.name, mtime_ns, file.peer, file.size_bytes, file.started_at_bytes, file.seconds, file.sha256
-        )
-        line = b"+" + msgspec.json.encode(entry) + b"\n"
+        line = LineState.UNREAD + ListedFile.of(file.path.name, mtime_ns, file).encoded()
         listed = self._list_with_room()
-        data, written = line if listed.size_bytes else _FIRST_LINE + line, 0
-        while written < len(data):
-            written += _write_at(listed, listed.size_bytes + written, data[written:])
+        data = line if listed.size_bytes else _FIRST_LINE + line
+        write_all_at(listed.descriptor, data, listed.size_bytes)
         listed.unread += 1
-        listed.size_bytes += written
+        listed.size_bytes += len(data)
         return UnreadFile(file, listed, listed.size_bytes - len(line), mtime_ns)
 
     def _list_with_room(self) -> _UnreadList:
@@ -170,17 +157,16 @@ class FileBacklog:
         if is_replaced := latest.file.sha256 != file.sha256:
             _logger.warning(
                 "%s was replaced before the loop got it: to keep both files, send them under different names",
-                _shown(file.path),
+                shown(file.path),
             )
         if listed is not None and listed.is_inherited and (is_replaced or not _is_unchanged(unread)):
             self.finish(unread)
             return False
         if unread.has_failed:  # a file that always ends the program must not keep it from the others
-            _logger.warning("an earlier run ended while it had %s: it is yielded for the last time", _shown(file.path))
+            _logger.warning("an earlier run ended while it had %s: it is yielded for the last time", shown(file.path))
             self.finish(unread)
         elif listed is not None and listed.path in self._lists:
-            with suppress(OSError):
-                _write_at(listed, unread.offset, _TAKEN)
+            set_state(listed.descriptor, unread.offset, LineState.TAKEN)
         return True
 
     def finish(self, unread: UnreadFile) -> None:
@@ -192,8 +178,7 @@ class FileBacklog:
     def _strike_off(self, listed: _UnreadList, offset: int) -> None:
         if listed.path not in self._lists:  # the block has ended
             return
-        with suppress(OSError):  # at worst, the next run yields the file again
-            _write_at(listed, offset, b"-")
+        set_state(listed.descriptor, offset, LineState.FINISHED)
         listed.unread -= 1
         if not listed.unread:
             self._delete(listed)
@@ -221,53 +206,6 @@ class FileBacklog:
         release_list(listed.descriptor)
 
 
-def key_digest(key: str) -> str:
-    """Return the part of a list's name that tells whose it is."""
-    return hashlib.sha256(key.encode(errors="replace")).hexdigest()[:8]
-
-
-def create_list(directory: Path, suffix: str) -> tuple[Path, int]:
-    """Create and lock a list, and return its path and descriptor. Raises ``OSError``."""
-    while True:
-        path = directory / f".dep2p-{time.time_ns():016x}{entropy.token_bytes(4).hex()}{suffix}"
-        with ExitStack() as stack:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-            stack.callback(os.close, descriptor)
-            with suppress(BlockingIOError):  # a starting receiver has found the list empty, and deletes it
-                lock_file(descriptor, wait=False)
-                if is_at(descriptor, path):
-                    stack.pop_all()
-                    return path, descriptor
-
-
-def take_list(path: Path, stack: ExitStack) -> int | None:
-    """Open and lock another run's list until ``stack`` closes. Return None if it is gone.
-
-    Raises ``BlockingIOError`` while that run lasts, and other ``OSError``.
-    """
-    descriptor = os.open(path, os.O_RDWR | NO_FOLLOW | NO_WAIT)
-    stack.callback(os.close, descriptor)
-    lock_file(descriptor, wait=False)
-    if not is_at(descriptor, path):
-        return None
-    if not is_own_part(descriptor, path.parent):
-        raise OSError("this user has not written it; run the receiver as its owner, or delete it")
-    return descriptor
-
-
-def release_list(descriptor: int) -> None:
-    """Leave a list to the next run."""
-    with suppress(OSError):
-        unlock_file(descriptor)  # a forked worker may have a copy of the descriptor
-    with suppress(OSError):
-        os.close(descriptor)
-
-
-def _write_at(listed: _UnreadList, offset: int, data: bytes) -> int:
-    os.lseek(listed.descriptor, offset, os.SEEK_SET)
-    return os.write(listed.descriptor, data)
-
-
 def _is_unchanged(unread: UnreadFile) -> bool:
     try:
         status = unread.file.path.stat()
@@ -277,9 +215,5 @@ def _is_unchanged(unread: UnreadFile) -> bool:
         return True
     if (status.st_size, status.st_mtime_ns) == (unread.file.size_bytes, unread.mtime_ns):
         return True
-    _logger.warning("%s has changed since an earlier run received it, and is not yielded", _shown(unread.file.path))
+    _logger.warning("%s has changed since an earlier run received it, and is not yielded", shown(unread.file.path))
     return False
-
-
-def _shown(path: Path) -> str:
-    return one_line(str(path))

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dep2p import FileTransfer
-from dep2p.calls.files import backlog
+from dep2p.calls.files import backlog, unread_lists
 from dep2p.calls.files.backlog import FileBacklog
 from dep2p.calls.files.parts import is_own_part
 
@@ -136,9 +136,10 @@ def inherited(folder):
     [
         (lambda text: text[:-9], NAMES[:-1], "damaged line"),
         (lambda text: text.replace(NAMES[0], "../outside"), NAMES[1:], "damaged line"),
-        (lambda text: text.replace("-v1", "-v2"), [], "newer dep2p"),
+        (lambda text: text.replace("-v2", "-v3"), [], "newer dep2p"),
+        (lambda text: text.replace("\nU", "\n+", 1), NAMES[1:], "damaged line"),
     ],
-    ids=["torn", "path", "newer"],
+    ids=["torn", "path", "newer", "state"],
 )
 def test_what_cannot_be_read_of_a_list_is_reported(tmp_path, caplog, change, names, warning):
     listed(tmp_path).close()
@@ -148,11 +149,46 @@ def test_what_cannot_be_read_of_a_list_is_reported(tmp_path, caplog, change, nam
     assert path.exists() is (warning == "newer dep2p")
 
 
-def test_a_list_that_cannot_be_written_is_reported(tmp_path, monkeypatch, caplog):
-    def fail(*_arguments):
-        raise OSError(errno.ENOSPC, "No space left on device")
+def fail(*_arguments):
+    raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(backlog, "_write_at", fail)
+
+def list_of_version_1(folder, states):
+    """Write a list as 0.12.0 to 0.15.0 did: + is unread, - is finished, and from 0.15.0 on a space is taken."""
+    lines = ["dep2p-unread-v1"]
+    for state, name in zip(states, NAMES, strict=True):
+        (folder / name).touch()
+        os.utime(folder / name, ns=(7, 7))
+        fields = '"mtime_ns":7,"peer":"peer","size_bytes":0,"started_at_bytes":0,"seconds":0.5,"sha256":""'
+        lines.append(f'{state}{{"name":"{name}",{fields}}}')
+    path = folder / f".dep2p-0-{unread_lists.key_digest('scans ')}.unread"
+    path.write_text("\n".join(lines) + "\n")
+    return path
+
+
+@pytest.mark.parametrize(
+    ("states", "letters"),
+    [("--++", "FFUU"), ("- ++", "FTUU"), ("FT++", "FTUU")],
+    ids=["0.12.0", "0.15.0", "half converted"],
+)
+def test_a_list_of_version_1_is_converted_and_keeps_its_states(tmp_path, caplog, states, letters):
+    path, heir = list_of_version_1(tmp_path, states), FileBacklog(tmp_path, "scans ")
+    heir.inherit([path])
+    heir.close()
+    first, *lines = path.read_text().splitlines()
+    assert first == "dep2p-unread-v2" and "".join(line[0] for line in lines) == letters
+    assert inherited(tmp_path) == NAMES[letters.count("F") :] and not path.exists()
+    assert ("for the last time" in caplog.text) is ("T" in letters) and "damaged" not in caplog.text
+
+
+def test_a_list_of_version_1_is_read_on_a_disk_that_takes_no_write(tmp_path, monkeypatch):
+    list_of_version_1(tmp_path, "- ++")
+    monkeypatch.setattr(unread_lists, "write_at", fail)
+    assert inherited(tmp_path) == NAMES[1:]
+
+
+def test_a_list_that_cannot_be_written_is_reported(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(unread_lists, "write_at", fail)
     assert listed(tmp_path).close() == 0 and "would not be yielded after a restart: No space" in caplog.text
 
 

@@ -4,9 +4,7 @@ They wait in lists on disk, and only a few are in memory. So a folder of a milli
 nor fills the memory.
 
 A file is listed *before* it gets its name. The next transfer finds a named file unchanged and does not send it, so a
-kill between the two steps would otherwise hide it from the loop for good. The first byte of a line is its state:
-
-    ?   about to get its name        +   unread        (a space)   yielded        -   finished, or never stored
+kill between the two steps would otherwise hide it from the loop for good.
 """
 
 import hashlib
@@ -20,19 +18,29 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import anyio
-import msgspec
 from anyio.to_thread import run_sync
 
 from dep2p.base.files.formats import UNREAD_FOLDERS, LaterReleaseError
-from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, read_at, write_at
-from dep2p.calls.files.backlog import ListedFile, create_list, key_digest, release_list, take_list
+from dep2p.base.system.files import NO_FOLLOW, NO_WAIT, read_at
 from dep2p.calls.files.transfer import FileTransfer
+from dep2p.calls.files.unread_lists import (
+    LineState,
+    ListedFile,
+    create_list,
+    key_digest,
+    parse_line,
+    release_list,
+    set_state,
+    shown,
+    take_list,
+    warn_of_damage,
+    write_all_at,
+)
 from dep2p.errors.outside_text import one_line
 from dep2p.protocols.messaging.file_names import check_entry_path, check_file_name
 
 _MARK: Final = "dep2p-unread-folders-v"
 _FIRST_LINE: Final = f"{_MARK}{UNREAD_FOLDERS.version}\n".encode()
-_PENDING, _UNREAD, _TAKEN, _FINISHED = b"?", b"+", b" ", b"-"
 _LIST_BYTES: Final = 32 << 20
 """A longer list gets no further line. Each list holds a descriptor, and has over 100,000 files."""
 _READ_BYTES: Final = 65_536
@@ -59,7 +67,7 @@ class UnreadEntry(NamedTuple):
     listed_in: _FolderList
     offset: int
     mtime_ns: int
-    state: bytes
+    state: LineState
 
 
 class FolderBacklog:
@@ -89,7 +97,7 @@ class FolderBacklog:
             except FileNotFoundError:  # its receiver has just finished it
                 continue
             except (OSError, LaterReleaseError) as error:
-                _logger.warning("the files that %s lists are not yielded: %s", _shown(path), one_line(str(error)))
+                _logger.warning("the files that %s lists are not yielded: %s", shown(path), one_line(str(error)))
 
     def _take_over(self, path: Path) -> _FolderList | None:
         with ExitStack() as stack:
@@ -102,32 +110,28 @@ class FolderBacklog:
                 listed.unread += sum(self._is_unread(listed, offset, line) for offset, line in lines)
                 listed.size_bytes += sum(len(line) for _, line in lines)
             if end - listed.size_bytes >= _READ_BYTES:
-                _warn_of_damage(listed)
+                warn_of_damage(listed.path)
             stack.pop_all()
             return listed
 
     def _is_unread(self, listed: _FolderList, offset: int, line: bytes) -> bool:
         """Settle a pending line now: later, its file may be there because it was sent again, with a line of its own."""
-        if not line.startswith(_PENDING):
-            return line[:1] != _FINISHED and line != _FIRST_LINE
+        if not line.startswith(LineState.PENDING):
+            return line[:1] != LineState.FINISHED and line != _FIRST_LINE
         entry = self._parse(listed, offset, line)
         is_stored = entry is not None and _is_there(entry)
-        _set_state(listed, offset, _UNREAD if is_stored else _FINISHED)
+        set_state(listed.descriptor, offset, LineState.UNREAD if is_stored else LineState.FINISHED)
         return is_stored
 
     def _parse(self, listed: _FolderList, offset: int, line: bytes) -> UnreadEntry | None:
         try:
-            entry = msgspec.json.decode(line[1:], type=ListedFile)
+            state, entry = parse_line(line)
             folder, _, path = entry.name.partition("/")
             target = self._directory / check_file_name(folder) / check_entry_path(path)
-        except ValueError, msgspec.DecodeError, RecursionError:
-            _warn_of_damage(listed)
+        except ValueError:
+            warn_of_damage(listed.path)
             return None
-        size_bytes = entry.size_bytes
-        file = FileTransfer(
-            target, entry.peer, size_bytes, size_bytes, entry.started_at_bytes, entry.seconds, entry.sha256
-        )
-        return UnreadEntry(file, listed, offset, entry.mtime_ns, line[:1])
+        return UnreadEntry(entry.transfer(target), listed, offset, entry.mtime_ns, state)
 
     @asynccontextmanager
     async def storing(self, files: Sequence[tuple[FileTransfer, int]]) -> AsyncGenerator[set[int]]:
@@ -149,8 +153,7 @@ class FolderBacklog:
 
     def _line(self, file: FileTransfer, mtime_ns: int) -> bytes:
         name = "/".join(file.path.parts[len(self._directory.parts) :])
-        entry = ListedFile(name, mtime_ns, file.peer, file.size_bytes, file.started_at_bytes, file.seconds, file.sha256)
-        return msgspec.json.encode(entry) + b"\n"
+        return ListedFile.of(name, mtime_ns, file).encoded()
 
     def _list_with_room(self) -> _FolderList:
         listed = self._appending
@@ -161,7 +164,7 @@ class FolderBacklog:
 
     def _announce(self, listed: _FolderList, lines: list[bytes]) -> None:
         try:
-            _write(listed, b"".join(_PENDING + line for line in lines))
+            _write(listed, b"".join(LineState.PENDING + line for line in lines))
         except OSError:
             self._appending = None
             with suppress(OSError):  # or the next run would take these lines for those of the files' next transfer
@@ -169,13 +172,15 @@ class FolderBacklog:
             raise
 
     def _settle(self, listed: _FolderList, lines: list[bytes], stored: set[int]) -> None:
-        data = b"".join((_UNREAD if number in stored else _FINISHED) + line for number, line in enumerate(lines))
+        data = b"".join(
+            (LineState.UNREAD if number in stored else LineState.FINISHED) + line for number, line in enumerate(lines)
+        )
         end = (listed.size_bytes or len(_FIRST_LINE)) + len(data)
         count = len(stored)
         try:
             _write(listed, data)
         except OSError:  # a disk that copies on write is full. The reader decides about the lines that stay pending
-            count = sum(line[:1] != _FINISHED for line in _reread(listed, end))
+            count = sum(line[:1] != LineState.FINISHED for line in _reread(listed, end))
         listed.size_bytes = end
         listed.unread += count
         self._grown.set()
@@ -189,7 +194,7 @@ class FolderBacklog:
         lines = list(_lines(listed, listed.read_bytes, listed.size_bytes))
         listed.read_bytes += sum(len(line) for _, line in lines) or listed.size_bytes
         for offset, line in lines:
-            if line[:1] == _FINISHED or line == _FIRST_LINE:
+            if line[:1] == LineState.FINISHED or line == _FIRST_LINE:
                 continue
             if (entry := self._parse(listed, offset, line)) is None:
                 self._strike_off(listed, offset)
@@ -200,26 +205,26 @@ class FolderBacklog:
     def take(self, entry: UnreadEntry) -> bool:
         """Note that the loop gets a file. Return False for one of an earlier run that was since moved or replaced."""
         listed, path = entry.listed_in, entry.file.path
-        if (listed.is_inherited or entry.state == _PENDING) and not _is_there(entry):
+        if (listed.is_inherited or entry.state is LineState.PENDING) and not _is_there(entry):
             if listed.is_inherited and os.path.lexists(path):
-                _logger.warning("%s has changed since an earlier run received it, and is not yielded", _shown(path))
+                _logger.warning("%s has changed since an earlier run received it, and is not yielded", shown(path))
             self._strike_off(listed, entry.offset)
             return False
-        if entry.state == _TAKEN:  # a file that always ends the program must not keep it from the others
-            _logger.warning("an earlier run ended while it had %s: it is yielded for the last time", _shown(path))
+        if entry.state is LineState.TAKEN:  # a file that always ends the program must not keep it from the others
+            _logger.warning("an earlier run ended while it had %s: it is yielded for the last time", shown(path))
             self._strike_off(listed, entry.offset)
         elif listed.path in self._lists:
-            _set_state(listed, entry.offset, _TAKEN)
+            set_state(listed.descriptor, entry.offset, LineState.TAKEN)
         return True
 
     def finish(self, entry: UnreadEntry) -> None:
         """Strike a file off."""
-        if entry.state != _TAKEN:
+        if entry.state is not LineState.TAKEN:
             self._strike_off(entry.listed_in, entry.offset)
 
     def _strike_off(self, listed: _FolderList, offset: int) -> None:
         if listed.path in self._lists:  # or else the block has ended
-            _set_state(listed, offset, _FINISHED)
+            set_state(listed.descriptor, offset, LineState.FINISHED)
             listed.unread -= 1
             self._delete_if_finished(listed)
 
@@ -247,9 +252,7 @@ class FolderBacklog:
 
 def _write(listed: _FolderList, lines: bytes) -> None:
     """Write behind the settled lines."""
-    data, written = lines if listed.size_bytes else _FIRST_LINE + lines, 0
-    while written < len(data):
-        written += write_at(listed.descriptor, data[written:], listed.size_bytes + written)
+    write_all_at(listed.descriptor, lines if listed.size_bytes else _FIRST_LINE + lines, listed.size_bytes)
 
 
 def _reread(listed: _FolderList, end: int) -> list[bytes]:
@@ -265,11 +268,6 @@ def _lines(listed: _FolderList, start: int, end: int) -> Iterator[tuple[int, byt
     """Yield the next whole lines with their offsets."""
     for line in _LINE.finditer(read_at(listed.descriptor, min(_READ_BYTES, end - start), start)):
         yield start + line.start(), line[0]
-
-
-def _set_state(listed: _FolderList, offset: int, state: bytes) -> None:
-    with suppress(OSError):  # at worst, the next run yields the file again
-        write_at(listed.descriptor, state, offset)
 
 
 def _is_there(entry: UnreadEntry) -> bool:
@@ -291,11 +289,3 @@ def _with_new_time(entry: UnreadEntry) -> UnreadEntry:
                 if hashlib.file_digest(file, "sha256").hexdigest() == entry.file.sha256:
                     return entry._replace(mtime_ns=status.st_mtime_ns)
     return entry
-
-
-def _warn_of_damage(listed: _FolderList) -> None:
-    _logger.warning("%s has a damaged line: look for unhandled files in its directory", _shown(listed.path))
-
-
-def _shown(path: Path) -> str:
-    return one_line(str(path))
