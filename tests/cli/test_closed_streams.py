@@ -86,19 +86,32 @@ def test_a_command_that_a_pipe_blocks_ends_on_a_signal(words: str, tmp_path: Pat
             os.close(writer)
 
 
-def test_a_blocked_command_of_the_daemon_ends_after_its_time(tmp_path: Path) -> None:
-    """The loop's own thread waits in a system call, and takes no cancellation."""
-    os.mkfifo(tmp_path / "pipe")
-    code = (
-        "import sys, dep2p.cli.framework.command as command\n"
-        "command.TERMINATE_S = 0.2\n"
-        "async def main():\n"
-        "    print('blocks', flush=True)\n"
-        "    open(sys.argv[1])\n"
-        "command.run_async(main)\n"
-    )
-    arguments = [sys.executable, "-c", code, str(tmp_path / "pipe")]
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None and process.stdout.readline() == "blocks\n"
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(timeout=20) == 128 + signal.SIGTERM
+_BLOCKED = """
+import os, signal, sys, threading
+import dep2p.cli.framework.command as command
+
+command.TERMINATE_S = 0.2
+read_end, write_end = os.pipe()
+
+def block():
+    while True:
+        os.write(write_end, bytes(1 << 20))
+
+def terminate():
+    os.read(read_end, 1)  # so the main thread is inside its system call
+    signal.pthread_kill({receiver}.ident, signal.SIGTERM)
+
+async def main():
+    block()
+
+threading.Thread(target=terminate, daemon=True).start()
+{call}
+"""
+
+
+@pytest.mark.parametrize("call", ["command.run_async(main)", "with command.unwinding_on_sigterm(): block()"])
+@pytest.mark.parametrize("receiver", ["threading.main_thread()", "threading.current_thread()"])
+def test_a_command_that_waits_in_a_system_call_ends_on_a_signal(call: str, receiver: str) -> None:
+    """A signal in another thread does not interrupt the call, like one that arrives in the instant before it."""
+    code = _BLOCKED.format(call=call, receiver=receiver)
+    assert subprocess.run([sys.executable, "-c", code], timeout=_TIMEOUT_S).returncode == 128 + signal.SIGTERM
