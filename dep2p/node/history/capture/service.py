@@ -110,7 +110,7 @@ _READS_KIND: Final = "$dep2p/capture-reads"
 """The announcement of the topics that a capturing member's programs subscribe to. Pub/sub cannot tell, since it shows
 the capture as a subscriber too."""
 _REPAIRS_KIND: Final = "$dep2p/capture-repairs"
-"""Announces that a member compares its captures with other copies. Nodes of 0.14.0 ask for it."""
+"""Announces that a member compares its captures with other copies. Only nodes of 0.15.0 read it."""
 _READS_BYTES: Final = 256
 _REQUESTS_MAX: Final = 8_192
 _ANSWER_S: Final = 10.0
@@ -548,9 +548,8 @@ class Captures:
 
     def repairing(self, capture: Capture) -> list[PeerId]:
         """Return the members, also this node, that have the same capture and repair each other."""
-        repairing = {self._own, *self._membership.announced(_REPAIRS_KIND).get(">", ())}
         sources = self._sources(lambda pattern: pattern == capture.pattern)
-        return [each.peer for each in sources if each.capture == capture and each.peer in repairing]
+        return [each.peer for each in sources if each.capture == capture]
 
     def _other_copies(self, capture: Capture) -> list[PeerId]:
         return [peer for peer in self.repairing(capture) if peer != self._own]
@@ -722,7 +721,8 @@ class Captures:
 
     def subscribe(self, topic: str, catch_up: CatchUp, buffer_items: int, buffer_bytes: int) -> Subscription:
         """Return a subscription that begins with history. Raises ``ValueError``, AccessDeniedError."""
-        from dep2p.node.history.capture.reading.reader import Reader, ReaderContext
+        from dep2p.node.history.capture.reading.context import ReaderContext
+        from dep2p.node.history.capture.reading.reader import Reader
 
         if has_wildcard(topic):
             pattern_tokens(topic)
@@ -732,14 +732,13 @@ class Captures:
             self._pubsub,
             self._membership,
             self._counts,
-            self._readers,
-            self._start_reader,
             self._on_loss,
             self._pace,
             self._crash_loops,
             self._verified,
         )
-        return Reader(context, topic, catch_up, buffer_items, buffer_bytes).subscription
+        reader = Reader(context, self._readers, self._start_reader, topic, catch_up, buffer_items, buffer_bytes)
+        return reader.subscription
 
     def _start_reader(self, reader: "Reader") -> None:
         if self._nursery is None:

@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.node.history.capture.chain import Chain, chain_place, exact_previous
+from dep2p.node.history.capture.chain import Chain
+from dep2p.node.history.capture.chain_links import chain_place, exact_previous
 from dep2p.protocols.capture.chains import ReadChains
 from dep2p.protocols.capture.position import Position, Step
 from dep2p.protocols.capture.wire import decode, encode

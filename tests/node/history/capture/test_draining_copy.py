@@ -3,14 +3,14 @@
 import pytest
 import trio
 
-from dep2p.node.history.capture.reading import reader
+from dep2p.node.history.capture.reading import follower
 from dep2p.node.history.capture.recording.history import History
 from tests.node.history.capture.hubs import hubs_and_app, publish
 
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["remote", "local"])
 async def test_an_idle_reader_does_not_spin_on_it(autojump_clock, tmp_path, monkeypatch, is_local):
-    waits, too_many = [], 20 + 2 * reader._LIVE_PAGES_PER_S
+    waits, too_many = [], 20 + 2 * follower._LIVE_PAGES_PER_S
 
     async def counted(history, waiter, deadline_s, wait=History._wait):
         waits.append(deadline_s)

@@ -87,7 +87,8 @@ def test_a_reader_whose_machine_slept_through_an_outage_gets_a_gap(monkeypatch, 
         return opened if opened.restarted_s_ago is None else replace(opened, restarted_s_ago=500.0)
 
     monkeypatch.setattr(History, "open", open_much_later)
-    monkeypatch.setattr("dep2p.node.history.capture.reading.reader.asleep_s", lambda: slept_s)
+    for module in ("downtime", "follower"):
+        monkeypatch.setattr(f"dep2p.node.history.capture.reading.{module}.asleep_s", lambda: slept_s)
 
     async def run(driver):
         nonlocal slept_s

@@ -12,7 +12,7 @@ from dep2p.node.history.capture.positions.stored_positions import StoredPosition
 from dep2p.node.history.capture.service import Captures
 from dep2p.protocols.capture.differences import applied, difference
 from dep2p.protocols.capture.position import Position
-from dep2p.protocols.capture.wire import FetchPositions, Save, Saved, SaveDifference, encode
+from dep2p.protocols.capture.wire import FetchPositions, Save, SaveDifference, encode
 from dep2p.protocols.queues.queue import Queue
 from dep2p.testing import MemoryNetwork
 from tests.node.history.capture.capture_setup import all_of, fleet, isolate, numbered
@@ -93,23 +93,20 @@ async def test_repair_carries_only_what_has_changed(autojump_clock, asked, monke
         assert await read(server) == []
 
 
-@pytest.mark.parametrize("is_announced", [False, True])
-async def test_a_copy_without_differences_gets_whole_positions(autojump_clock, asked, monkeypatch, is_announced):
-    """A copy of 0.14.0 does not announce them, but one can be rolled back after it has."""
+async def test_a_copy_that_refuses_differences_gets_whole_positions(autojump_clock, asked, monkeypatch):
     perform, refused = Captures._perform, []
 
-    async def old_perform(captures, peer, request):
+    async def refusing(captures, peer, request):
         if isinstance(request, SaveDifference):
             refused.append(request)
             raise HandlerError("a request for history is malformed")
-        reply = await perform(captures, peer, request)
-        return replace(reply, takes_differences=is_announced) if isinstance(reply, Saved) else reply
+        return await perform(captures, peer, request)
 
-    monkeypatch.setattr(Captures, "_perform", old_perform)
+    monkeypatch.setattr(Captures, "_perform", refusing)
     async with fleet(2) as (hub, server):
         async with server.subscribe("sensors.>", durable="database") as messages:
             await read_slowly(hub, messages, numbered(0, 3))
-        assert bool(refused) is is_announced
+        assert refused
         assert await read(server) == []
 
 

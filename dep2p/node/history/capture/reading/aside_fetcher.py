@@ -1,28 +1,25 @@
 """Fetches the messages that a durable name has set aside from the copies of its capture, for another try."""
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
 from dep2p.errors import Dep2pError
+from dep2p.node.history.capture.reading.copies import ReadableCopies
 from dep2p.node.history.capture.reading.durable import Durable, ReaderLoss
+from dep2p.node.history.capture.reading.progress import ReadProgress
+from dep2p.node.history.capture.reading.row_checks import Places, RowChecks
 from dep2p.node.history.capture.reading.set_aside import KindOf, Unoffered
-from dep2p.node.history.capture.reading.subscription import HistorySubscription
-from dep2p.node.history.capture.sources import CaptureSource, Sources, ask_all, read_listed
+from dep2p.node.history.capture.sources import CaptureSource, Sources, read_listed
 from dep2p.protocols.capture.aside import AsideRow
-from dep2p.protocols.capture.wire import FindOvertaken, FoundSeqs, Opened, ReadLog, Row
-from dep2p.topic_types import TopicMessage, as_kind
+from dep2p.protocols.capture.wire import FindOvertaken, FoundSeqs, Opened, ReadLog
+from dep2p.topic_types import as_kind
 
 _SPAN_SEQNOS: Final = 32
 """Messages are fetched together, with those in between, if their seqnos are so close."""
 _PART_ROWS_MAX: Final = 256
 _PART_BYTES: Final = 8 << 20
 """A batch is fetched in parts of about this size."""
-
-Places = dict[tuple[bytes, int], TopicMessage]
-"""Messages by stream and seqno."""
-Check = Callable[[CaptureSource, Opened, Sequence[Row], set[tuple[bytes, int]]], Awaitable[Places]]
-"""Returns those stored messages at the wanted places that pass a reader's checks. Raises Dep2pError."""
 
 
 class AsideFetcher:
@@ -33,19 +30,17 @@ class AsideFetcher:
         sources: Sources,
         topic: str,
         durable: Durable,
-        subscription: HistorySubscription,
-        copies: Sequence[CaptureSource],
-        open_copy: Callable[[CaptureSource], Awaitable[Opened]],
-        check: Check,
+        progress: ReadProgress,
+        copies: ReadableCopies,
+        checks: RowChecks,
     ) -> None:
-        """The reader keeps ``copies`` current."""
         self._sources = sources
         self._topic = topic
         self._durable = durable
-        self._subscription = subscription
+        self._progress = progress
+        self._subscription = progress.subscription
         self._copies = copies
-        self._open = open_copy
-        self._check = check
+        self._check = checks.check_again
         self._opened: dict[CaptureSource, Opened] = {}
         """The copies that answered last."""
         self._part_rows = 8
@@ -84,8 +79,8 @@ class AsideFetcher:
             await self._find(self._opened, rows, found)
         if len(found) == len(rows):
             return found, False
-        copies = list(self._copies)
-        opened, _errors = await ask_all(copies, self._open)
+        copies = list(self._copies.listed)
+        opened, _errors = await self._copies.open_each(copies, self._progress.position)
         self._opened = opened
         try:
             await self._find(opened, rows, found)

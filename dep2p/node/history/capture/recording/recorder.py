@@ -26,7 +26,7 @@ from dep2p.errors import (
 )
 from dep2p.gossipsub.headers import OwnHeader
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.node.history.capture.chain import is_brought_to
+from dep2p.node.history.capture.chain_links import is_brought_to
 from dep2p.node.history.capture.envelope import attributes_of, sender_of
 from dep2p.node.history.capture.recording.history import History
 from dep2p.node.pubsub.logged import mark_of

@@ -25,7 +25,7 @@ from dep2p.base.topic_patterns import matcher
 from dep2p.errors import Dep2pError, PeerNotFoundError, ProtocolError, StoreError
 from dep2p.errors.outside_text import one_line
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.node.history.capture.chain import exact_previous
+from dep2p.node.history.capture.chain_links import exact_previous
 from dep2p.node.history.capture.channels.channel_shadows import ChannelShadows
 from dep2p.node.history.capture.envelope import authentic, message_in, sender_of, stream_of
 from dep2p.node.history.capture.live_first import LONG_JOB_ITEMS
