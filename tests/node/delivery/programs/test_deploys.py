@@ -10,7 +10,8 @@ from msgspec import msgpack
 from dep2p import Lagged
 from dep2p.calls.topics import ReaderOptions, TopicFailure
 from dep2p.client.confirmation import ClientHold, HandledMessages, TopicReader
-from dep2p.client.topics import ClientSubscription, TopicPlace
+from dep2p.client.subscription.reading import ClientSubscription
+from dep2p.client.topic_place import TopicPlace
 from dep2p.errors import StoreFullError
 from dep2p.gossipsub.headers import NO_HEADERS
 from dep2p.testing import open_nodes
