@@ -22,9 +22,10 @@ from dep2p.protocols.mqtt.bridge import BRIDGE_LOGIN
 from dep2p.protocols.mqtt.broker import MqttBroker
 from dep2p.protocols.mqtt.dispatch import WILL_KEY
 from dep2p.protocols.mqtt.failover import MOVED_KEY
-from dep2p.protocols.mqtt.federation import LANE_KEY, counted_from
+from dep2p.protocols.mqtt.federation import counted_from
 from dep2p.protocols.mqtt.job_copies import COPY_KEY, DONE_KEY, REFUSED_KEY, REFUSED_RANGE_KEY, JobCopy, JobRefusal
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
+from dep2p.protocols.mqtt.lane_places import LANE_KEY, REFUSALS_KEY, SPAN_KEY
 from dep2p.protocols.mqtt.local_values import VALUE_KEY
 from dep2p.protocols.mqtt.packets import MqttMessage, Will
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY, SessionProgress, SessionRecord, client_id_of
@@ -205,10 +206,9 @@ def restore_broker(broker: MqttBroker, stored: StoredBroker, now: float) -> None
         name = key.partition(":")[2]
         if key == LAST_PARTITION_KEY:
             broker.space.journal.last_partition = decode(value, type=int)
-        elif key.startswith(LANE_KEY):
-            broker.federation.cursors[name] = broker.federation.restored_cursors[name] = decode(
-                value, type=tuple[bytes, int]
-            )
+        elif key.startswith((LANE_KEY, SPAN_KEY, REFUSALS_KEY)):
+            broker.federation.places.restore(key, value)
+            broker.federation.restored_places.restore(key, value)
         elif key == DROPS_KEY:
             broker.space.unrecorded_drops.update(decode(value, type=dict[str, int]))
         elif key.startswith(WILL_KEY):

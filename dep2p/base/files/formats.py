@@ -75,7 +75,9 @@ STORE_SCHEMES: Final = ("postgresql", "postgres", "mysql", "mariadb", "redis", "
 DELIVERY: Final = StoredFormat(
     "delivery.sqlite", {"0.1.0": 2, "0.2.0": 5, "0.3.0": 7, "0.5.0": 8, "0.6.0": 9, "0.7.0": 10}, "0.7.0"
 )
-MQTT_SESSIONS: Final = StoredFormat("the records in mqtt/REALM.sqlite", {"0.4.0": 0, "0.5.0": 1, "0.6.0": 2}, "0.5.0")
+MQTT_SESSIONS: Final = StoredFormat(
+    "the records in mqtt/REALM.sqlite", {"0.4.0": 0, "0.5.0": 1, "0.6.0": 2, "0.16.0": 3}, "0.5.0"
+)
 RETAINED_VALUES: Final = StoredFormat("retained values", {"0.4.0": 0}, "0.4.0")
 NAME_OWNERS: Final = StoredFormat("the owners of queue names and durable names", {"0.4.0": 0}, "0.4.0")
 APP_OUTBOX: Final = StoredFormat("an app's outbox table", {"0.1.0": 0, "0.3.0": 1}, "0.2.0")

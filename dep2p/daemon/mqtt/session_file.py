@@ -6,6 +6,7 @@ from pathlib import Path
 from dep2p.base.files.formats import MQTT_SESSIONS
 from dep2p.control.losses import DataLoss
 from dep2p.protocols.mqtt.journal import LAST_PARTITION_KEY, encode_record
+from dep2p.protocols.mqtt.lane_places import converted_places
 from dep2p.protocols.mqtt.recovery import stored_partitions
 from dep2p.protocols.mqtt.session import PROGRESS_KEY, SESSION_KEY
 from dep2p.protocols.queues.records import StoreBatch
@@ -39,6 +40,7 @@ class SessionFile(SqliteStore):
         if checked_version(self.location, records) < MQTT_SESSIONS.version:
             current = MqttRecordFormat(MQTT_SESSIONS.version, MQTT_SESSIONS.oldest_reader)
             repair.definitions[FORMAT_KEY] = encode_record(current)
+        repair.definitions |= converted_places(records)  # at any version, since an earlier release may have run since
         used = set(stored_partitions(records))
         for key in records:
             if key.startswith(PROGRESS_KEY) and SESSION_KEY + key.removeprefix(PROGRESS_KEY) not in records:

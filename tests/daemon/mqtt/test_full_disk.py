@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dep2p.errors import StoreFullError, StoreUnknownError
-from dep2p.protocols.mqtt.federation import LANE_KEY
+from dep2p.protocols.mqtt.lane_places import LANE_KEY
 from dep2p.storage.queue_store import open_and_load
 from tests.daemon.mqtt.world import PERSISTENT, Site, open_sites
 from tests.node.delivery.log.log_setup import in_a_fleet, numbers, read

@@ -150,7 +150,7 @@ async def test_a_will_is_passed_to_the_same_site_in_each_outage(autojump_clock):
 @pytest.mark.parametrize("text", ["jobs", SHARE])
 async def test_a_replay_brings_what_a_full_backlog_has_refused(autojump_clock, monkeypatch, text, is_forgotten):
     if is_forgotten:
-        monkeypatch.setattr("dep2p.daemon.mqtt.lane_reader._RECENT_MAX", 1)
+        monkeypatch.setattr("dep2p.daemon.mqtt.taken_messages._RECENT_MAX", 1)
         monkeypatch.setattr("dep2p.protocols.mqtt.job_copies._REFUSED_MAX", 1)
     jobs = [each * 30_000 for each in JOBS[:5]]
     async with open_sites(natives=1, backlog_bytes_max=65_536) as (site, node):

@@ -9,7 +9,6 @@ from dep2p import Limits
 from dep2p.daemon.api.resources.receipts import ReceiptTable
 from dep2p.node.delivery.absent.backfill import Backfill
 from dep2p.protocols.delivery.late_readers import LateReaders
-from dep2p.protocols.mqtt.refused_places import was_refused, with_refusal
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, read
 from tests.node.history.capture.repair_setup import cut_off
 
@@ -120,13 +119,6 @@ async def test_a_daemon_knows_a_moved_job_by_the_id_that_it_last_told(fleet):
         assert told.id != first_id
         assert await read(jobs, 5) == [b"0"]
     await table.find(told.id).wait()
-
-
-def test_no_refusal_is_forgotten_however_many_there_are():
-    refused, stored = [(b"run %d" % (each // 20), 2 * (each % 50)) for each in range(320)], b""
-    for place in refused:
-        stored = with_refusal(stored, *place)
-    assert all(was_refused(stored, *place) for place in refused)
 
 
 @pytest.mark.parametrize("has_other_copy", [True, False])
