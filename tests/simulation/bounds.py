@@ -57,7 +57,7 @@ DECIDING = {
     "daemon.mqtt.links": ("_SILENT_S", "_WITHDRAWN_S"),
     "node.delivery.context": ("_KEY_WAIT_MAX_S",),
     "node.delivery.losses.gaps": ("_TOPICS_MAX",),
-    "node.delivery.programs.feed": ("_REMEMBERED_MAX",),
+    "node.delivery.programs.message_states": ("_REMEMBERED_MAX",),
     "node.delivery.programs.filters": ("_ENDED_MAX",),
     "node.delivery.programs.leftovers": ("_MARGIN_S",),
     "node.delivery.programs.seat_store": ("_RETRY_S",),
