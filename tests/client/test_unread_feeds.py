@@ -68,7 +68,7 @@ def test_a_loop_that_blocks_on_each_message_of_a_batch_still_reads_its_socket():
                 await anext(messages)
             turns = []
             asyncio.get_running_loop().call_soon(turns.append, "the loop has run")
-            messages._progress.due_at_s -= 6
+            messages._feed.lines.progress.due_at_s -= 6
             client._transport._link.heard_s -= 6
             await anext(messages)
             return list(turns)
