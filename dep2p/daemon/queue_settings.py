@@ -1,11 +1,9 @@
 """The queues of the node, from [queues]."""
 
-from typing import Any
-
 from dep2p.config.loader import Config
 from dep2p.node.queues.access import Access, parse_who
 from dep2p.node.queues.settings import QueueSettings
-from dep2p.protocols.queues.options import QueueOptions
+from dep2p.protocols.queues.options import DEFAULTS, QueueOptions
 
 
 def queue_settings(config: Config) -> QueueSettings:
@@ -13,15 +11,14 @@ def queue_settings(config: Config) -> QueueSettings:
     contradict each other."""
     chosen = config.queues
     is_set = config.origins.get("queues.max_attempts", "default") != "default"
-    differs = chosen.max_attempts != QueueOptions().max_attempts
-    attempts: dict[str, Any] = {"max_attempts": chosen.max_attempts} if is_set or differs else {}
+    differs = chosen.max_attempts != DEFAULTS["max_attempts"]
     defaults = QueueOptions(
         msg_timeout_s=chosen.msg_timeout_s,
         msg_timeout_max_s=max(QueueOptions().msg_timeout_max_s, chosen.msg_timeout_s),
         items_max=chosen.items_max,
         bytes_max=chosen.bytes_max,
         message_bytes_max=config.limits.message_bytes_max,
-        **attempts,
+        max_attempts=chosen.max_attempts if is_set or differs else None,
     )
     access = Access(parse_who(chosen.publish), parse_who(chosen.consume), parse_who(chosen.administer))
     return QueueSettings(

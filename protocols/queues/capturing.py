@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Final
 
-from dep2p.protocols.queues.aging.retention import kept_bounds, retains
-from dep2p.protocols.queues.options import QueueOptions
+from dep2p.protocols.queues.aging.retention import has_usual_retention, kept_bounds, retains
+from dep2p.protocols.queues.options import OptionsInForce, QueueOptions, with_defaults
 
 _USUAL: Final = QueueOptions()
 _RETENTION_S: Final = 7 * 86_400.0
@@ -16,7 +16,7 @@ _BOUNDS: Final = ("items_max", "bytes_max")
 NODE_BOUNDS_NOTE: Final = "node-bounds"
 
 
-def may_remove_soon(options: QueueOptions) -> bool:
+def may_remove_soon(options: OptionsInForce) -> bool:
     """Whether a captured message may leave the log before its author has learnt that it is stored."""
     items_max, bytes_max = kept_bounds(options, has_blocks=True)
     is_brief = 0 < options.retention_s < _SOON_S or 0 < options.ttl_s < _SOON_S
@@ -55,4 +55,10 @@ def with_capture_retention(options: QueueOptions) -> QueueOptions:
     """Return the options of a new queue that was given no retention."""
     if options.capture_last:
         return replace(options, retention_items=options.items_max)
-    return replace(options, retention_s=_RETENTION_S)
+    return replace(options, retention_s=None)
+
+
+def options_in_force(given: QueueOptions) -> OptionsInForce:
+    """Return the values that hold in a queue that was given these options."""
+    options = with_defaults(given)
+    return replace(options, retention_s=_RETENTION_S) if has_usual_retention(given) else options

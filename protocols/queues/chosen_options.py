@@ -1,66 +1,69 @@
-"""Which options of a queue somebody has chosen. Pure.
+"""Converts between options that may be None, and the form in which they travel. Pure.
 
-Four options lose or reorder nothing until they are chosen, and then hold as written, also at the value of their
-default. A store keeps the value of every option, so a note names those that were chosen at that value.
+Requests and replies have a value for each option, and the list ``chosen`` names those that were set to their default.
+Release 0.15.0 also stored that form, with the list in a note, and a moving shard still travels in it.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Final, Literal, Protocol, get_args
+from dataclasses import replace
+from typing import Any, Final
 
-from dep2p.base.named_fields import named_fields
-from dep2p.protocols.queues.options import QueueOptions, portable_options
+from dep2p.protocols.queues.options import (
+    DEFAULTS,
+    OptionsInForce,
+    QueueOptions,
+    compact_options,
+    options_as_dict,
+    with_defaults,
+)
 
-LenientOption = Literal["max_attempts", "delay_max_s", "dead_items_max", "order"]
-
-_LENIENT: Final[tuple[LenientOption, ...]] = get_args(LenientOption)
-_USUAL: Final = portable_options(QueueOptions())
-_NOTE: Final = "chosen"
-
-
-class QueueWithChoices(Protocol):
-    """A queue, as far as its choices concern it."""
-
-    options: QueueOptions
-    notes: dict[str, bytes]
-
-    def set_note(self, name: str, raw: bytes | None) -> None: ...
-
-
-def chosen_of(queue: QueueWithChoices) -> tuple[str, ...]:
-    """Return the options of a queue that were chosen although they have their default's value."""
-    return tuple(queue.notes.get(_NOTE, b"").decode("ascii", "replace").split())
+_LISTED: Final = ("max_attempts", "delay_max_s", "dead_items_max", "order")
+_ALWAYS_SENT: Final = compact_options(with_defaults(QueueOptions())).keys()
+_CHOSEN_NOTE: Final = "chosen"
+_RETENTION_NOTE: Final = "usual-retention"
+"""Marked a capture whose retention nobody had set. It held ``retention_s``, and counted only while that matched."""
+OPTION_NOTES: Final = (_CHOSEN_NOTE, _RETENTION_NOTE)
 
 
 def chosen_in(options: QueueOptions) -> tuple[str, ...]:
-    """Return the same for an object that a program has made."""
-    return _at_default(options, named_fields(options))
+    """Return the list ``chosen`` for some options. Those that a queue has reported do not tell, so they choose none."""
+    if isinstance(options, OptionsInForce):
+        return ()
+    return tuple(name for name in _LISTED if getattr(options, name) == DEFAULTS[name])
 
 
-def is_chosen(option: LenientOption, options: QueueOptions, chosen: Collection[str]) -> bool:
-    """Whether an option holds as written. ``chosen``: the result of `chosen_of`."""
-    return option in chosen or getattr(options, option) != _USUAL[option]
+def request_options(options: QueueOptions | Mapping[str, object]) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Return ``options`` and ``chosen`` for a `create` request. A None in a mapping leaves its option to the node."""
+    if isinstance(options, QueueOptions):
+        return options_as_dict(with_defaults(options)), chosen_in(options)
+    return {name: value for name, value in options.items() if not (value is None and name in DEFAULTS)}, ()
 
 
-def lets_overtake(queue: QueueWithChoices) -> bool:
-    """Whether later messages may pass an earlier one of their key in an exclusive channel."""
-    return queue.options.order == "best_effort" and "order" in chosen_of(queue)
+def given_in_request(options: Mapping[str, object], chosen: Collection[str]) -> dict[str, object]:
+    """Return the options of a `create` request, with None for those that its `QueueOptions` object left open."""
+    is_object = options.keys() >= _ALWAYS_SENT
+    return {**options, **(_left_open(options, chosen, DEFAULTS) if is_object else {})}
 
 
-def note_chosen(
-    queue: QueueWithChoices, given: Mapping[str, object], chosen: Collection[str], defaults: QueueOptions
-) -> bool:
-    """Store what a `create` has chosen, or its node's ``defaults`` for it. Return whether that is new.
-
-    A repeated `create` counts too, because releases before 0.15.0 stored no choices.
-    """
-    named = () if given.keys() >= _USUAL.keys() else given  # a `QueueOptions` object sends all options
-    of_node = [each for each in chosen_in(defaults) if each not in given]
-    names = _at_default(queue.options, {*chosen_of(queue), *named, *chosen, *of_node})
-    if names == chosen_of(queue):
-        return False
-    queue.set_note(_NOTE, " ".join(names).encode())
-    return True
+def given_in_reply(options: OptionsInForce, chosen: Collection[str]) -> QueueOptions:
+    """Return the options that a queue has reported, with None for those that nobody has set, except ``retention_s``."""
+    values = compact_options(options)
+    values.update(_left_open(values, chosen, _LISTED))
+    return QueueOptions(**values)
 
 
-def _at_default(options: QueueOptions, names: Collection[str]) -> tuple[str, ...]:
-    return tuple(each for each in _LENIENT if each in names and getattr(options, each) == _USUAL[each])
+def given_in_notes(options: OptionsInForce, notes: Mapping[str, bytes]) -> QueueOptions:
+    """Return the options that a queue was given, from the values and the notes that releases up to 0.15.0 stored."""
+    given = given_in_reply(options, notes.get(_CHOSEN_NOTE, b"").decode("ascii", "replace").split())
+    is_marked = notes.get(_RETENTION_NOTE) == b"%d" % options.retention_s
+    has_usual_retention = is_marked and not (options.retention_items or options.retention_bytes)
+    return replace(given, retention_s=None) if has_usual_retention else given
+
+
+def notes_of_shard(given: QueueOptions) -> dict[str, bytes]:
+    """Return the notes from which `given_in_notes` restores the options of a shard, which is never a capture."""
+    return {_CHOSEN_NOTE: " ".join(chosen).encode()} if (chosen := chosen_in(given)) else {}
+
+
+def _left_open(values: Mapping[str, object], chosen: Collection[str], names: Collection[str]) -> dict[str, None]:
+    return {name: None for name in names if name not in chosen and values[name] == DEFAULTS[name]}

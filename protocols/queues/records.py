@@ -202,6 +202,6 @@ class UnknownFields(NamedTuple):
     """What a later release has stored in a queue's definition. This release writes it back as it was."""
 
     queue: dict[str, object]
-    options: dict[str, bool | int | str]
+    options: dict[str, bool | int | str | None]
     channels: dict[int, list[object]]
     """The further items of each channel's list, by the channel's id."""

@@ -63,12 +63,11 @@ def _numbers_of(release: str) -> tuple[int, ...]:
     return tuple(map(int, found.groups())) if found else ()
 
 
-QUEUES_SQLITE: Final = StoredFormat("queues.sqlite", {"0.1.0": 4, "0.2.0": 5}, "0.2.0")
-QUEUES_HISTORY: Final = StoredFormat("queues.sqlite with a capture's history", {"0.6.0": 6}, "0.6.0")
-"""It continues the versions of `QUEUES_SQLITE`, so the next version of either is 7."""
-QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2, "0.3.0": 4}, "0.3.0")
-QUEUES_MYSQL: Final = StoredFormat("queues in MySQL", {"0.3.0": 1}, "0.3.0")
-QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0, "0.3.0": 1}, "0.3.0")
+QUEUES_SQLITE: Final = StoredFormat("queues.sqlite", {"0.1.0": 4, "0.2.0": 5, "0.6.0": 6, "0.16.0": 7}, "0.16.0")
+"""Only a file with a capture's history had version 6."""
+QUEUES_POSTGRES: Final = StoredFormat("queues in PostgreSQL", {"0.1.0": 2, "0.3.0": 4, "0.16.0": 5}, "0.16.0")
+QUEUES_MYSQL: Final = StoredFormat("queues in MySQL", {"0.3.0": 1, "0.16.0": 2}, "0.16.0")
+QUEUES_REDIS: Final = StoredFormat("queues in Redis", {"0.1.0": 0, "0.3.0": 1, "0.16.0": 2}, "0.16.0")
 STORE_SCHEMES: Final = ("postgresql", "postgres", "mysql", "mariadb", "redis", "rediss")
 """The schemes of the addresses of these servers."""
 

@@ -17,7 +17,7 @@ from dep2p.calls.queues.async_library import AsyncLibrary, TaskGroup, Timer
 from dep2p.calls.queues.attempt_limit import AttemptLimit
 from dep2p.errors import Dep2pError, RetryMessage
 from dep2p.errors.outside_text import one_line
-from dep2p.protocols.queues.admin import QueueInfo, channel_limits
+from dep2p.protocols.queues.admin import QueueInfo, channel_limits, given_options
 from dep2p.protocols.queues.clients.prefetch import Prefetch
 from dep2p.protocols.queues.clients.process_queue import ProcessQueueEntry
 from dep2p.protocols.queues.clients.push_consumer import LAST_RENEWAL_S, HandlerFailure, PushCore, failure_of
@@ -114,7 +114,7 @@ class BasePushConsumer:
         prefetch = None if settings.cache_items else Prefetch(settings.concurrency, settings.items_max)
         has_own_attempts = settings.mode == "fifo" and settings.max_attempts is not None
         limits = channel_limits(info, self.channel)
-        patient = None if has_own_attempts else patient_retry(info.options, info.chosen, limits)
+        patient = None if has_own_attempts else patient_retry(given_options(info), limits)
         if patient and not settings.retry:
             self._patient_age_s = patient_age_s(info.options)
         self._core = PushCore(

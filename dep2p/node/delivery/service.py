@@ -12,7 +12,7 @@ from msgspec import structs
 
 from dep2p.base.arguments import as_bytes, check_number, check_text
 from dep2p.base.concurrency.wait_queue import Sleeper
-from dep2p.base.limits import Limits
+from dep2p.base.limits import Limits, delivery_age_s
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import Connection, Host
 from dep2p.identity import Identity
@@ -560,7 +560,7 @@ class ReliableDelivery:
                 age_s=max(0.0, (now_us - message.created_us) / 1e6),
                 last_error=message.reason,
                 may_have_been_taken=message.may_have_been_taken,
-                ttl_s=message.ttl_ms / 1_000 or self.context.limits.delivery_age_max_s,
+                ttl_s=message.ttl_ms / 1_000 or delivery_age_s(self.context.limits),
             )
             for message in self._lost.all()
         ]
@@ -674,7 +674,7 @@ class ReliableDelivery:
                 age_s=now - message.created_s,
                 last_error=_why_waiting(self._log, lane, message),
                 backlog=lane.backlog - at,
-                ttl_s=message.ttl_s or self.context.limits.delivery_age_max_s,
+                ttl_s=message.ttl_s or delivery_age_s(self.context.limits),
             )
             for lane in lanes
             for at, message in enumerate(islice(lane.core.unsettled.values(), count))

@@ -9,7 +9,7 @@ from typing import Final, LiteralString
 import pymysql
 from pymysql.constants import ER
 
-from dep2p.base.files.formats import QUEUES_MYSQL
+from dep2p.base.files.formats import QUEUES_MYSQL, StoredFormat
 from dep2p.errors import StoreError
 from dep2p.storage.compression import PackedRow
 from dep2p.storage.mysql.connection import MysqlConnection, code_of
@@ -66,6 +66,7 @@ def body_bytes_max(db: MysqlConnection) -> int:
 class MysqlSchema:
     """The tables of one store, whose names begin with ``prefix``. See `SqlDialect`."""
 
+    stored_format: StoredFormat = QUEUES_MYSQL
     local_settings: LiteralString = "true"
     """MySQL has no settings for one transaction: `MysqlConnection` sets the timeouts for its session."""
 

@@ -7,6 +7,7 @@ import msgspec
 from dep2p.base.files.formats import QUEUES_REDIS
 from dep2p.base.system.clocks import boot_s
 from dep2p.errors import StoreLockedError
+from dep2p.storage.conversion import report_conversion
 from dep2p.storage.lease import StoreLease, in_use, wait_until_free
 from dep2p.storage.redis.commands import RedisDb
 from dep2p.storage.redis.scripts import MARK, RELEASE, RENEW, TAKE
@@ -69,10 +70,13 @@ class LeaseKey:
         StoreLockedError."""
         last = wait_until_free(lambda: self.read(db), self.place)
         asked_s, lease = boot_s(), self._lease
-        taken = db.eval(TAKE, 1, self._prefix, last.term, round(last.renewed_unix_s * 1e6), lease.holder, lease.lease_s)
+        terms = (last.term, round(last.renewed_unix_s * 1e6), lease.holder, lease.lease_s)
+        taken = db.eval(TAKE, 1, self._prefix, *terms, QUEUES_REDIS.version, QUEUES_REDIS.oldest_reader)
         if not taken:
             raise in_use(self.place)
-        self.term, batch = msgspec.convert(taken, tuple[int, int])
+        self.term, batch, version = msgspec.convert(taken, tuple[int, int, int])
+        if version < QUEUES_REDIS.version:
+            report_conversion(self.place, QUEUES_REDIS, version)
         lease.renewed(asked_s)
         return batch
 

@@ -185,7 +185,10 @@ if redis.call('HGET', owner, 'sizes_epoch') ~= epoch then
 end
 epoch = redis.call('HINCRBY', owner, 'epoch', 1)
 redis.call('HSET', owner, 'sizes_epoch', epoch)
-return {epoch, tonumber(batch or '0')}
+-- Only the holder raises the format, so that an earlier release can work until then.
+local format = tonumber(redis.call('HGET', owner, 'format') or ARGV[5])
+if format < tonumber(ARGV[5]) then redis.call('HSET', owner, 'format', ARGV[5], 'oldest_reader', ARGV[6]) end
+return {epoch, tonumber(batch or '0'), format}
 """
 )
 """Takes the lease if its epoch and renewal are as the caller saw them. Returns the new epoch and the last batch."""

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, LiteralString, Protocol, TypeVar
 
+from dep2p.base.files.formats import StoredFormat
 from dep2p.storage.compression import PackedRow
 from dep2p.storage.shared_store import StoreOwner
 
@@ -35,6 +36,8 @@ class SqlDialect(Protocol[_Db_contra]):
 
     place: str
     """The server and the tables, human-readable."""
+    stored_format: StoredFormat
+    """The format that this release writes."""
     local_settings: LiteralString
     """A condition for each statement on the owner's row, which sets ``lock_ms``, ``idle_ms`` and ``sync``."""
 

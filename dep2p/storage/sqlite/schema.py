@@ -6,8 +6,7 @@ SQLite finds damage of its pages, not of their contents, so the rows have checks
 import sqlite3
 from typing import Final
 
-from dep2p.base.files.formats import QUEUES_HISTORY, QUEUES_SQLITE
-from dep2p.storage.sqlite.versions import write_version
+from dep2p.base.files.formats import QUEUES_SQLITE
 
 SCHEMA_1: Final = """
 create table definitions(key text primary key, value blob not null) without rowid;
@@ -50,7 +49,8 @@ create table segments(id integer primary key, items integer not null, bytes inte
 _SCHEMA_5: Final = "create table reserve(id integer primary key, data blob not null);"
 """Adds rows that only hold pages, for the time when the disk is full (reserve.py)."""
 MIGRATIONS: Final = (SCHEMA_1, SCHEMA_2, SCHEMA_3, _SCHEMA_4, _SCHEMA_5)
-"""Statements that lead from version n to n + 1."""
+"""Statements that lead from version n to n + 1. Later versions need none: 6 allows the tables of `add_history`, and 7
+allows null as a queue's option, which the queues' registry converts."""
 _HISTORY: Final = (
     "create table index_pages(id integer primary key, sum integer not null, data blob not null)",
     "create table block_topics(id integer primary key, data blob not null)",
@@ -66,9 +66,7 @@ def has_history(db: sqlite3.Connection) -> bool:
 
 
 def add_history(db: sqlite3.Connection) -> None:
-    """Allow them, in the caller's transaction. Only a capture does, so earlier releases still open all other files."""
+    """Allow them, in the caller's transaction. Only a capture needs them."""
     if not has_history(db):
         for statement in _HISTORY:
             db.execute(statement)
-        if db.execute("pragma user_version").fetchone()[0] < QUEUES_HISTORY.version:
-            write_version(db, QUEUES_HISTORY)

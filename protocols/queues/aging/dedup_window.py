@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Protocol
 from dep2p.errors import QueueFullError
 from dep2p.protocols.queues.message import NewMessage
 from dep2p.protocols.queues.names import ALREADY
-from dep2p.protocols.queues.options import QueueOptions
+from dep2p.protocols.queues.options import OptionsInForce
 from dep2p.protocols.queues.records import Run
 
 _DIGEST_BYTES: Final = 16
@@ -29,7 +29,7 @@ _AHEAD_US: Final = 1_000_000
 class WindowQueue(Protocol):
     """The queue, as its window uses it."""
 
-    options: QueueOptions
+    options: OptionsInForce
     partition_ids: tuple[int, ...]
     counts: Counter[str]
 

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 from msgspec import DecodeError, msgpack
 
 from dep2p.protocols.queues.aging.expiry_clock import ExpiryClock
-from dep2p.protocols.queues.options import QueueOptions
+from dep2p.protocols.queues.options import OptionsInForce
 
 _NOTE: Final = "clock"
 _HOLDING_US: Final = 3_000_000
@@ -16,7 +16,7 @@ _HOLDING_US: Final = 3_000_000
 class ExpiringQueue(Protocol):
     """A queue, as its expiry uses it."""
 
-    options: QueueOptions
+    options: OptionsInForce
     notes: dict[str, bytes]
     is_deleted: bool
 
@@ -26,7 +26,7 @@ class ExpiringQueue(Protocol):
     def set_note(self, name: str, raw: bytes | None) -> None: ...
 
 
-def lifetime_s(options: QueueOptions) -> float:
+def lifetime_s(options: OptionsInForce) -> float:
     """Return the age at which a finished message expires; 0: never."""
     return min(filter(None, (options.retention_s, options.ttl_s)), default=0.0)
 

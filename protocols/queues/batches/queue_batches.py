@@ -39,7 +39,7 @@ from dep2p.protocols.queues.jobs import (
 )
 from dep2p.protocols.queues.message import NewMessage, author_mark
 from dep2p.protocols.queues.names import check_name, is_ephemeral, queue_of_shard
-from dep2p.protocols.queues.options import QueueOptions
+from dep2p.protocols.queues.options import OptionsInForce
 from dep2p.protocols.queues.partition_log import PartitionLog
 from dep2p.protocols.queues.range_set import Ranges, joined
 from dep2p.protocols.queues.records import DeadLetterRow
@@ -89,7 +89,7 @@ class _BatchChannel(Protocol):
 class _BatchQueue(Protocol):
     namespace: str
     name: str
-    options: QueueOptions
+    options: OptionsInForce
     partition_ids: tuple[int, ...]
     is_ephemeral: bool
     logs: dict[int, PartitionLog]

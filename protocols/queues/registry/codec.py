@@ -20,7 +20,7 @@ from dep2p.protocols.queues.flow.limits import (
 from dep2p.protocols.queues.flow.moves import NO_MOVES, NOT_MOVED, QueueMoves, ShardMove
 from dep2p.protocols.queues.flow.schedule import StoredSchedule
 from dep2p.protocols.queues.names import is_ephemeral
-from dep2p.protocols.queues.options import COUNT_STORED_MAX, QueueOptions, options_as_dict, portable_options
+from dep2p.protocols.queues.options import COUNT_STORED_MAX, DEFAULTS, QueueOptions, compact_options, options_as_dict
 from dep2p.protocols.queues.ordering.placement import Served, ShardLocation, locations_from
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.queues.queue import Queue
@@ -31,7 +31,8 @@ _OPTIONS_KEY: Final = encode_canonical("options")
 _EMPTY_MAP: Final = encode_canonical({})
 _BIG_NUMBER_TAG: Final = b"\xc2"
 _OPTIONS_TRIED: Final = 16
-_OPTIONS: Final = options_as_dict(QueueOptions())
+_VERSION: Final = 2
+_OPTIONS: Final = options_as_dict(QueueOptions()) | DEFAULTS
 """The known options, and by their defaults the type of each."""
 
 
@@ -64,6 +65,8 @@ class QueueDefinition(NamedTuple):
     """The stored form of a queue."""
 
     options: QueueOptions
+    has_nulls: bool
+    """Whether an option that nobody has set is None. Otherwise it has its default, and the queue's notes tell."""
     partitions: list[int]
     routes: RouteTable | None
     """The routes; None: those of a new queue."""
@@ -89,7 +92,9 @@ class _StoredChannel(msgspec.Struct, array_like=True):
 class _StoredQueue(msgspec.Struct, kw_only=True):
     """The map of a queue's definition. Other fields, of a later release, go to `UnknownFields`."""
 
-    options: dict[str, bool | int | str]
+    version: int = 1
+    """From 2 on, an option that nobody has set is null."""
+    options: dict[str, bool | int | str | None]
     """Numbers with a fraction are texts: our CBOR has none."""
     partitions: list[int]
     paused: bool
@@ -142,6 +147,7 @@ def decode_queue(raw: bytes, key: str, known_options: dict[bytes, QueueOptions])
             known_options[as_written] = options
     return QueueDefinition(
         options,
+        stored.version >= _VERSION,
         stored.partitions,
         None if stored.routes is None else RouteTable.from_value(stored.routes),
         stored.paused,
@@ -171,13 +177,16 @@ def _without_big_numbers(raw: bytes) -> bytes:
     return raw
 
 
-def _stored_options(stored: Mapping[str, bool | int | str]) -> QueueOptions:
+def _stored_options(stored: Mapping[str, bool | int | str | None]) -> QueueOptions:
     """Releases up to 0.10.0 stored a node's default with the type that its program gave it, such as 1e6 for a count."""
     known: dict[str, Any] = {name: value for name, value in stored.items() if name in _OPTIONS}
     for name, value in known.items():
-        if isinstance(_OPTIONS[name], str) and not isinstance(value, str):
+        if value is None:
+            if name not in DEFAULTS:
+                raise ValueError(f"the option {name} is null: it must have a value")
+        elif isinstance(_OPTIONS[name], str) and not isinstance(value, str):
             raise ValueError(f"the option {name} is {value!r}: it must be a text")
-        if isinstance(value, str) and not isinstance(_OPTIONS[name], str):
+        elif isinstance(value, str) and not isinstance(_OPTIONS[name], str):
             known[name] = float(value)
     return QueueOptions(**known)
 
@@ -193,10 +202,18 @@ def _unknown_fields(value: dict[str, object], stored: _StoredQueue) -> UnknownFi
 
 def queue_value(queue: Queue) -> dict[str, object]:
     """Return the stored form of a queue; the counterpart of `decode_queue`."""
+    return {"version": _VERSION, **_queue_value(queue, queue.given)}
+
+
+def moving_shard_value(queue: Queue) -> dict[str, object]:
+    """Return the form in which a shard travels: version 1, since a node of 0.15.0 may receive it."""
+    return _queue_value(queue, queue.options)
+
+
+def _queue_value(queue: Queue, written: QueueOptions) -> dict[str, object]:
     unknown = queue.unknown_fields or _ALL_KNOWN
     options = {
-        key: repr(value) if isinstance(value, float) else value
-        for key, value in portable_options(queue.options).items()
+        key: repr(value) if isinstance(value, float) else value for key, value in compact_options(written).items()
     }
     channels = {
         name: [

@@ -6,13 +6,14 @@ import msgspec
 
 from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.batches.stored import KIND, BatchRecord, decode_record, is_batch_name
+from dep2p.protocols.queues.chosen_options import given_in_notes, notes_of_shard
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.flow.moves import NO_MOVES, ShardMove
 from dep2p.protocols.queues.operations.moves import ShardChannelState, ShardState
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import Cursor, CursorChange, DeadLetterRow, PartitionRecord, StateRow, StoreBatch
-from dep2p.protocols.queues.registry.codec import queue_value
+from dep2p.protocols.queues.registry.codec import moving_shard_value, queue_value
 from dep2p.protocols.queues.registry.registry import QueueRegistry
 from dep2p.protocols.wire.cbor import encode_canonical
 
@@ -41,13 +42,14 @@ def state_of(queue: Queue, record: PartitionRecord, definitions: Mapping[str, by
                 epoch=max(epochs, default=0),
             )
     keys = [(key.split("/", 2), key) for key in _remembered_keys(queue) if key in definitions]
+    notes = [("note", name, raw) for name, raw in notes_of_shard(queue.given).items()]
     return ShardState(
-        definition=encode_canonical(queue_value(queue)),
+        definition=encode_canonical(moving_shard_value(queue)),
         last_seq=record.last_seq,
         trimmed=record.trimmed,
         gaps=record.gaps,
         channels=channels,
-        remembered=[(kind, name, definitions[key]) for (kind, _partition, name), key in keys],
+        remembered=[(kind, name, definitions[key]) for (kind, _partition, name), key in keys] + notes,
     )
 
 
@@ -80,6 +82,8 @@ def definitions_of_arrived(arriving: Queue, state: ShardState) -> dict[str, byte
     is_shard = shard.serves is not None and not (shard.locations or shard.pending_expansion or shard.is_expanded)
     if not is_shard or shard.channels.keys() != state.channels.keys():
         raise ProtocolError("the other node sent a state that is not a shard's")
+    notes = {name: raw for kind, name, raw in state.remembered if kind == "note"}
+    shard.set_options(given_in_notes(shard.options, notes))
     shard.partition_ids, shard.made_by, shard.moves = (move.partition,), arriving.made_by, NO_MOVES
     shard.move = ShardMove(number=move.number, stage="arrived", secret=move.secret)
     groups: dict[str, bytes] = {}

@@ -3,19 +3,21 @@
 import pytest
 import trio
 
-from dep2p.protocols.queues import chosen_options
+from dep2p.protocols.queues.options import DEFAULTS, _with_defaults
 from dep2p.testing import MemoryRealm
 
 
 @pytest.fixture(autouse=True)
 def usual_limit_of_ten(monkeypatch):
     """Let ten pass for the default, so that no test needs 100,000 jobs."""
-    monkeypatch.setitem(chosen_options._USUAL, "dead_items_max", 10)
+    monkeypatch.setitem(DEFAULTS, "dead_items_max", 10)
+    _with_defaults.cache_clear()
+    yield
+    _with_defaults.cache_clear()
 
 
 async def create(client, *, is_chosen=False, **options):
-    every_option = {} if is_chosen else chosen_options._USUAL
-    await client.queues.create("jobs", every_option | {"dead_items_max": 10} | options)
+    await client.queues.create("jobs", {"dead_items_max": 10 if is_chosen else None} | options)
 
 
 async def reject(client, numbers):

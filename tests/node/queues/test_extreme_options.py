@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dep2p import Identity, Node, QueueOptions, QueueSettings
-from dep2p.protocols.queues.options import portable_options
+from dep2p.protocols.queues.options import compact_options
 from dep2p.testing import MemoryNetwork, open_nodes
 
 LARGEST = 2**64 - 1
@@ -48,8 +48,8 @@ async def test_a_default_counts_as_the_nearest_value_that_can_be_stored(start, n
 @odd_options
 async def test_a_store_opens_with_an_option_as_earlier_releases_wrote_it(start, monkeypatch, name, given, expected):
     with monkeypatch.context() as patch:
-        as_given = lambda options: portable_options(options) | {name: given}  # noqa: E731
-        patch.setattr("dep2p.protocols.queues.registry.codec.portable_options", as_given)
+        as_given = lambda options: compact_options(options) | {name: given}  # noqa: E731
+        patch.setattr("dep2p.protocols.queues.registry.codec.compact_options", as_given)
         async with start() as queues:
             for queue in ("first", "second"):
                 await (await queues.create(queue)).publish(b"kept")

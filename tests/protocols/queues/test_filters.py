@@ -5,7 +5,7 @@ import pytest
 from dep2p.errors import ProtocolError
 from dep2p.protocols.queues.attributes import encode_options
 from dep2p.protocols.queues.filters import Filter
-from dep2p.protocols.queues.options import QueueOptions, portable_options
+from dep2p.protocols.queues.options import QueueOptions, compact_options
 from dep2p.protocols.queues.wire.admin import explained_refusal
 from dep2p.protocols.rights.seal_mark import MARK
 
@@ -58,4 +58,4 @@ def test_the_refusals_of_an_older_broker_name_its_age():
     assert "too old for the filter" in str(explained_refusal(refusal, "key = a"))
     assert explained_refusal(refusal, "kye = a") is refusal
     assert "too old" in str(explained_refusal(ProtocolError("there is no option 'compression' of a queue: there are")))
-    assert "compression" not in portable_options(QueueOptions())
+    assert "compression" not in compact_options(QueueOptions())

@@ -18,6 +18,7 @@ from dep2p.protocols.queues.range_set import Ranges
 from dep2p.protocols.queues.records import StoreBatch
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.sqlite.backup import count_messages
+from dep2p.storage.sqlite.schema import has_history
 from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.storage.sqlite.wal import log_of
 from tests.storage.sqlite.blocks_setup import everything, opened
@@ -164,8 +165,16 @@ def test_a_removed_partition_takes_its_blocks_and_its_index_along(tmp_path):
             assert db.execute(f"select count(*) from {table}").fetchone() == (0,)
 
 
-@pytest.mark.parametrize(("partition", "expected"), [(1, (6, "0.6.0")), (2, (5, "0.2.0"))])
-def test_only_a_capture_closes_the_file_to_earlier_releases(tmp_path, partition, expected):
+@pytest.mark.parametrize(("partition", "expected"), [(1, True), (2, False)])
+def test_only_a_capture_adds_the_tables_of_history(tmp_path, partition, expected):
     store = sealed(tmp_path, [replace(row, partition=partition) for row in readings(2)])
     with contextlib.closing(store), store.reading_rows() as db:
-        assert db.execute("select * from pragma_user_version, format").fetchone() == expected
+        assert has_history(db) == expected
+
+
+def test_a_file_with_history_is_converted_without_a_copy(tmp_path, caplog):
+    with contextlib.closing(sealed(tmp_path, readings(2))) as store, store.reading_rows() as db:
+        db.execute("pragma user_version=6")
+    with contextlib.closing(opened(tmp_path)) as store, store.reading_rows() as db:
+        assert db.execute("select * from pragma_user_version, format").fetchall() == [(7, "0.16.0")]
+    assert "from format 6 to 7" in caplog.text and not list(tmp_path.glob("*.format-*"))

@@ -6,6 +6,7 @@ from typing import Final
 
 import dep2p
 from dep2p.base.concurrency.imports import import_in_thread
+from dep2p.base.limits import limits_in_force
 from dep2p.config.values import nearest
 from dep2p.control.calls import EmptyCall
 from dep2p.control.replies import (
@@ -143,7 +144,7 @@ async def configuration(control: Control, _request: HttpRequest) -> ASGIApp:
 
 async def limits(control: Control, _request: HttpRequest) -> ASGIApp:
     """Return every limit of the node and of the control API."""
-    node, bounds = dataclasses.asdict(control.node.limits), dataclasses.asdict(control.bounds)
+    node, bounds = limits_in_force(control.node.limits), dataclasses.asdict(control.bounds)
     return json_response(LimitsSummary(node=node, control=bounds))
 
 

@@ -16,6 +16,7 @@ from typing import Final
 import trio
 from msgspec import Struct, msgpack, structs
 
+from dep2p.base.limits import delivery_age_s
 from dep2p.errors import ProtocolError
 from dep2p.identity import verify
 from dep2p.node.delivery.context import DeliveryContext
@@ -82,7 +83,7 @@ class KnownReaders:
         self.directory: ReaderDirectory = ReaderDirectory()
         self.own_shares: OwnShares = OwnShares()
         self.subscribers: list[ListingChanged] = []
-        self.usual_ttl_s: float = context.limits.delivery_age_max_s
+        self.usual_ttl_s: float = delivery_age_s(context.limits)
         self.absent_subscriber_s: float = context.limits.pubsub_absent_subscriber_s
         self._context = context
         self._membership = membership

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from dep2p.base.limits import has_chosen_age
+from dep2p.base.limits import delivery_age_s
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.protocols.delivery.lanes import split_key
@@ -37,7 +37,7 @@ def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow
     (peer, lane), now = split_key(key), trio.current_time()
     found: list[Receipt] = []
     context.ages.review()
-    usual_s = {USUAL_TTL_MS: 0.0, 0: 0.0 if has_chosen_age(context.limits) else _EARLIER_TTL_S}
+    usual_s = {USUAL_TTL_MS: 0.0, 0: _EARLIER_TTL_S if context.limits.delivery_age_max_s is None else 0.0}
     for row in rows:
         created_s = now - context.ages.age_s(row.created_us, now)
         topic = row.topic if row.head else decode_topic_record(row.body).topic
@@ -134,7 +134,7 @@ class DiskTail:
         return min(self.unfilled.values(), default=self._last + 1)
 
     def _expiry_of(self, receipt: Receipt) -> float:
-        return receipt.created_s + (receipt.ttl_s or self._context.limits.delivery_age_max_s)
+        return receipt.created_s + (receipt.ttl_s or delivery_age_s(self._context.limits))
 
     async def read(self, bytes_max: int) -> list[Receipt]:
         """Load the next page of messages from disk, and stop counting them as only on disk. Raises StoreError.

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import structs
 
+from dep2p.base.limits import delivery_age_s
 from dep2p.host.interface import Connection
 from dep2p.node.delivery.base.signatures import sign_records
 from dep2p.node.delivery.context import DeliveryContext
@@ -38,7 +39,7 @@ class FrameWriter:
         self._roomy_bytes = max(_RECORDS_BYTES, context.limits.message_bytes_max - _RECORDS_BYTES)
         """A publish up to this size leaves room in its frame for a report of lost messages."""
         self._gaps = context.gaps
-        self._usual_ttl_s = context.limits.delivery_age_max_s
+        self._usual_ttl_s = delivery_age_s(context.limits)
 
     def encode_direct(self, messages: list[Receipt]) -> list[bytes]:
         """Encode direct messages, whose headers are already encoded in ``head``."""

@@ -23,6 +23,7 @@ from dep2p.protocols.queues import admin
 from dep2p.protocols.queues.admin import AdminReply, AdminRequest, R
 from dep2p.protocols.queues.aging.retention import with_retention
 from dep2p.protocols.queues.attributes import readable_attributes
+from dep2p.protocols.queues.chosen_options import given_in_request
 from dep2p.protocols.queues.names import is_ephemeral, message_id, parse_message_id
 from dep2p.protocols.queues.operations import (
     batches,
@@ -103,14 +104,15 @@ class BrokerAdmin:
         access = None if request.access is None else parse_access(request.access, rights.of(namespace, name))
         changed = None if access == rights.of(namespace, name) else access
         queues, defaults = self._engine.registry.queues, self._engine.defaults
-        options = options_to_create(request.options, defaults, queues.get((namespace, name)))
+        given = given_in_request(request.options, request.chosen)
+        options = options_to_create(given, defaults, queues.get((namespace, name)))
         captures = self._engine.captures.get(namespace)
         if options.capture:
             if captures is None or is_ephemeral(name):
                 raise ValueError("only a non-ephemeral queue in a realm can capture topics: name the realm (--realm)")
             captures.check(name, options.capture, self._member)
         await self._engine.create_queue(namespace, name, options, self._member, changed)
-        if note_create(self._engine.registry.find(namespace, name), request, defaults):
+        if note_create(self._engine.registry.find(namespace, name), given, defaults):
             await self._engine.flush()
         if options.capture and captures is not None:
             await captures.review()
@@ -265,7 +267,7 @@ class BrokerAdmin:
         await self._engine.change(
             self._namespace,
             request.queue,
-            lambda changes: changes.set_retention(with_retention(changes.queue.options, request)),
+            lambda changes: changes.set_retention(with_retention(changes.queue.given, request)),
         )
         return admin.Done()
 

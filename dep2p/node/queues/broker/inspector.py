@@ -22,7 +22,7 @@ from dep2p.protocols.queues.admin import (
 from dep2p.protocols.queues.aging.retention import retains
 from dep2p.protocols.queues.blocks import BlockPart, MessageBlock
 from dep2p.protocols.queues.channel import Channel
-from dep2p.protocols.queues.chosen_options import chosen_of
+from dep2p.protocols.queues.chosen_options import chosen_in
 from dep2p.protocols.queues.exclusive_channel import ExclusiveChannel
 from dep2p.protocols.queues.failure_history import failures_of
 from dep2p.protocols.queues.message import QueuedMessage, damaged, decode_row, encode_meta, is_damaged
@@ -97,7 +97,7 @@ class QueueInspector:
         return QueueInfo(
             **numbers,
             options=queue.options,
-            chosen=chosen_of(queue),
+            chosen=chosen_in(queue.given),
             access=access,
             channels=channels,
             limits=queue.pace.limits,

@@ -87,7 +87,7 @@ from dep2p.protocols.queues.admin import (
     ShardInfo,
     operation_of,
 )
-from dep2p.protocols.queues.chosen_options import chosen_of
+from dep2p.protocols.queues.chosen_options import chosen_in, given_in_request
 from dep2p.protocols.queues.flow.limits import NO_QUEUE_LIMITS, share_of
 from dep2p.protocols.queues.names import is_ephemeral, is_shard_of, shard_name
 from dep2p.protocols.queues.operations.catalog import OPERATIONS, Pacing
@@ -314,7 +314,7 @@ class QueueController:
         count = options.get("partitions")
         if not isinstance(count, int) or not nodes or not len(dict.fromkeys(nodes)) <= count <= NODES_MAX:
             raise ValueError(f"{count} partitions for {len(dict.fromkeys(nodes))} nodes: every node needs at least one")
-        wanted = self._engine.options_from(options)
+        wanted = self._engine.options_from(given_in_request(options, request.chosen))
         access = None if request.access is None else parse_access(request.access, self._rights.of(*key))
         # Nothing is made before each node has said that it can make its shards.
         await self._shards.may_create({node: shard_name(name, 0, self._own) for node in nodes}, requester)
@@ -368,7 +368,7 @@ class QueueController:
             await self._shards.ask_all(
                 queue, lambda location: create_shard(queue, location, self._access(queue, location.node))
             )
-        elif chosen_of(queue):
+        elif chosen_in(queue.given):
             await self._pass_on_choices(queue)
         return replace(reply, shards=_shards(queue.locations))
 
@@ -376,7 +376,7 @@ class QueueController:
         """Tell the shards that answer which options a repeated creation has chosen. A lost one is not made anew."""
         found = await self._shards.ask_all(queue, lambda each: DescribeQueue(queue=each.shard), is_needed=False)
         for partition, location in queue.locations.items():
-            if partition in found and set(chosen_of(queue)).difference(found[partition].chosen):
+            if partition in found and set(chosen_in(queue.given)).difference(found[partition].chosen):
                 await self._shards.ask(location.node, create_shard(queue, location, self._access(queue, location.node)))
 
     async def _undo(self, queue: Queue, why: Exception) -> None:

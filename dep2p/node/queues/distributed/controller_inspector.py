@@ -22,8 +22,8 @@ from dep2p.protocols.queues.admin import (
     QueueSummary,
     ReadAckFloors,
 )
-from dep2p.protocols.queues.chosen_options import lets_overtake
 from dep2p.protocols.queues.jobs import summed_batches
+from dep2p.protocols.queues.options import lets_overtake
 from dep2p.protocols.queues.ordering.placement import Placement, ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.protocols.queues.read_marks import summed_lags
@@ -46,7 +46,7 @@ class ControllerInspector:
         """Return the route table, with the counts of each partition's node unless it is to be brief. ``local``: the
         table as this node has it."""
         # On another shard, a key's later messages would reach a FIFO worker before the earlier ones.
-        is_fifo = any(each.is_exclusive for each in queue.channels.values()) and not lets_overtake(queue)
+        is_fifo = any(each.is_exclusive for each in queue.channels.values()) and not lets_overtake(queue.given)
         placement = Placement(queue.routes, queue.locations, "strict" if is_fifo else queue.options.order)
         shown = {each.partition: each for each in local.partitions}
         located = {partition: location for partition, location in queue.locations.items() if partition in shown}

@@ -11,8 +11,8 @@ from dep2p.node.queues.access import Who
 from dep2p.node.queues.broker.ownership import StoreOwnership
 from dep2p.node.queues.distributed.shard_client import ShardClient
 from dep2p.protocols.queues.admin import AccessChange, CreateQueue
-from dep2p.protocols.queues.chosen_options import chosen_of
-from dep2p.protocols.queues.options import portable_options
+from dep2p.protocols.queues.chosen_options import chosen_in
+from dep2p.protocols.queues.options import compact_options
 from dep2p.protocols.queues.ordering.placement import ShardLocation
 from dep2p.protocols.queues.queue import Queue
 from dep2p.types import PeerId, RealmId
@@ -44,8 +44,8 @@ def who_of(who: Who, nodes: Sequence[str]) -> str | tuple[str, ...]:
 
 def create_shard(queue: Queue, location: ShardLocation, access: AccessChange) -> CreateQueue:
     """Return the request that makes a shard of a queue, or sets the access of one that is there."""
-    options = {**portable_options(queue.options), "partitions": 1}
-    return CreateQueue(queue=location.shard, options=options, chosen=chosen_of(queue), access=access)
+    options = {**compact_options(queue.options), "partitions": 1}
+    return CreateQueue(queue=location.shard, options=options, chosen=chosen_in(queue.given), access=access)
 
 
 class FailoverGroupSync:

@@ -211,7 +211,7 @@ class Queues(QueueBroker, BaseQueues):
     async def create(
         self,
         name: str,
-        options: QueueOptions | Mapping[str, OptionValue] | None = None,
+        options: QueueOptions | Mapping[str, OptionValue | None] | None = None,
         *,
         access: Access | None = None,
         nodes: Sequence[str] = (),

@@ -152,7 +152,7 @@ async def test_an_old_capture_converts_through_kills_in_the_space_that_it_has(
     async with hubs.run() as hub:
         await hub.queues.of().create("readings", {"capture": "sensors.>"})
     write_past(tmp_path / "hub", FleetPast(3_000, 1, 1.7e9), is_sealed=False)
-    assert hubs.sql("pragma user_version") == [(5,)]
+    assert not hubs.sql("select 1 from sqlite_master where name = 'index_pages'")
     [(pages,)], seen = hubs.sql("pragma page_count"), []
     for allowed.seals in (0, 2, 5, 99):
         async with hubs.run(is_killed=True) as hub:

@@ -6,7 +6,6 @@ import trio
 from dep2p import CaughtUp
 from dep2p.protocols.queues import capturing
 from dep2p.protocols.queues.aging import retention
-from dep2p.protocols.queues.registry import changes
 from dep2p.testing import MemoryRealm
 
 WEEK_S, MONTH_S = 70.0, 300.0
@@ -77,8 +76,7 @@ async def test_a_chosen_retention_holds_even_at_the_value_of_the_default(autojum
         assert (await client.queues.of("test").info("events")).kept == 0
 
 
-async def test_a_longer_retention_that_was_set_after_a_rollback_holds(autojump_clock, monkeypatch):
-    monkeypatch.setattr(changes, "USUAL_RETENTION_NOTE", "unknown")  # as 0.14.0 leaves the note in place
+async def test_a_longer_retention_that_was_set_later_holds(autojump_clock):
     async with MemoryRealm().client() as client:
         queues = await leave_one_unread(client)
         await queues.set_retention("events", retention_s=3 * MONTH_S)

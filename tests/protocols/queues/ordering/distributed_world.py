@@ -83,7 +83,6 @@ class Node:
         broker = self.broker = Broker(self)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         broker.registry.new_partition_ids(first_partition - 1)  # each node has numbers of its own
         self.queue = broker.registry.create("", "jobs", options)
-        self.queue.set_note("chosen", b"order")
 
     @property
     def wall_us(self) -> int:

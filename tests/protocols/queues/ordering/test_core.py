@@ -362,7 +362,6 @@ class Member:
 def _ordered(partitions: int = 1, **options: object) -> tuple[World, Queue, ExclusiveChannel]:
     world = World()
     queue = world.create("jobs", partitions=partitions, **{"order": "strict", **options})
-    queue.set_note("chosen", b"order")
     channel = world.channel(queue, exclusive=True)
     assert isinstance(channel, ExclusiveChannel)
     return world, queue, channel

@@ -551,7 +551,6 @@ class World:
             max_attempts=self.plan.max_attempts,
         )
         queue = broker.registry.create("", "jobs", options)
-        queue.set_note("chosen", b"order")
         queue.create_channel("work", exclusive=True)
         batch = broker.registry.take_changes()
         self.store.commit(copy.deepcopy(batch))

@@ -21,7 +21,7 @@ async def set_limits(engine: EngineCore, namespace: str, request: LimitQueue | L
         # Setting the same limits again, as programs do at each start, grants no new burst.
         if isinstance(request, LimitQueue):
             if request.msg_timeout_max_s is not None:
-                queue.options = replace(queue.options, msg_timeout_max_s=request.msg_timeout_max_s)
+                queue.set_options(replace(queue.given, msg_timeout_max_s=request.msg_timeout_max_s))
             if queue.pace.limits != request.limits:
                 queue.pace = PublishPace(request.limits)
             return
