@@ -55,10 +55,12 @@ class Parcel(Struct, array_like=True, omit_defaults=True, frozen=True):
     """Counts of the messages that the reader has lost, as in `RecordBatch.gaps`. A parcel with gaps has only one
     address."""
     gaps_id: _Count = 0
+    has_default_ttl: list[bool] = []
+    """As in `RecordBatch`. `default_ttl_flags` expands it."""
 
     def __post_init__(self) -> None:
         count = len(self.records)
-        if not len(self.ages_s) == len(self.left_s) == count:
+        if not len(self.ages_s) == len(self.left_s) == count or len(self.has_default_ttl) not in (0, 1, count):
             raise ValueError("its times do not match its records")
         if any(each.first + count - 1 > NUMBER_MAX for each in self.addresses):
             raise ValueError("its numbers are too high")

@@ -20,7 +20,8 @@ from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.lane_choice.client_lanes import ClientLanes
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.receipts import DISPENSABLE, Receipt, copy_of_receipt
-from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS, stored_receipts
+from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS
+from dep2p.node.delivery.sending.rows import stored_receipts, stored_ttl
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.logged import mark_of
 from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, UNASKED_LANE, split_key
@@ -38,7 +39,7 @@ from dep2p.protocols.delivery.late_readers import (
     stored_plans,
 )
 from dep2p.protocols.delivery.records import decode_topic_record, encode_topic_record
-from dep2p.storage.delivery_store import USUAL_TTL_MS, OutboxRow, SendWindowRow
+from dep2p.storage.delivery_store import OutboxRow, SendWindowRow
 
 _PAGE_BYTES: Final = 262_144
 
@@ -217,11 +218,12 @@ class Backfill:
 
     async def _commit(self, plan: BackfillPlan, target: PeerSender, made: list[Receipt]) -> bool:
         realm, stamp_us = self._context.realm_id, self._context.ages.stamp_us
-        ttls_ms = [round(one.ttl_s * 1e3) or USUAL_TTL_MS for one in made]
-        rows = [
-            OutboxRow(realm, target.key, one.number, stamp_us(one.created_s), "", "", b"", one.flags, one.body, ttl_ms)
-            for one, ttl_ms in zip(made, ttls_ms, strict=True)
-        ]
+        rows: list[OutboxRow] = []
+        for each in made:
+            at_us, (flag, ttl_ms) = stamp_us(each.created_s), stored_ttl(self._context, each)
+            rows.append(
+                OutboxRow(realm, target.key, each.number, at_us, "", "", b"", each.flags | flag, each.body, ttl_ms)
+            )
         # A backlog that has filled the disk can leave it only through its copies, one page at a time.
         self._journal.add(commit := _PageCommit(realm, target, rows, plan, may_spend=not target.items))
         await commit.ended.wait()

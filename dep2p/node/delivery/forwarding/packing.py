@@ -12,7 +12,7 @@ from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.receipts import Receipt, seconds_left
 from dep2p.node.delivery.sending.sender import READ_BYTES
 from dep2p.protocols.delivery.parcels import Parcel, ParcelAddress, shared_runs, signed_with
-from dep2p.protocols.delivery.records import TopicRecord
+from dep2p.protocols.delivery.records import TopicRecord, folded
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.types import peer_id_bytes
 
@@ -85,7 +85,7 @@ def make_parcel(
     now = trio.current_time()
     ages_s = [max(0, int(now - each.created_s)) for each in receipts]
     left_s = [seconds_left(each, now, log.policy.age_max_s) for each in receipts]
-    return Parcel(addresses, records, ages_s, left_s)
+    return Parcel(addresses, records, ages_s, left_s, has_default_ttl=folded([not each.ttl_s for each in receipts]))
 
 
 def sign_parcel(log: MessageLog, parcel: Parcel) -> bytes:

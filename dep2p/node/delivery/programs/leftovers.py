@@ -10,7 +10,6 @@ from typing import Final
 
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.context import DeliveryContext
-from dep2p.node.delivery.types import TTL_MAX_S
 from dep2p.protocols.delivery.states import PATIENCE_S
 
 _MARGIN_S: Final = 10.0
@@ -57,6 +56,7 @@ class StoredLeftovers:
 
 def _due_s(arrival: Arrival) -> float:
     left_s = arrival.left_s - _ROUNDING_S
-    if left_s > TTL_MAX_S - PATIENCE_S:  # it has the default time to live, so its publisher waits only that long
-        left_s -= TTL_MAX_S - PATIENCE_S
+    awaited_s = PATIENCE_S - arrival.age_s - _ROUNDING_S
+    if arrival.has_default_ttl and awaited_s > 0:  # its publisher gives up on the receipt long before it expires
+        left_s = min(left_s, awaited_s)
     return arrival.came_s + left_s - min(_MARGIN_S, left_s / 2)

@@ -5,21 +5,18 @@ it, so the lane keeps its order with a bounded window.
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
-
-import trio
 
 from dep2p.base.limits import delivery_age_s
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.receipts import Receipt
-from dep2p.protocols.delivery.lanes import split_key
-from dep2p.protocols.delivery.records import decode_topic_record
+from dep2p.node.delivery.sending.rows import stored_receipts
 from dep2p.protocols.delivery.sender import NONE_PAGED, SETTLED_STEP, TOO_OLD, SendWindow
 from dep2p.protocols.delivery.states import DeliveryState
 from dep2p.protocols.delivery.wire import WINDOW_MAX
-from dep2p.storage.delivery_store import SPARSE_NOTE, USUAL_TTL_MS, OutboxRow
+from dep2p.storage.delivery_store import SPARSE_NOTE
 
 PAGE_ITEMS: Final = 512
 REACH: Final = WINDOW_MAX - 2 * SETTLED_STEP
@@ -28,22 +25,6 @@ REACH: Final = WINDOW_MAX - 2 * SETTLED_STEP
 It is less than the receive window's size, because the receiver learns of a new ack floor with a delay.
 """
 _REVIEW_S: Final = 1.0
-_EARLIER_TTL_S: Final = 300.0
-"""The default time to live up to release 0.14.0. Its messages keep that, so that an upgrade revives no old command."""
-
-
-def stored_receipts(context: DeliveryContext, key: str, rows: Iterable[OutboxRow]) -> list[Receipt]:
-    """Rebuild the receipts of a lane's messages from their stored rows."""
-    (peer, lane), now = split_key(key), trio.current_time()
-    found: list[Receipt] = []
-    context.ages.review()
-    usual_s = {USUAL_TTL_MS: 0.0, 0: _EARLIER_TTL_S if context.limits.delivery_age_max_s is None else 0.0}
-    for row in rows:
-        created_s = now - context.ages.age_s(row.created_us, now)
-        topic = row.topic if row.head else decode_topic_record(row.body).topic
-        fields = row.head, row.flags, row.body, created_s, True, usual_s.get(row.ttl_ms, row.ttl_ms / 1_000), row.number
-        found.append(Receipt(*fields, peer=peer, name=row.name or topic, topic=topic, lane=lane))
-    return found
 
 
 class DiskTail:

@@ -91,6 +91,7 @@ class FrameWriter:
         batch = RecordBatch(signature, records, [], ages_s, *gaps)
         if messages[0].lane in TOPIC_LANES:  # only these go straight into seats
             batch.left_s = [seconds_left(each, now, self._usual_ttl_s) for each in messages]
+            batch.has_default_ttl = [not each.ttl_s for each in messages]
         return encode_records(numbers, batch, self._compression)
 
 

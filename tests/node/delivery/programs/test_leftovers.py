@@ -52,6 +52,25 @@ def test_stored_leftovers_wait_as_long_as_they_can_and_are_then_acknowledged(
     in_a_fleet(story)(tmp_path)
 
 
+@pytest.mark.parametrize("author", ["member", "leaf"])
+@pytest.mark.parametrize(
+    ("setting_s", "ttl_s", "is_awaited_longer"), [(WEEK_S, None, False), (WEEK_S, 30 * 86_400, True)]
+)
+def test_leftovers_are_acknowledged_early_only_if_their_publisher_gave_no_time_to_live(
+    tmp_path, author, setting_s, ttl_s, is_awaited_longer
+):
+    async def story(fleet):
+        await capture(fleet)
+        await fleet.leave_subscribed("other", "a.>")  # with a second reader, a leaf uploads parcels
+        async with fleet.running("site", is_leaf=author == "leaf", delivery_age_max_s=setting_s) as site:
+            left = await look(fleet, site, ttl_s)
+            await trio.sleep(293)
+            states = {one.state for each in left for one in each.receipts if one.peer == fleet.hub.peer_id}
+            assert [state is DeliveryState.ACKNOWLEDGED for state in states] == [not is_awaited_longer]
+
+    in_a_fleet(story)(tmp_path)
+
+
 @in_a_fleet
 async def test_a_cron_job_gets_the_leftovers_of_each_earlier_run(fleet):
     await capture(fleet)
