@@ -4,6 +4,7 @@ Each lane has its own message numbers, cursor and stream. Messages that must sta
 """
 
 from collections.abc import Iterable, Mapping
+from enum import StrEnum
 from itertools import takewhile
 from typing import Final
 
@@ -41,18 +42,50 @@ HELD_JOB_LANES: Final = range(144, 160)
 """One lane for each of `JOB_LANES`. It keeps copies of the jobs that a site has stored, until an MQTT client has
 acknowledged them."""
 ALL_JOB_LANES: Final = range(JOB_LANES.start, HELD_JOB_LANES.stop)
+UNLISTED_LANES: Final = frozenset((PRECAUTION_LANE, *HELD_JOB_LANES))
+"""The lanes of spare copies. Statistics leave them out, and a copy that fails or expires is not reported as lost."""
+UNAWAITED_LANES: Final = frozenset((*PARCEL_LANES, *RETIRED_LANES, *UNLISTED_LANES))
+"""The lanes whose messages no local sender waits for, such as other authors' parcels and spare copies."""
 LINKS_MAX: Final = PARCEL_LANES.stop + len(PASSING_LANES) + len(ALL_JOB_LANES)
 LANE_SPAN: Final = 10**10
 """Combines lane and message number in a message's id, as ``lane * LANE_SPAN + number``."""
 
 
-def lane_key(peer: PeerId, lane: int) -> str:
+class ReaderPool(StrEnum):
+    """Offline readers that share one lane of spare copies. The value is its name in the store and in listings."""
+
+    ABSENT = "absent"
+    """The subscribers that are offline in a crowd, or for long."""
+    VANISHED = "vanished"
+    """The readers on transient members that have vanished."""
+
+
+type LaneOwner = PeerId | ReaderPool
+"""For whom a lane keeps its messages."""
+_POOLS: Final = {each.value: each for each in ReaderPool}
+
+
+def receiver_name(owner: LaneOwner) -> PeerId:
+    """Return the ``peer`` that receipts, listings and the store show for a lane's messages."""
+    return PeerId(str(owner)) if isinstance(owner, ReaderPool) else owner
+
+
+def owner_named(receiver: PeerId) -> LaneOwner:
+    """Return the owner that has this `receiver_name`.
+
+    >>> owner_named(receiver_name(ReaderPool.ABSENT)) is ReaderPool.ABSENT
+    True
+    """
+    return _POOLS.get(receiver, receiver)
+
+
+def lane_key(owner: LaneOwner, lane: int) -> str:
     """Return the name of a lane in the store."""
-    return f"{peer}/{lane}" if lane else peer
+    return f"{owner}/{lane}" if lane else owner
 
 
 def split_key(key: str) -> tuple[PeerId, int]:
-    """Return the member and the lane number of a `lane_key`."""
+    """Return the `receiver_name` and the lane number of a `lane_key`."""
     peer, slash, lane = key.rpartition("/")
     return (PeerId(peer), int(lane)) if slash and lane.isdecimal() else (PeerId(key), MAIN_LANE)
 

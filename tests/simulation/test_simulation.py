@@ -14,7 +14,7 @@ from dep2p.daemon.mqtt.lane_reader import LaneReader
 from dep2p.daemon.mqtt.site_values import SiteValues
 from dep2p.errors import StreamClosedError
 from dep2p.node.delivery.absent.backfill import Backfill
-from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.log.appender import LogAppender
 from dep2p.node.queues.remote.link import QueueLink
 from tests.simulation.contract import breaches_of
 from tests.simulation.features import featured_plan_of
@@ -178,7 +178,7 @@ def test_a_queue_batch_that_grows_after_a_failed_write_shares_no_numbers_with_th
 
 def test_a_busy_client_appends_whole_windows():
     senders, readers = (Actor("s", "mqtt1", 0, "topic"),), (Actor("r", "capture", 1, "topic"),)
-    with patch.object(MessageLog, "store", autospec=True, side_effect=MessageLog.store) as store:
+    with patch.object(LogAppender, "_store", autospec=True, side_effect=LogAppender._store) as store:
         history = simulate(
             Plan(0, hubs=2, senders=senders, readers=readers, steps=(Step(0, "send", 0, "s", count=200),))
         )

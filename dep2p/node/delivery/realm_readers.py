@@ -37,7 +37,6 @@ from dep2p.node.realm.membership import Membership
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ReaderRow, RowState
-from dep2p.protocols.delivery.records import GapSubject
 from dep2p.protocols.realm.statement import TopicGroup
 from dep2p.types import PeerId
 
@@ -50,7 +49,7 @@ _POLL_S: Final = 0.05
 
 
 class RealmReaders:
-    """Owns the components that track a realm's readers. Call `restore` after `MessageLog.restore`, and then `run`."""
+    """Owns the components that track a realm's readers. Call `restore` after `restore_log`, and then `run`."""
 
     def __init__(
         self,
@@ -74,10 +73,14 @@ class RealmReaders:
         self.known: KnownReaders = known
         captures.directory = known.directory
         self._own_table: OwnTable | None = None
-        self._links = ReaderLinks(context, host, known, pubsub.hubs)
+        self._links = ReaderLinks(
+            context, host, known, pubsub.hubs, lambda: self.discovery.changed(), self._declare_own
+        )
         self.seen: SeenSubscribers = SeenSubscribers(context, pubsub, membership, known, self._links)
         self._inferred = InferredReaders(known, self._links, self.seen, captures, pubsub.hubs)
-        self.discovery: ReaderDiscovery = ReaderDiscovery(host, membership, pubsub.hubs, self._links)
+        self.discovery: ReaderDiscovery = ReaderDiscovery(
+            host, membership, pubsub.hubs, self._links, lambda: self.unaddressed.end_if_in_touch()
+        )
         pubsub.flushes.tables = TableFlushes(self._links, self.discovery, pubsub, membership.topology)
         self._membership.admission.on_first_link = self._expect_admission
         pubsub.hold_queued_by(UnreadTopics(known, self._links, self.discovery, pubsub))
@@ -87,25 +90,26 @@ class RealmReaders:
         self.vanished: VanishedReaders = VanishedReaders(log, known, self.lanes, self._backfill)
         self.absent: AbsentReaders = AbsentReaders(log, known, self.lanes, self._backfill)
         self.crowd: AwaitedCrowd = AwaitedCrowd(log, self.absent)
-        log.crowd = self.crowd
-        self.eviction: Eviction = Eviction(log, known, self.absent, lambda each: self.spare.has_other_copy(each))
         absences = self.vanished.absences
-        self._unaddressed = OfflinePublishes(log, known, self.discovery, self.lanes, self._backfill, absences)
-        member_replacement = MemberReplacement(log, known, self.lanes, self._backfill, self._unaddressed.first_seqno)
-        self._capture_replacement = CaptureReplacement(
-            log, known, self.lanes, self._backfill, member_replacement, lambda: self._unaddressed.whole_since_s
+        self.unaddressed: OfflinePublishes = OfflinePublishes(
+            log, known, self.discovery, self.lanes, self._backfill, absences
+        )
+        self.eviction: Eviction = Eviction(
+            log, known, self.absent, self.unaddressed, lambda each: self.spare.has_other_copy(each)
+        )
+        member_replacement = MemberReplacement(log, known, self.lanes, self._backfill, self.unaddressed.first_seqno)
+        self.capture_replacement: CaptureReplacement = CaptureReplacement(
+            log, known, self.lanes, self._backfill, member_replacement, lambda: self.unaddressed.whole_since_s
         )
         # In the order of their messages: what waits for another capture is older.
         known.subscribers.append(self.absent.on_listing)
-        known.subscribers += self._capture_replacement.on_listing, self._unaddressed.on_listing
+        known.subscribers += self.capture_replacement.on_listing, self.unaddressed.on_listing
         known.subscribers.append(self.vanished.on_listing)  # it ends an absence that the one before must still see
-        context.gaps.readers_of = lambda peer, key: known.directory.get(peer).programs_of(GapSubject.parse(key))
-        context.gaps.is_up = known.is_up
         known.subscribers += self._tell_groups, self._tell_gaps, partial(release_unclaimed, log, known)
         self.finder: AudienceFinder = AudienceFinder(
             known,
             self.discovery,
-            self._capture_replacement,
+            self.capture_replacement,
             pubsub,
             subscribers,
             captures,
@@ -115,7 +119,6 @@ class RealmReaders:
                 lambda: context.journal.is_durable and (pubsub.hubs.is_leaf or membership.is_intermittent),
             ),
         )
-        log.on_jobs_confirmed = lambda lane, jobs: self.held_jobs.keep_confirmed(lane, jobs)
 
     @cached_property
     def held_jobs(self) -> "HeldJobs":
@@ -137,8 +140,8 @@ class RealmReaders:
         self._links.restore()
         self.lanes.restore()
         self.lanes.clients.restore()
-        self._capture_replacement.restore()
-        self._unaddressed.restore()
+        self.capture_replacement.restore()
+        self.unaddressed.restore()
         self.vanished.restore()
         self.absent.restore()
         self.crowd.restore()
@@ -161,14 +164,13 @@ class RealmReaders:
                 self._own_table = OwnTable(
                     self._log.context, self.known, self._pubsub.joined, self._captures, undeclared
                 )
-                self._links.declare_own = self._own_table.declare_now
                 nursery.start_soon(self._own_table.run)
                 await nursery.start(self.known.run)
                 await nursery.start(self._links.run)
                 await nursery.start(self.seen.run, self._inferred.review)
                 if not self._pubsub.hubs.is_leaf:
                     self._subscribers.first_contact, self._subscribers.must_connect = self._meet_subscribers, True
-                nursery.start_soon(self._unaddressed.run)
+                nursery.start_soon(self.unaddressed.run)
                 nursery.start_soon(self.vanished.run)
                 nursery.start_soon(self.absent.run)
                 nursery.start_soon(forget_ended_members, self._log, self.known, self.vanished)
@@ -176,12 +178,16 @@ class RealmReaders:
                     from dep2p.node.delivery.readers.reconnection_warning import ReconnectionWarning
 
                     nursery.start_soon(ReconnectionWarning(self._host, self._membership, self.known).run)
-                nursery.start_soon(self._capture_replacement.run)
+                nursery.start_soon(self.capture_replacement.run)
                 nursery.start_soon(self._move_jobs)
                 nursery.start_soon(self.eviction.run)
                 task_status.started()
         finally:
             end()
+
+    def _declare_own(self) -> None:
+        if self._own_table is not None:
+            self._own_table.declare_now()
 
     async def _move_jobs(self) -> None:
         await self.lanes.busy_job_lanes()
@@ -217,7 +223,7 @@ class RealmReaders:
     def _tell_gaps(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         """Report its losses to a member that is back. A leaf without its record gets no event for that."""
         if old.away_since_s is not None and new.away_since_s is None:
-            self._log.context.gaps.on_untold(member)
+            self._log.unconfirmed.pursue(member)
 
     def _on_member(self, event: MemberEvent) -> None:
         if event.kind != "changed" and not self._links.is_complete:
@@ -230,7 +236,7 @@ class RealmReaders:
         """Fail the MQTT clients' messages for a member that has left, which would otherwise wait for 30 days."""
         for lane in self._log.lanes_of(member):
             if lane.lane in CLIENT_LANES:
-                self._log.fail_all(lane, "the receiver has left the realm")
+                self._log.outcomes.fail_all(lane, "the receiver has left the realm")
 
     def _expect_admission(self) -> None:
         """Let the next publishes wait for a member that has connected to this lone node, and is not admitted yet."""

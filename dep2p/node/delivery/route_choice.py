@@ -36,6 +36,7 @@ class MemberRoutes:
         self._gate = log.context.gate
         self._topology = log.context.gate.topology
         self._known = readers.known
+        self._capture_replacement = readers.capture_replacement
         self._direct_max = direct_max
         self._make_mesh = make_mesh
         self._mesh: MeshAuthor | None = None
@@ -176,7 +177,7 @@ class MemberRoutes:
 
     def _may_hand_on(self, lane: PeerSender) -> bool:
         """Whether a lane's messages may be uploaded to a holder. Jobs may not: they move to another worker instead."""
-        return self._is_durable and is_of_subscribers(lane.lane) and not self._log.capture_replacement.is_orphaned(lane)
+        return self._is_durable and is_of_subscribers(lane.lane) and not self._capture_replacement.is_orphaned(lane)
 
     def _handover_of(self, lane: PeerSender) -> "Handover":
         if self._handover is None:

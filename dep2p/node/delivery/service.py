@@ -3,12 +3,12 @@
 from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import aclosing
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
-from msgspec import structs
+from msgspec import Struct, structs
 
 from dep2p.base.arguments import as_bytes, check_number, check_text
 from dep2p.base.concurrency.wait_queue import Sleeper
@@ -16,12 +16,18 @@ from dep2p.base.limits import Limits, delivery_age_s
 from dep2p.errors import StreamClosedError
 from dep2p.host.interface import Connection, Host
 from dep2p.identity import Identity
+from dep2p.node.delivery.absent.awaited_crowd import AwaitedCrowd
+from dep2p.node.delivery.arrival import ArrivalReader
 from dep2p.node.delivery.base.ages import MessageAges
 from dep2p.node.delivery.base.journal import Journal
 from dep2p.node.delivery.context import DeliveryContext, DeliveryGate
 from dep2p.node.delivery.log.dropping import OutboxDrop
 from dep2p.node.delivery.log.entry import AppendedPublishes, LogEntry, SingleEntry
-from dep2p.node.delivery.log.message_log import DROPPED, MessageLog, logger
+from dep2p.node.delivery.log.losses import logger
+from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.log.outcomes import DROPPED
+from dep2p.node.delivery.log.restore import restore_log
+from dep2p.node.delivery.log.topic_side import CaptureKeeper, TopicSide, UnaddressedCopies
 from dep2p.node.delivery.receipts import Receipt, Statuses, TopicPublish
 from dep2p.node.delivery.receiving.receiver import DeliveryInbound
 from dep2p.node.delivery.sending.sender import PeerSender
@@ -71,11 +77,11 @@ def checked_ttl_s(ttl_s: float) -> float:
     return ttl_s
 
 
-def _why_waiting(log: MessageLog, lane: PeerSender, message: Receipt) -> str:
+def _why_waiting(captures: CaptureKeeper, lane: PeerSender, message: Receipt) -> str:
     if lane.lane == UNASKED_LANE:
         return "kept until a hub says who else subscribes"
-    if lane.lane != MAIN_LANE and log.capture_replacement.is_orphaned(lane):
-        return log.capture_replacement.why_waiting(lane, message)
+    if lane.lane != MAIN_LANE and captures.is_orphaned(lane):
+        return captures.why_waiting(lane, message)
     if lane.lane in JOB_LANES and lane.is_orphaned:
         return AWAITS_WORKER
     return "" if lane.link is not None else lane.last_error
@@ -101,8 +107,23 @@ async def _warn_if_too_late(dropped: OutboxDrop) -> None:
         logger.warning(MAY_ARRIVE)
 
 
-class DeliveryOfTopics(Protocol):
-    """The sending end of reliable publishes."""
+class NodeWideParts(Struct, frozen=True):
+    """What the reliable delivery of all a node's realms shares."""
+
+    host: Host
+    identity: Identity
+    limits: Limits
+    journal: Journal
+    rng: Rng
+
+
+class DeliveryOfTopics(TopicSide, Protocol):
+    """Reliable publishes, which build on `ReliableDelivery`."""
+
+    @property
+    def receiver(self) -> ArrivalReader: ...
+    @property
+    def crowd(self) -> AwaitedCrowd: ...
 
     def restore(self) -> None:
         """Load the stored readers of each topic. Call it after the outbox is loaded, and before any lane sends."""
@@ -163,7 +184,7 @@ class _DirectEntry(LogEntry):
 class _ReplayEntry(_DirectEntry):
     """Appends a lost message to its original lane again, as a new message."""
 
-    def __init__(self, log: MessageLog, lost: LostMessage) -> None:
+    def __init__(self, log: MessageLog, lost: LostMessage, unaddressed: UnaddressedCopies) -> None:
         receipt = Receipt(
             lost.head,
             lost.flags,
@@ -178,10 +199,11 @@ class _ReplayEntry(_DirectEntry):
         )
         super().__init__(log, receipt)
         self._lost = lost
+        self._unaddressed = unaddressed
 
     def lanes(self) -> list[PeerSender]:
         if self._receipt.lane == UNASKED_LANE:
-            return [self._log.unaddressed.lane_for_replay(self._receipt.topic)]
+            return [self._unaddressed.lane_for_replay(self._receipt.topic)]
         return super().lanes()
 
     def write(self, lanes: Sequence[PeerSender]) -> list[Receipt]:
@@ -189,7 +211,7 @@ class _ReplayEntry(_DirectEntry):
         return super().write(lanes)
 
     def accept(self) -> None:
-        self._log.take_back(self._lost)
+        self._log.losses.take_back(self._lost)
         super().accept()
 
 
@@ -200,50 +222,49 @@ class ReliableDelivery:
     """
 
     def __init__(
-        self,
-        host: Host,
-        gate: DeliveryGate,
-        identity: Identity,
-        limits: Limits,
-        messaging: Messaging,
-        journal: Journal,
-        *,
-        rng: Rng,
+        self, node: NodeWideParts, gate: DeliveryGate, messaging: Messaging, topics: Callable[[], DeliveryOfTopics]
     ) -> None:
+        """``topics`` is first called in `run`, since its result is made from this object."""
+        host, limits, journal = node.host, node.limits, node.journal
         self.realm_id: RealmId = gate.realm_id
         context = DeliveryContext(
             self.realm_id,
             limits,
             gate,
             journal,
-            rng=rng,
-            sign=identity.sign,
+            rng=node.rng,
+            sign=node.identity.sign,
             notify_entries=messaging.notify_entries,
             fairness=messaging.fairness,
+            on_untold_gap=lambda peer: self._log.unconfirmed.pursue(peer),
         )
         self.context: DeliveryContext = context
         self._watch_handlers = messaging.watch_notify_handlers
         self._sealer = gate.sealer
         self._journal = journal
         self._is_durable = journal.is_durable
-        self._log = MessageLog(context, host)
+        self._log = MessageLog(context, host, topics)
         self._items_max, self._bytes_max = limits.delivery_queue_items_max, limits.delivery_queue_bytes_max
         self._small_bytes = min(self._bytes_max, limits.delivery_disk_bytes_max) // 2 - limits.headers_bytes_max
         """A message body below this size always fits into an empty outbox, so its size needs no check."""
-        self.topics: DeliveryOfTopics | None = None
-        """Reliable publishes; None in a realm without pub/sub."""
+        self._topics = topics
         self.host: Host = host
         self.counts: Counter[str] = context.counts
         self._encoder = HeaderEncoder(limits)
         self._heads: dict[str, bytes] = {}
         self._lost = self._log.lost
         self._sending = self._log.lanes
-        self.inbound: DeliveryInbound = DeliveryInbound(context)
+        self.inbound: DeliveryInbound = DeliveryInbound(context, lambda: topics().receiver)
         self._since_yield = 0
         self._takes_now = False
         """Whether `send` may use its fast path without a commit: the outbox is in memory, running and not draining."""
-        self._watchers = self._log.watchers
+        self._watchers = self._log.outcomes.watchers
         self._time: Callable[[], float] = trio.current_time
+
+    @cached_property
+    def topics(self) -> DeliveryOfTopics:
+        """Reliable publishes."""
+        return self._topics()
 
     # Life
 
@@ -263,8 +284,7 @@ class ReliableDelivery:
                 self._takes_now = not self._is_durable and self._journal.may_accept
                 try:
                     self.host.set_stream_handler(self.context.protocol, self.inbound.accept)
-                    if self.topics is not None:
-                        self.topics.restore()
+                    self.topics.restore()
                     for sending in list(self._sending.values()):
                         sending.resume()
                     task_status.started()
@@ -286,7 +306,7 @@ class ReliableDelivery:
             self.context.ages = MessageAges({}, self.context.note, lambda _off_s: None)
             await trio.lowlevel.checkpoint()
             return
-        for key, inbox in (await self._log.restore()).items():
+        for key, inbox in (await restore_log(self._log)).items():
             self.inbound.restore(key, inbox)
         self._review_clock()
 
@@ -441,7 +461,7 @@ class ReliableDelivery:
         core.add_now(receipt)
         self.counts["messages_accepted"] += 1
         if self._watchers:
-            self._log.notify_watchers(receipt, DeliveryState.CREATED)
+            self._log.outcomes.notify_watchers(receipt, DeliveryState.CREATED)
         if len(core.unsent) >= sending.writer.unsent_for_added:
             sending.added()
         since_yield = self._since_yield = self._since_yield + 1
@@ -454,7 +474,7 @@ class ReliableDelivery:
 
     async def _store(self, entry: SingleEntry, wait: bool) -> None:
         admission = self.context.admission
-        if not admission.lines and self._log.append_direct(entry):
+        if not admission.lines and self._log.appender.append_direct(entry):
             await entry.caller.wait()
         elif wait and entry.lane in admission.lines and self._only_queues(entry):
             await admission.sleep(entry.lane, partial(self._attempt, entry), entry.caller, entry.receipt.name)
@@ -475,10 +495,10 @@ class ReliableDelivery:
 
         ``first_of`` is the lane in whose waiting line the message is first; see `Attempt`.
         """
-        if self._log.append_direct(entry):
+        if self._log.appender.append_direct(entry):
             return None
         general = _DirectEntry(self._log, entry.receipt)
-        if (full := self._log.attempt_until(entry.receipt.created_s + PATIENCE_S, general, first_of)) is None:
+        if (full := self._log.appender.attempt_until(entry.receipt.created_s + PATIENCE_S, general, first_of)) is None:
             entry.general = general
             entry.caller.wake()
         return full
@@ -498,7 +518,7 @@ class ReliableDelivery:
             raise self._journal.lack_of_disk()
         entry = _DirectEntry(self._log, receipt)
         entry.called_s = receipt.created_s
-        has_waited = await self._log.append(entry, wait=wait)
+        has_waited = await self._log.appender.append(entry, wait=wait)
         if has_waited:
             self._since_yield = 0
         elif not entry.rows:
@@ -527,14 +547,13 @@ class ReliableDelivery:
         """Drop messages like `drop`, but let the caller ask whether they may still arrive. For the daemon."""
         dropped = OutboxDrop(self._log)
         lanes = [each for each in self._log.listed_lanes() if peer in (None, each.peer)]
-        if self.topics is not None and peer in (None, self.own_peer):
-            self._log.unaddressed.note_missing()
+        if peer in (None, self.own_peer):
+            self.topics.unaddressed.note_missing()
             if message_id is None:
                 for spare in [each for each in self._log.lanes.values() if each.lane == PRECAUTION_LANE]:
                     spare.drop_all(DROPPED)
         if message_id is None:
-            if self.topics is not None:
-                self._log.capture_replacement.give_up(peer)
+            self.topics.capture_replacement.give_up(peer)
             for each in lanes:
                 dropped.drop(each, None)
             return dropped
@@ -583,17 +602,17 @@ class ReliableDelivery:
 
     async def _replay(self, page: list[LostMessage]) -> None:
         """Append lost messages to the outbox again, remove them from the list of losses, and await their commits."""
-        entries = [_ReplayEntry(self._log, each) for each in page]
+        entries = [_ReplayEntry(self._log, each, self.topics.unaddressed) for each in page]
         firsts: dict[PeerSender, int] = {}
 
         def hand_over() -> None:
             while firsts:
-                self._log.capture_replacement.replayed(*firsts.popitem())
+                self.topics.capture_replacement.replayed(*firsts.popitem())
 
         for entry in entries:
-            if not self._log.try_append(entry):
+            if not self._log.appender.try_append(entry):
                 hand_over()  # before any other task can see those messages
-                await self._log.append(entry)
+                await self._log.appender.append(entry)
             for lane, receipt in entry.kept:
                 if not receipt.head:
                     firsts.setdefault(lane, receipt.number)
@@ -649,7 +668,7 @@ class ReliableDelivery:
 
     def filling_rooms(self) -> list[FillingRoom]:
         """Return the rooms of the outbox that are half full. For the daemon."""
-        return [] if self.topics is None else self.topics.filling_rooms()
+        return self.topics.filling_rooms()
 
     def deadly(self) -> list[DeadlyMessage]:
         """List the messages on which their receivers keep ending. For the daemon."""
@@ -672,7 +691,7 @@ class ReliableDelivery:
                 size_bytes=_payload_bytes(message),
                 tries=message.tries,
                 age_s=now - message.created_s,
-                last_error=_why_waiting(self._log, lane, message),
+                last_error=_why_waiting(self.topics.capture_replacement, lane, message),
                 backlog=lane.backlog - at,
                 ttl_s=message.ttl_s or delivery_age_s(self.context.limits),
             )

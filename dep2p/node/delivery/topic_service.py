@@ -12,15 +12,18 @@ from msgspec import structs
 from dep2p.base.arguments import as_bytes
 from dep2p.base.concurrency.wait_queue import Sleeper
 from dep2p.base.topic_patterns import has_wildcard, matches
-from dep2p.calls.receipts import needed_of
 from dep2p.errors import AccessDeniedError, Dep2pError, NoPeersSubscribedError, NotCapturedError
 from dep2p.gossipsub.headers import NO_HEADERS, MessageHeaders
 from dep2p.gossipsub.topic_names import check_topic_length
 from dep2p.host.interface import ByteStream
+from dep2p.node.delivery.absent.awaited_crowd import AwaitedCrowd
+from dep2p.node.delivery.absent.capture_replacement import CaptureReplacement
+from dep2p.node.delivery.absent.offline_publishes import OfflinePublishes
 from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.accepting.audience_cache import AudienceCache
 from dep2p.node.delivery.accepting.audience_finder import BrokerShares, ClientPublish, ProgramPublish
-from dep2p.node.delivery.accepting.topic_entry import PublisherParts, TopicEntry
+from dep2p.node.delivery.accepting.parts import PublisherParts
+from dep2p.node.delivery.accepting.topic_entry import TopicEntry
 from dep2p.node.delivery.jobs.feed import JobFeed
 from dep2p.node.delivery.log.entry import AppendedPublishes
 from dep2p.node.delivery.programs.feed import ProgramFeed
@@ -31,7 +34,7 @@ from dep2p.node.delivery.realm_readers import RealmReaders
 from dep2p.node.delivery.receipts import Receipt, TopicPublish
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.delivery.route_choice import MemberRoutes
-from dep2p.node.delivery.sending.sender import PeerSender
+from dep2p.node.delivery.sending.sender import LaneUploads, PeerSender
 from dep2p.node.delivery.service import ReliableDelivery, checked_ttl_s
 from dep2p.node.delivery.types import FillingRoom, TopicDraft
 from dep2p.node.history.capture.service import Captures
@@ -70,7 +73,7 @@ def _checked_options(by: Acknowledgement) -> float:
 
 
 class DeliveryTopics:
-    """Reliable publishes in one realm. Sets itself as `PubSub.reliable`, and as the topics of ``delivery``."""
+    """Reliable publishes in one realm. It implements `DeliveryOfTopics`, and sets itself as `PubSub.reliable`."""
 
     def __init__(
         self,
@@ -112,33 +115,44 @@ class DeliveryTopics:
             self._finder,
             self.readers.vanished,
             self.readers.absent,
+            self.readers.unaddressed,
+            self.readers.crowd,
+            lambda: self.readers.spare,
             self._known.is_up,
         )
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
         self._audiences = AudienceCache(self._finder, self._state_of_readers)
-        pubsub.reliable = delivery.topics = self
-        delivery.inbound.topics = self.receiver
+        pubsub.reliable = self
         self._host = delivery.host
         self._tasks: list[Callable[[], Awaitable[None]]] = []
-        log.parcels = lambda: self._parcels
-        log.on_failure = lambda message: self.readers.spare.note_failure(message)
+        self.unaddressed: OfflinePublishes = self.readers.unaddressed
+        self.capture_replacement: CaptureReplacement = self.readers.capture_replacement
+        self.crowd: AwaitedCrowd = self.readers.crowd
+        self.uploads: LaneUploads | None = None
         captures.bringing_s = lambda peer, pattern: self.readers.spare.bringing_s(peer, pattern)
         if pubsub.hubs.is_leaf and log.context.journal.is_durable:
             from dep2p.node.delivery.forwarding.leaf import LeafUploads
 
-            log.uploads = uploads = LeafUploads(log, membership)
+            self.uploads = uploads = LeafUploads(log, membership)
             self._tasks.append(uploads.parcels.run)
         elif not pubsub.hubs.is_leaf:
-            log.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, self._make_mesh_author)
+            self.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, lambda: self._mesh_author)
 
     @cached_property
     def _mesh(self) -> "MeshRelay":
         from dep2p.node.delivery.mesh.relay import MeshRelay
 
-        return MeshRelay(self._log.context, self._pubsub, self._membership, self.receiver.forwarded)
+        return MeshRelay(
+            self._log.context,
+            self._pubsub,
+            self._membership,
+            self.receiver.forwarded,
+            lambda report: self._mesh_author.on_cursor(report),
+        )
 
-    def _make_mesh_author(self) -> "MeshAuthor":
+    @cached_property
+    def _mesh_author(self) -> "MeshAuthor":
         from dep2p.node.delivery.mesh.author import MeshAuthor
 
         return MeshAuthor(self._log, self._mesh)
@@ -148,14 +162,27 @@ class DeliveryTopics:
             stream.reset()
 
     @cached_property
-    def _parcels(self) -> "ParcelKeeper":
+    def parcels(self) -> "ParcelKeeper":
+        """The parcels that this node holds for other authors. It is created on first use."""
         from dep2p.node.delivery.forwarding.holder import ParcelKeeper
 
         return ParcelKeeper(self._log, self._membership)
 
     async def _accept_uploads(self, stream: ByteStream) -> None:
-        if not self._log.context.start(partial(self._parcels.serve, stream)):
+        if not self._log.context.start(partial(self.parcels.serve, stream)):
             stream.reset()
+
+    def is_up(self, member: PeerId) -> bool:
+        """See `TopicSide`."""
+        return self._known.is_up(member)
+
+    def jobs_confirmed(self, lane: PeerSender, jobs: list[Receipt]) -> None:
+        """See `TopicSide`."""
+        self.readers.held_jobs.keep_confirmed(lane, jobs)
+
+    def note_failure(self, message: Receipt) -> None:
+        """See `TopicSide`."""
+        self.readers.spare.note_failure(message)
 
     # Life
 
@@ -163,9 +190,9 @@ class DeliveryTopics:
         """See `DeliveryOfTopics`."""
         self._programs.restore()
         self.readers.restore()
-        if self._log.uploads is not None:
+        if self.uploads is not None:
             for lane in filter(self._log.recalls.is_due, list(self._log.lanes.values())):
-                self._log.uploads.recall(lane)
+                self.uploads.recall(lane)
 
     def _undeclared_rows(self) -> list[ReaderRow]:
         programs = [ReaderRow(name) for name in self._programs.filters.names()]
@@ -212,7 +239,7 @@ class DeliveryTopics:
         return any(map(self._log.recalls.expects_answer, self._log.lanes.values()))
 
     def _is_sending(self, lane: PeerSender) -> bool:
-        if self._log.uploads is not None and (is_sending := self._log.uploads.is_sending(lane)) is not None:
+        if self.uploads is not None and (is_sending := self.uploads.is_sending(lane)) is not None:
             return is_sending
         has_work = lane.backlog > lane.receiver.waiting_for_programs and not lane.receiver.is_unreachable
         return has_work and self._membership.topology.may_answer(lane.peer)
@@ -263,8 +290,8 @@ class DeliveryTopics:
         entry.origin, entry.readdress = origin, partial(self._readdressed, publish, audience)
         entry.sequence, entry.called_s = (PROGRAM.get(), topic), called_s
         self._make_room(audience, entry.size_bytes)
-        await self._log.append(entry, wait=wait)
-        (published,) = entry.published(self._awaited)
+        await self._log.appender.append(entry, wait=wait)
+        (published,) = entry.published()
         if not entry.rows:
             await trio.lowlevel.checkpoint()
         await entry.stored()
@@ -294,7 +321,7 @@ class DeliveryTopics:
                 break
             self._make_room(audience, 0)
             entries = append_batch(self.parts, audience, run := list(alike), ttl_s, origin)
-            appended += [AppendedPublishes(each, each.published(self._awaited)) for each in entries]
+            appended += [AppendedPublishes(each, each.published()) for each in entries]
             if sum(each.items for each in entries) < len(run):
                 break
         return appended
@@ -411,7 +438,7 @@ class DeliveryTopics:
                 f"{wait_for} copies of {topic!r} are wanted, but only {len(counted)} members capture it or are named: "
                 "run `dep2p queue create --capture` on more members, or ask for fewer"
             )
-        may_find_readers = audience.is_provisional and self._pubsub.hubs.is_leaf and self._log.unaddressed.is_awaited
+        may_find_readers = audience.is_provisional and self._pubsub.hubs.is_leaf and self.unaddressed.is_awaited
         if not (counted or audience.crowd or len(audience.groups) > len(audience.resting) or may_find_readers):
             raise NoPeersSubscribedError(
                 f"no peer to acknowledge {topic!r}: none is subscribed now. Wait for one, name critical_peers, "
@@ -442,36 +469,6 @@ class DeliveryTopics:
             await pubsub.logged.pace(topic, entry.size_bytes - OVERHEAD_BYTES, wait=wait, is_gossiped=needs_room)
         return entry
 
-    def _awaited(self, audience: Audience, of_lanes: Sequence[Receipt]) -> list[Receipt]:
-        """Return the receipts that the publisher of a message gets."""
-        by_peer = dict(zip(audience.readers, of_lanes, strict=False))
-        if len(audience.capturing) > 1 and (audience.wait_for != "all" or audience.named):
-            copies = [by_peer[peer] for peer in audience.capturing]
-            for each in copies:
-                each.watch(partial(self.readers.spare.review, copies, needed_of(audience.wait_for, 1), audience.named))
-        receipts = [by_peer[peer] for peer in audience.counted]
-        # A receipt that counts copies, or is for a named member, must not stand for a capture that has its own.
-        has_equals = len(audience.capturing) > 1 and not audience.named and not isinstance(audience.wait_for, int)
-        if has_equals or audience.is_provisional:
-            equals = [by_peer[peer] for peer in audience.capturing] if has_equals else []
-            self._log.moving_receipts.relate(receipts, equals, of_lanes[-1] if audience.is_provisional else None)
-        if audience.crowd:
-            self.readers.crowd.add(audience.crowd)
-            shared, needs_all = of_lanes[-2 if audience.is_provisional else -1], audience.wait_for == "all"
-            receipts.append(self.readers.absent.receipt_for(shared, audience.crowd, needs_all=needs_all))
-        if audience.groups and not isinstance(audience.wait_for, int):
-            jobs = of_lanes[len(audience.readers) :][: len(audience.groups) - len(audience.resting)]
-            receipts += map(self._log.moving_receipts.make, jobs)
-        if audience.is_provisional and (audience.wait_for == "all" or not receipts):
-            unaddressed, needs_all = of_lanes[-1], audience.wait_for == "all"
-            if unaddressed.lane == UNASKED_LANE:
-                make = self._log.moving_receipts.make
-                made = make(unaddressed, needs_all=needs_all, has_other_readers=bool(receipts))
-                if audience.sharing and not (receipts or made.has_ended):
-                    made.reason = "only absent members subscribe to its topic, and they may still get it"
-                receipts.append(made)
-        return receipts
-
     # MQTT clients
 
     async def prepare_for_client(self, topic: str) -> None:
@@ -501,5 +498,5 @@ class DeliveryTopics:
     async def entry_of_client(
         self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float
     ) -> TopicEntry:
-        """Return a client's message, ready for `MessageLog.append`. Raises as a publish does."""
+        """Return a client's message, ready for `LogAppender.append`. Raises as a publish does."""
         return await self._entry(audience, topic, body, headers, ttl_s, True)

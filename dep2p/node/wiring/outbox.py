@@ -59,7 +59,7 @@ class Outbox:
         items: list[OutboxMessage] = []
         is_durable, lost = False, 0
         for name, delivery in self._chosen(realm):
-            listed = delivery.lost() if failed else [*delivery.outbox(), *delivery.log.crowd.listed()]
+            listed = delivery.lost() if failed else [*delivery.outbox(), *delivery.topics.crowd.listed()]
             items += [_summary(item, name) for item in listed]
             stats = delivery.stats()
             is_durable, lost = stats.is_durable, lost + stats.lost_items
@@ -74,9 +74,9 @@ class Outbox:
             delivery.retry_now()
         with trio.move_on_after(float("inf") if timeout_s is None else timeout_s):
             for delivery in chosen:
-                await delivery.log.crowd.flush()  # first, since a member that returns gets copies of its own
+                await delivery.topics.crowd.flush()  # first, since a member that returns gets copies of its own
                 await delivery.flush()
-        shared = sum(delivery.log.crowd.backlog for delivery in chosen)
+        shared = sum(delivery.topics.crowd.backlog for delivery in chosen)
         return shared + sum(lane.backlog for delivery in chosen for lane in delivery.log.own_lanes())
 
     def drop(self, message_id: str | None = None, *, peer: str | None = None, realm: RealmChoice = None) -> int:

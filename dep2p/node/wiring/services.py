@@ -221,7 +221,7 @@ class NodeServices:
     def of_realm(self, parts: RealmParts) -> RealmServices:
         """Make the services of a realm that the node is joining. Most are loaded with the first realm."""
         from dep2p.node.delivery.jobs.offers import JobOffers
-        from dep2p.node.delivery.service import ReliableDelivery
+        from dep2p.node.delivery.service import NodeWideParts, ReliableDelivery
         from dep2p.node.delivery.topic_service import DeliveryTopics
         from dep2p.node.history.capture.service import Captures
         from dep2p.node.history.retained.service import RetainedValues
@@ -244,9 +244,8 @@ class NodeServices:
         parts.membership.rights.resolve = lambda peer: self.roster.resolve(peer, realm_id)
         follow_removals()
         parts.membership.subscribe_rights(follow_removals)
-        delivery = ReliableDelivery(
-            self._host, parts.membership, self._identity, self._limits, parts.messaging, self.journal, rng=self._rng
-        )
+        node_wide = NodeWideParts(self._host, self._identity, self._limits, self.journal, self._rng)
+        delivery: ReliableDelivery = ReliableDelivery(node_wide, parts.membership, parts.messaging, lambda: topics)
         parts.membership.subscribe(lambda event: delivery.member_came(event.peer) if event.kind == "up" else None)
         captures = Captures(
             parts.membership,
@@ -258,7 +257,7 @@ class NodeServices:
             self.losses.add,
         )
         readers = TopicReaders(parts.messaging, parts.pubsub, parts.membership)
-        topics = DeliveryTopics(
+        topics: DeliveryTopics = DeliveryTopics(
             delivery, parts.pubsub, parts.membership, readers, captures, lambda peer: self.roster.find(peer, realm_id)
         )
         parts.pubsub.offer_jobs = JobOffers(

@@ -97,7 +97,7 @@ async def send_twice(site, payloads, version):
 @pytest.mark.parametrize("fails_after_s", [0, 1.5])
 def test_no_message_overtakes_one_that_the_log_has_refused(tmp_path, fails_after_s):
     async def scenario(fleet):
-        log = fleet.hub.delivery().log
+        log = fleet.hub.delivery().log.appender
 
         async def after_a_wait_for_room(entry, append=log.append):
             await trio.sleep(1)

@@ -41,16 +41,17 @@ class Holder:
         self.directory = ReaderDirectory()
         for member, listing in listings.items():
             self.directory.set(member, listing)
-        self.directory.on_change = self.pass_on
 
-    def pass_on(self, member, _old, _new):
+    def set(self, member, listing):
+        if self.directory.set(member, listing) is None:
+            return
         for end in self.ends if member == self.own or not self.is_leaf else ():
             end.tell(member)
 
     def declare(self, rows, above=0):
         version = max(above, self.directory.get(self.own).table.version) + 1
         table = ReaderTable(version, rows, sha512(ReaderTable(version, rows).signed_text("")).digest())
-        self.directory.set(self.own, MemberReaders(table, rows))
+        self.set(self.own, MemberReaders(table, rows))
 
     def offered(self):
         return list(self.directory.members)
@@ -75,13 +76,13 @@ class Holder:
             self.take_listing(member, news)
 
     def take_listing(self, member, news):
-        self.directory.set(member, MemberReaders(news.table, news.table.rows))
+        self.set(member, MemberReaders(news.table, news.table.rows))
 
     def take_excerpt(self, member, news):
         if news.table.rows:
             self.take_listing(member, news)
         else:
-            self.directory.set(member, UNLISTED)
+            self.set(member, UNLISTED)
 
 
 class Wire:
@@ -186,7 +187,7 @@ class TimedHolder(Holder):
         return None if since_s is None else -since_s
 
     def take_listing(self, member, news):
-        self.directory.set(member, MemberReaders(news.table, news.table.rows, -news.away_s))
+        self.set(member, MemberReaders(news.table, news.table.rows, -news.away_s))
 
 
 @pytest.mark.parametrize("is_connected", [False, True])
@@ -194,9 +195,9 @@ def test_a_leaf_learns_of_a_return_that_its_hub_has_heard_of_late(is_connected):
     hub, leaf, rows = TimedHolder(0, False), TimedHolder(1, True), (ReaderRow("a", ReaderKind.PROGRAM),)
     leaf.scope, (recent, old) = ("a",), (Holder(number, True).own for number in (2, 3))
     for member, away_s in (recent, 3_600), (old, 900_000):
-        hub.directory.set(member, MemberReaders(ReaderTable(1, rows), rows, -away_s))
+        hub.set(member, MemberReaders(ReaderTable(1, rows), rows, -away_s))
     settle([wire := Wire(leaf, hub)])
-    hub.directory.set(old, MemberReaders(ReaderTable(1, rows), rows, -86_400))
+    hub.set(old, MemberReaders(ReaderTable(1, rows), rows, -86_400))
     if not is_connected:
         wire.cut()
         wire = Wire(leaf, hub)
@@ -207,7 +208,7 @@ def test_a_leaf_learns_of_a_return_that_its_hub_has_heard_of_late(is_connected):
 def test_a_leaf_that_reconnects_is_not_sent_the_tables_that_it_holds():
     hub, leaf, rows = Holder(0, False), Holder(1, True), (ReaderRow("a"),)
     leaf.scope = ("a",)
-    hub.directory.set(Holder(2, True).own, MemberReaders(ReaderTable(1, rows), rows))
+    hub.set(Holder(2, True).own, MemberReaders(ReaderTable(1, rows), rows))
     settle([wire := Wire(leaf, hub)])
     wire.cut()
     leaf.take_excerpt = Mock()
@@ -218,17 +219,17 @@ def test_a_leaf_that_reconnects_is_not_sent_the_tables_that_it_holds():
 def test_a_neighbour_that_sends_an_outdated_table_of_a_gone_member_gets_the_last_one():
     node, neighbour, gone, rows = Holder(0, False), Holder(1, False), Holder(2, True).own, (ReaderRow("a"),)
     last, outdated = ReaderTable(2, (), bytes(64)), ReaderTable(1, rows, bytes(64))
-    node.directory.set(gone, MemberReaders(last, is_gone=True))
+    node.set(gone, MemberReaders(last, is_gone=True))
     node.offered = list
     settle([wire := Wire(node, neighbour)])
-    neighbour.directory.set(gone, MemberReaders(outdated, rows))
+    neighbour.set(gone, MemberReaders(outdated, rows))
     settle([wire])
     assert neighbour.directory.get(gone).table == last
 
 
 def test_the_stamps_alone_bring_a_gone_members_last_table():
     node, gone = Holder(0, False), Holder(2, True).own
-    node.directory.set(gone, MemberReaders(last := ReaderTable(2, (), bytes(64)), is_gone=True))
+    node.set(gone, MemberReaders(last := ReaderTable(2, (), bytes(64)), is_gone=True))
     node.offered = list
     end = EqualExchange(node, Holder(1, False).own)
     end.handle(TablesGreeting(bytes(16), False))

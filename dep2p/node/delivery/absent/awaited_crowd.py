@@ -9,7 +9,7 @@ from typing import Final
 import trio
 from msgspec import msgpack
 
-from dep2p.node.delivery.absent.subscribers import ABSENT, AbsentReaders
+from dep2p.node.delivery.absent.subscribers import AbsentReaders
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.types import OutboxItem
 from dep2p.protocols.delivery.records import decode_topic_record
@@ -19,7 +19,7 @@ _NOTE: Final = "absent awaited "
 
 
 class AwaitedCrowd:
-    """The members of `Audience.crowd` that are still absent. Implements `SharedCopies`."""
+    """The members of `Audience.crowd` that are still absent."""
 
     def __init__(self, log: MessageLog, absent: AbsentReaders) -> None:
         self._context = log.context
@@ -63,7 +63,7 @@ class AwaitedCrowd:
         why = f"its subscribers are offline, and share one copy ({len(self._firsts):,} are awaited)"
         return [
             OutboxItem(
-                first.id, ABSENT, first.name, first.topic, first.state, size_bytes, 0, age_s, why, False, backlog
+                first.id, first.peer, first.name, first.topic, first.state, size_bytes, 0, age_s, why, False, backlog
             )
         ]
 

@@ -24,7 +24,7 @@ from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS
 from dep2p.node.delivery.sending.rows import stored_receipts, stored_ttl
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.logged import mark_of
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, UNASKED_LANE, split_key
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, UNASKED_LANE, owner_named
 from dep2p.protocols.delivery.late_readers import (
     PLAN_NOTE,
     BackfillPlan,
@@ -112,7 +112,7 @@ class Backfill:
     def resume(self) -> None:
         """Resume the backfills that a restart has interrupted.
 
-        `MessageLog.restore` has already reserved their numbers in the target lanes, and protected their source lanes.
+        `restore_log` has already reserved their numbers in the target lanes, and protected their source lanes.
         """
         for plan in stored_plans(self._context.notes):
             self._context.start(partial(self._carry_out, plan))
@@ -140,7 +140,7 @@ class Backfill:
         self._context.start(partial(self._carry_out, plan))
 
     async def _carry_out(self, plan: BackfillPlan) -> None:
-        source, target = self._log.lane(*split_key(plan.source)), self._log.lane(*split_key(plan.target))
+        source, target = self._log.lane_at(plan.source), self._log.lane_at(plan.target)
         await source.until_stored(plan.source_end)
         while target.core.is_storing(plan.target_next):  # reading the copies would pass over that message
             await target.came.wait()
@@ -172,7 +172,7 @@ class Backfill:
 
     async def _copy_page(self, plan: BackfillPlan, target: PeerSender, copied: SeqnoSet) -> BackfillPlan | None:
         """Copy and commit one batch. Returns the plan for the rest, or None if the store has failed."""
-        assert self._log.lane(*split_key(plan.source)).pins
+        assert self._log.lane_at(plan.source).pins
         realm, numbers = self._context.realm_id, range(plan.source_next, plan.source_end)
         try:
             rows = await self._journal.read(realm, plan.source, numbers, PAGE_ITEMS, _PAGE_BYTES)
@@ -194,7 +194,7 @@ class Backfill:
             return advanced
         target.tail.fill(plan.target_end, made)
         for each in copies:
-            self._log.created(each.made)
+            self._log.outcomes.created(each.made)
             self._follow(each, plan.rule)
         if self._log.uploads is not None and target.peer != self._context.gate.rights.own:
             self._log.uploads.added(target)
@@ -211,7 +211,7 @@ class Backfill:
         if not isinstance(rule, LateCaptures | InheritingReaders):
             self._log.moving_receipts.copied(copy.original, copy.made)
             return
-        source, number = self._log.lane(copy.original.peer, copy.original.lane), copy.original.number
+        source, number = self._log.lane(owner_named(copy.original.peer), copy.original.lane), copy.original.number
         if (held := source.core.unsettled.get(number) or source.tail.held.get(number)) is not None:
             self._log.moving_receipts.expect_copies(held)
         self._log.moving_receipts.handed_over(copy.original, copy.made)

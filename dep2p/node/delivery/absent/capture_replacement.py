@@ -59,8 +59,8 @@ def _can_replace(row: ReaderRow, kind: ReaderKind) -> bool:
 class CaptureReplacement:
     """Hands the pending messages of deleted or departed captures over to other captures.
 
-    It registers as `MessageLog.capture_replacement`. ``kept_since_s`` returns the time since which every publish has a
-    spare copy. A new capture gets those messages from the copies, so they are not handed over.
+    ``kept_since_s`` returns the time since which every publish has a spare copy. A new capture gets those messages from
+    the copies, so they are not handed over.
     """
 
     def __init__(
@@ -82,7 +82,6 @@ class CaptureReplacement:
         self._kept_since_s = kept_since_s
         self._ended: dict[PeerId, _EndedCaptures] = {}
         self._has_work = trio.Event()
-        log.capture_replacement = self
 
     def restore(self) -> None:
         """Load the captures that have ended."""
@@ -258,7 +257,7 @@ class CaptureReplacement:
             remove(entry.error is None)
 
         entry.on_stored = on_stored
-        self._log.append_moved(entry)
+        self._log.appender.append_moved(entry)
 
     # Removing what others have taken over
 

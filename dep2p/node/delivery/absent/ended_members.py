@@ -7,8 +7,7 @@ from typing import Final
 
 import trio
 
-from dep2p.node.delivery.absent.subscribers import ABSENT
-from dep2p.node.delivery.absent.vanished import VANISHED, VanishedReaders
+from dep2p.node.delivery.absent.vanished import VanishedReaders
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.types import PeerId
@@ -24,7 +23,7 @@ async def forget_ended_members(log: MessageLog, known: KnownReaders, vanished: V
     gate = log.context.gate
 
     def has_ended(peer: PeerId) -> bool:
-        if peer in (known.own, VANISHED, ABSENT) or peer in known.directory.members or peer in vanished.absences:
+        if peer == known.own or peer in known.directory.members or peer in vanished.absences:
             return False
         return gate.member(peer) is None and not (gate.topology.is_expected_back(peer) or log.is_connected(peer))
 

@@ -13,15 +13,17 @@ import trio
 from msgspec import Struct
 
 from dep2p.node.delivery.absent.backfill import waiting_record
-from dep2p.node.delivery.absent.subscribers import ABSENT, AbsentReaders
+from dep2p.node.delivery.absent.offline_publishes import OfflinePublishes
+from dep2p.node.delivery.absent.subscribers import AbsentReaders
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
-from dep2p.node.delivery.log.message_log import DROPPED, MessageLog
+from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.log.outcomes import DROPPED
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import DISPENSABLE, Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.types import FillingRoom
 from dep2p.node.pubsub.logged import mark_of
-from dep2p.protocols.delivery.lanes import PARCEL_LANES, PRECAUTION_LANE, is_of_subscribers
+from dep2p.protocols.delivery.lanes import PARCEL_LANES, PRECAUTION_LANE, ReaderPool
 from dep2p.protocols.delivery.room import FULL_FROM, SMALL_SHARE, WARN_FROM, ReaderBacklog, in_order_of_giving_way
 from dep2p.protocols.delivery.states import PATIENCE_S
 from dep2p.types import PeerId
@@ -50,21 +52,20 @@ class Eviction:
     """Drops the messages that give way. ``has_other_copy`` says whether another copy of a capture has a message."""
 
     def __init__(
-        self, log: MessageLog, known: KnownReaders, absent: AbsentReaders, has_other_copy: Callable[[Receipt], bool]
+        self,
+        log: MessageLog,
+        known: KnownReaders,
+        absent: AbsentReaders,
+        offline: OfflinePublishes,
+        has_other_copy: Callable[[Receipt], bool],
     ) -> None:
         self._log = log
         self._bounds = log.bounds
         self._known = known
         self._absent = absent
+        self._offline = offline
         self._has_other_copy = has_other_copy
         self._searches: dict[str, _Search] = {}
-        log.bounds.may_give_way = self._may_give_way
-
-    def _may_give_way(self, lane: PeerSender) -> bool:
-        is_droppable = is_of_subscribers(lane.lane) or lane.lane in PARCEL_LANES
-        if not is_droppable or self._known.is_up(lane.peer):
-            return lane.peer == ABSENT
-        return not self._log.capture_replacement.is_orphaned(lane)  # a successor will need its messages
 
     def _may_go(self, message: Receipt) -> bool:
         if message.flags & DISPENSABLE:
@@ -89,7 +90,9 @@ class Eviction:
     async def _make_room(self) -> bool:
         """Free a part of one full room, and return whether anything has gone."""
         bounds, log = self._bounds, self._log
-        excess_bytes = sum(each.backlog_bytes for each in log.lanes_of(ABSENT)) - bounds.part_bytes * FULL_FROM
+        excess_bytes = (
+            sum(each.backlog_bytes for each in log.lanes_of(ReaderPool.ABSENT)) - bounds.part_bytes * FULL_FROM
+        )
         if excess_bytes > 0 and await self._absent.give_way(excess_bytes + bounds.part_bytes * _STEP_SHARE, math.inf):
             return True
         if bounds.held_bytes() > bounds.part_bytes and await self._drop_largest(PARCEL_LANES, 0):
@@ -98,7 +101,7 @@ class Eviction:
             self._searches.clear()
             return False
         if not (spare := log.lane(self._known.own, PRECAUTION_LANE)).pins and spare.drop_all(DROPPED):
-            log.unaddressed.note_missing()
+            self._offline.note_missing()
             return True
         return await self._drop_largest(None, min(excess_bytes, bounds.capacity_bytes * _STEP_SHARE))
 
@@ -107,14 +110,14 @@ class Eviction:
             each for each in self._log.lanes.values() if each.backlog and (numbers is None or each.lane in numbers)
         )
         backlogs = [
-            ReaderBacklog(each, each.backlog_bytes, _oldest_s(each), self._may_give_way(each)) for each in lanes
+            ReaderBacklog(each, each.backlog_bytes, _oldest_s(each), self._log.may_give_way(each)) for each in lanes
         ]
         if sum(each.size_bytes for each in backlogs if each.may_give_way) <= self._bounds.capacity_bytes * SMALL_SHARE:
             return False  # something else has filled the disk
         for lane, before_s in in_order_of_giving_way(backlogs):
             if lane.lane in PARCEL_LANES:
                 has_freed = await self._log.parcels().give_way(lane.peer)
-            elif lane.peer == ABSENT:
+            elif lane.owner is ReaderPool.ABSENT:
                 has_freed = await self._absent.give_way(size_bytes, before_s)
             else:
                 has_freed = await self._drop_oldest(lane, size_bytes, before_s)
@@ -150,7 +153,7 @@ class Eviction:
         for lane in self._log.listed_lanes():
             if lane.backlog and _oldest_s(lane) <= late_s:
                 (held if lane.lane in PARCEL_LANES else own)[lane.peer] += lane.backlog_bytes
-        shared_bytes = sum(each.backlog_bytes for each in self._log.lanes_of(ABSENT))
+        shared_bytes = sum(each.backlog_bytes for each in self._log.lanes_of(ReaderPool.ABSENT))
         shared = Counter(self._absent.shares.backlogs() if shared_bytes > bounds.part_bytes * WARN_FROM else ())
         for member in shared:
             shared[member] = min(shared[member], shared_bytes)  # a share still counts the copies that have expired

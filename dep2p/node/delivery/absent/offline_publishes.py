@@ -84,7 +84,7 @@ def _addressed(rows: tuple[ReaderRow, ...]) -> tuple[ReaderRow, ...]:
 class OfflinePublishes:
     """Keeps spare copies of what this node publishes while cut off, and backfills the readers that it learns later.
 
-    The time until it has learnt all readers is an *offline period*. It installs itself as `MessageLog.unaddressed`.
+    The time until it has learnt all readers is an *offline period*.
     """
 
     def __init__(
@@ -105,8 +105,6 @@ class OfflinePublishes:
         self._backfill = backfill
         self._period: _Period | None = None
         self._has_work = trio.Event()
-        log.unaddressed = self
-        discovery.on_change = self._end_if_in_touch
 
     def restore(self) -> None:
         """Resume the offline period during which the node stopped, if there is one."""
@@ -127,7 +125,7 @@ class OfflinePublishes:
         for name in self._period.scope if self._period is not None else ():
             self._discovery.knows(name)
         while True:
-            self._end_if_in_touch()
+            self.end_if_in_touch()
             self._has_work = trio.Event()
             for number in (UNASKED_LANE, PRECAUTION_LANE):
                 lane, period = self._lane(number), self._period
@@ -286,7 +284,8 @@ class OfflinePublishes:
             target = self._lanes.job_lane(member, row.group_key)
             self._backfill.plan(source, target, LateGroup(row, is_for_named=True), first=first)
 
-    def _end_if_in_touch(self) -> None:
+    def end_if_in_touch(self) -> None:
+        """End the offline period if this node has learnt all readers."""
         period, directory, gaps = self._period, self._known.directory, self._context.gaps
         if period is None or not self._discovery.is_complete:
             return

@@ -23,15 +23,13 @@ from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.tracing.backlogs import Backlog
-from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PRECAUTION_LANE, ReaderPool, owner_named
 from dep2p.protocols.delivery.late_readers import ReturnedReaders
 from dep2p.protocols.delivery.readers.directory import MemberReaders
 from dep2p.protocols.delivery.readers.rows import ORDERED_KINDS
 from dep2p.protocols.delivery.readers.shared_backlog import Filters, SharedBacklog
 from dep2p.types import PeerId
 
-ABSENT: Final = PeerId("absent")
-"""A placeholder peer id for the lane of the shared copies."""
 _NOTE: Final = "absent from "
 _REVIEW_S: Final = 30.0
 _LASTING_S: Final = 10 * _REVIEW_S
@@ -72,7 +70,7 @@ class AbsentReaders:
     @property
     def lane(self) -> PeerSender:
         """The lane of the shared copies."""
-        return self._log.lane(ABSENT, PRECAUTION_LANE)
+        return self._log.lane(ReaderPool.ABSENT, PRECAUTION_LANE)
 
     def restore(self) -> None:
         """Load the absences of the last run."""
@@ -83,7 +81,7 @@ class AbsentReaders:
         ]
         self.firsts.update((member, first) for first, member in sorted(stored))
         self._highest_first = max(self.firsts.values(), default=0)
-        last = max((each.last_topic_number for each in self._log.lanes_of(ABSENT)), default=0)
+        last = max((each.last_topic_number for each in self._log.lanes_of(ReaderPool.ABSENT)), default=0)
         self.shares.restore(self._context.notes, self.firsts, last)
         # Release 0.15.0 kept a count for each member. That stays in the gaps, and the tallies add to it.
         for member in [each for each in self.firsts if each not in self.shares]:
@@ -96,13 +94,13 @@ class AbsentReaders:
             self._has_work = trio.Event()
             self.shares.save()
             self.hand_over([each for each in self.firsts if self._directory.get(each).away_since_s is None])
-            for lane in self._log.lanes_of(ABSENT):
+            for lane in self._log.lanes_of(ReaderPool.ABSENT):
                 while lane.pins:
                     await lane.came.wait()
             for member in gaps.absent_peers():
                 if member not in self.firsts:
                     gaps.end_absent(member)
-            for lane in self._log.lanes_of(ABSENT):
+            for lane in self._log.lanes_of(ReaderPool.ABSENT):
                 await self._log.sweep(lane, min(self.firsts.values(), default=lane.core.next_number), lambda page: page)
                 first, self._unneeded_from = self._unneeded_from, math.inf
                 if first < math.inf:
@@ -146,7 +144,7 @@ class AbsentReaders:
                     freed_bytes += each.size_bytes
             self._context.counts["messages_gave_way"] += len(chosen) - len(self._unneeded(chosen))
             self.shares.save()
-            self._log.release(lane, chosen)
+            self._log.outcomes.release(lane, chosen)
             if after < page[-1].number:
                 break
         if freed_bytes:
@@ -248,7 +246,7 @@ class AbsentReaders:
         return first
 
     def _on_copied(self, original: Receipt, made: Receipt) -> None:
-        if original.peer != ABSENT:
+        if owner_named(original.peer) is not ReaderPool.ABSENT:
             return
         if (receipt := self._receipts.get(original.number)) is not None:
             receipt.given(made)

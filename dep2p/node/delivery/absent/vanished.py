@@ -19,7 +19,7 @@ from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
-from dep2p.protocols.delivery.lanes import PRECAUTION_LANE
+from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, ReaderPool, owner_named
 from dep2p.protocols.delivery.late_readers import LateGroup, LateReaders
 from dep2p.protocols.delivery.readers.absences import OwedMessages, TransientAbsences
 from dep2p.protocols.delivery.readers.directory import MemberReaders
@@ -27,8 +27,6 @@ from dep2p.protocols.delivery.readers.rows import ReaderRow
 from dep2p.protocols.delivery.records import NO_GROUP, GapSubject, decode_topic_record
 from dep2p.types import PeerId
 
-VANISHED: Final = PeerId("vanished")
-"""A placeholder peer id for the lane of the spare copies."""
 _OWED_NOTE: Final = "vanished owed "
 _KEPT_S: Final = 300.0
 """For this long an absence costs no message, unless one expires or finds no room."""
@@ -72,10 +70,10 @@ class VanishedReaders:
             now_s = self._context.ages.now_s()
             for member in self.absences.before(now_s - _COUNTED_S):
                 self.absences.end(member)
-            for lane in self._log.lanes_of(VANISHED):
+            for lane in self._log.lanes_of(ReaderPool.VANISHED):
                 end = self.absences.first_number_since(now_s - _KEPT_S) or lane.core.next_number
                 await self._log.sweep(lane, end, lambda page: page)
-            if not (self.absences or any(each.backlog for each in self._log.lanes_of(VANISHED))):
+            if not (self.absences or any(each.backlog for each in self._log.lanes_of(ReaderPool.VANISHED))):
                 await self._has_absences.wait()
             await trio.sleep(_REVIEW_S)
 
@@ -84,7 +82,7 @@ class VanishedReaders:
     @property
     def lane(self) -> PeerSender:
         """The lane of the spare copies."""
-        return self._log.lane(VANISHED, PRECAUTION_LANE)
+        return self._log.lane(ReaderPool.VANISHED, PRECAUTION_LANE)
 
     def keeps(self, rows: Iterable[ReaderRow]) -> bool:
         """Whether a new message for these readers gets a spare copy."""
@@ -127,7 +125,7 @@ class VanishedReaders:
         self._context.start(partial(self._finish, member))
 
     def _on_copied(self, original: Receipt, made: Receipt) -> None:
-        if original.peer == VANISHED:
+        if owner_named(original.peer) is ReaderPool.VANISHED:
             group = decode_topic_record(made.body).group
             # Of several absences, the copy belongs to the latest that began before it.
             begun = (each for each in self._owed.get(made.peer, ()) if each.first <= original.number)

@@ -95,6 +95,17 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
         needs_only_capture = self.wait_for == "any" and capturing and not self.named
         return frozenset(self.readers).difference(capturing, () if needs_only_capture else self.counted)
 
+    @cached_property
+    def has_separate_jobs(self) -> bool:
+        """Whether groups get copies of their own, and so must not take the readers' copy.
+
+        That also holds for a group that may be learnt or return later, since a backfill brings it its jobs.
+        """
+        if self.has_undeclared or self.named:
+            return False
+        has_lapsed = self.lapsed or len(self.tallied) > len(self.sharing)
+        return bool(self.groups or has_lapsed or self.vanished or self.is_provisional)
+
     @property
     def is_empty(self) -> bool:
         """Whether no member needs the message, or may later need a gap for it."""

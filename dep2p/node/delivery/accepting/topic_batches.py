@@ -9,7 +9,8 @@ from typing import Final
 
 from dep2p.errors import Dep2pError
 from dep2p.node.delivery.accepting.audience import Audience
-from dep2p.node.delivery.accepting.topic_entry import PublisherParts, TopicEntry
+from dep2p.node.delivery.accepting.parts import PublisherParts
+from dep2p.node.delivery.accepting.topic_entry import TopicEntry
 from dep2p.node.delivery.types import TopicDraft
 
 _MARGIN_BYTES: Final = 4_096
@@ -42,7 +43,7 @@ def append_batch(
         lanes = entry.lanes()
         if not (parts.log.bounds.has_ample_room(entry, lanes) and parts.pubsub.logged.try_pace(entry.items)):
             break
-        parts.log.append_admitted(entry, lanes)
+        parts.log.appender.append_admitted(entry, lanes)
         entries.append(entry)
     return entries
 

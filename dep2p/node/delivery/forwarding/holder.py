@@ -188,7 +188,7 @@ class ParcelKeeper:
         """Append an upload's parcels to their readers' lanes, await the commit, and return the outbox entries.
 
         A lane whose author or reader lacks the right to a topic is marked as refused in ``reports``. Raises StoreError,
-        and the errors of `MessageLog.append`.
+        and the errors of `LogAppender.append`.
         """
         entries, last, allows = list[RecordEntry](), dict[_Lane, tuple[bytes, int]](), self._rights.allows
         for data, parcel in zip(encoded, parcels, strict=True):
@@ -204,7 +204,7 @@ class ParcelKeeper:
                     last[lane] = parcel.records[-1].run, address.first + len(parcel.records) - 1
             record = TopicRecord(parcel.records[0].topic, parcel.records[0].seqno, b"", data, author=author)
             entries.append(_ParcelEntry(record, max(1, *parcel.left_s), partial(_same, lanes)))
-            await self._log.append(entries[-1], wait=False)
+            await self._log.appender.append(entries[-1], wait=False)
         for each in entries:
             await each.stored()
         for (reader, number), place in last.items():

@@ -99,6 +99,6 @@ def note_sent(log: MessageLog, messages: Sequence[Receipt]) -> None:
     """Mark messages as sent in a parcel, so that from now on they count as possibly delivered."""
     for each in messages:
         each.tries = each.tries or 1
-        if log.watchers:
-            log.notify_watchers(each, DeliveryState.SENDING)
+        if log.outcomes.watchers:
+            log.outcomes.notify_watchers(each, DeliveryState.SENDING)
     log.context.counts["messages_sent"] += len(messages)

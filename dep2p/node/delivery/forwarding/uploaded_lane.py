@@ -65,7 +65,7 @@ class UploadedLane:
         for each in log.lost.all() if context.gaps.has(lane.peer) else ():
             if (each.peer, each.number // LANE_SPAN) == (lane.peer, lane.lane):
                 if self._outcomes.of(run_of(each.head, each.body), each.number % LANE_SPAN) == "":
-                    log.take_back_loss(each)  # it arrived in time, while this author slept
+                    log.losses.acknowledged_late(each)  # it arrived in time, while this author slept
 
     def confirm(self) -> None:
         """Acknowledge or reject the messages in memory according to the reader's last cursor."""

@@ -17,7 +17,8 @@ from msgspec import structs
 
 from dep2p.errors import StoreError
 from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
-from dep2p.node.delivery.log.message_log import MessageLog, logger
+from dep2p.node.delivery.log.losses import logger
+from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import MovedEntry
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.receipts import Receipt
@@ -70,7 +71,7 @@ class HeldJobs:
         if not has_room or log.context.nursery is None:
             return False
         job = Receipt(b"", 0, b"", trio.current_time() - age_s, ttl_s=_TTL_S, peer=site, name=topic, topic=topic)
-        log.append_moved(MovedEntry(job, structs.replace(record, run=b"", stored_at=""), lane))
+        log.appender.append_moved(MovedEntry(job, structs.replace(record, run=b"", stored_at=""), lane))
         return True
 
     async def hand_over(self) -> None:
@@ -101,9 +102,11 @@ class HeldJobs:
                 await each.stored()
                 await each.receipts[0].until_ended()
         finally:
-            self._log.release(lane, [each.original for each in offers if each.receipts[0].reason.endswith(PASSED_ON)])
+            self._log.outcomes.release(
+                lane, [each.original for each in offers if each.receipts[0].reason.endswith(PASSED_ON)]
+            )
             for each in offers:
-                self._log.release(each.lanes()[0], list(each.receipts))
+                self._log.outcomes.release(each.lanes()[0], list(each.receipts))
 
     def _append_offer(self, job: Receipt) -> MovedEntry | None:
         record = decode_topic_record(job.body)
@@ -112,6 +115,8 @@ class HeldJobs:
             is_worker = any(row.is_worker and row.group_key == record.group for row in site.rows)
             if is_worker and site.is_up and site.peer != job.peer:
                 lane = self._lanes.held_lane(self._lanes.job_lane(site.peer, record.group))
-                self._log.append_moved(entry := MovedEntry(job, structs.replace(record, stored_at=job.peer), lane))
+                self._log.appender.append_moved(
+                    entry := MovedEntry(job, structs.replace(record, stored_at=job.peer), lane)
+                )
                 return entry
         return None

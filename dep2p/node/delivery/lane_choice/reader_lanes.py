@@ -23,8 +23,6 @@ class ReaderLanes:
         self._directory = known.directory
         self._job_lanes: dict[PeerSender, None] = {}
         self._has_jobs = trio.Event()
-        log.serves_several = lambda peer, topic: known.directory.get(peer).shares_lane(topic)
-        log.bounds.shared_lanes.listing_of = known.directory.get
 
     def lane(self, peer: PeerId, topic: str) -> PeerSender:
         """Return a reader's lane for what a program publishes."""

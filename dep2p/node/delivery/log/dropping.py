@@ -5,7 +5,8 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from dep2p.node.delivery.log.message_log import DROPPED, MessageLog
+from dep2p.node.delivery.log.message_log import MessageLog
+from dep2p.node.delivery.log.outcomes import DROPPED
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import MAIN_LANE, has_link, is_of_author
 

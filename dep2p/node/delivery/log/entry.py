@@ -17,7 +17,7 @@ class LogEntry(ABC):
 
     name: str
     items: int = 1
-    """The number of messages in the entry, which all go to the same lanes. `MessageLog.append` requires 1."""
+    """The number of messages in the entry, which all go to the same lanes. `LogAppender.append` requires 1."""
     size_bytes: int
     ttl_s: float
     called_s: float | None = None

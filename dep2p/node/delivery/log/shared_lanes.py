@@ -4,7 +4,7 @@ Only a changed limit applies to MQTT messages, so nothing is counted with the de
 """
 
 import math
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from weakref import WeakKeyDictionary
 
 from dep2p.base.limits import Limits
@@ -12,21 +12,20 @@ from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery.lanes import CLIENT_LANES
 from dep2p.protocols.delivery.reader_shares import ReaderShares
-from dep2p.protocols.delivery.readers.directory import UNLISTED, MemberReaders
-from dep2p.types import PeerId
+from dep2p.protocols.delivery.readers.directory import ReaderDirectory
 
 
 class SharedLanes:
     """Keeps the `ReaderShares` of each lane whose member has several readers."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, directory: ReaderDirectory) -> None:
         usual, items_max, bytes_max = Limits(), limits.delivery_queue_items_max, limits.delivery_queue_bytes_max
         self._items_max = math.inf if items_max == usual.delivery_queue_items_max else items_max
         self._bytes_max = math.inf if bytes_max == usual.delivery_queue_bytes_max else bytes_max
         self._is_limited = min(self._items_max, self._bytes_max) < math.inf
         self._shares: WeakKeyDictionary[PeerSender, tuple[int, ReaderShares]] = WeakKeyDictionary()
         """Each with the `PeerSender.numbering` in which it counts."""
-        self.listing_of: Callable[[PeerId], MemberReaders] = lambda _peer: UNLISTED
+        self._directory = directory
 
     def add(self, kept: Iterable[tuple[PeerSender, Receipt]]) -> None:
         """Count new messages that have just got their numbers."""
@@ -52,10 +51,10 @@ class SharedLanes:
         )
 
     def _readers(self, lane: PeerSender, topic: str) -> Collection[Hashable]:
-        return self.listing_of(lane.peer).readers_of(topic)
+        return self._directory.get(lane.peer).readers_of(topic)
 
     def _shares_of(self, lane: PeerSender) -> ReaderShares | None:
-        if lane.lane not in CLIENT_LANES or not self.listing_of(lane.peer).has_several_readers:
+        if lane.lane not in CLIENT_LANES or not self._directory.get(lane.peer).has_several_readers:
             return None
         numbering, shares = self._shares.get(lane, (None, None))
         if shares is None or numbering != lane.numbering:

@@ -6,6 +6,7 @@ counts no loss twice, because a report keeps its id until it is confirmed, also 
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from enum import StrEnum
 from itertools import islice
 from typing import Final
 
@@ -24,20 +25,6 @@ from dep2p.types import PeerId, Rng
 
 _NOTE: Final = "gaps "
 _REPORT_NOTE: Final = "gap report "
-_UNASKED: Final = PeerId("unasked")
-"""A placeholder peer id, under which losses are counted for readers that are not known yet."""
-_SERVED: Final = "served "
-"""With a member's id appended, the key that counts lost spare copies of messages which that member was sent anyway.
-
-The count is subtracted from the losses under `_UNASKED` when they become that member's gap.
-"""
-_LAPSED: Final = "lapsed "
-"""With a member's id appended, the key that counts the messages not kept for that member because it seemed long gone.
-
-They are counted only while this node is cut off from the realm, and cannot see whether the member is back.
-"""
-_ABSENT: Final = "absent "
-"""With a member's id appended, the key that counts the messages of its long absence that it has not been given yet."""
 _TOPICS_MAX: Final = 256
 """The most topics with separate loss counts for one member. A further topic is counted with the most similar name."""
 _CAUSES: Final = {
@@ -66,6 +53,38 @@ def makes_gap(message: Receipt | LostMessage) -> bool:
     return record.purpose is not CopyPurpose.ONLY_CAPTURES and not is_share_key(record.group or b"")
 
 
+class UnknownReaders(StrEnum):
+    """Readers for which losses are counted until they turn up. The value is their name in the store."""
+
+    UNASKED = "unasked"
+    """Those that this node had not learnt when it lost a message."""
+    OWN_PROGRAMS = "programs"
+    """This node's absent programs that have no seat."""
+
+
+class _Pending(StrEnum):
+    """Why a count for a member is not yet part of its gap. The value precedes the member's id in the store."""
+
+    SERVED = "served "
+    """The member got its own copies of so many of the losses of `UnknownReaders.UNASKED`, so these are subtracted."""
+    LAPSED = "lapsed "
+    """It seemed long gone while this node was cut off, and got no copy. If it was back, a backfill brings them."""
+    ABSENT = "absent "
+    """It is back from a long absence, and a backfill is bringing it these shared copies."""
+
+
+class _PendingCount(Struct, frozen=True):
+    reason: _Pending
+    member: PeerId
+
+    def __str__(self) -> str:
+        return self.reason + self.member
+
+
+type _Account = PeerId | UnknownReaders | _PendingCount
+"""For whom losses are counted. Only a member's own account is reported to it."""
+
+
 class GapReport(Struct, eq=False):
     """Counts of lost messages that a member has not confirmed yet. The member detects a duplicate report by its id."""
 
@@ -81,22 +100,31 @@ class GapReports:
     Topics that the same programs read share one count, so the counts stay few, and each reaches only its own readers.
     """
 
-    def __init__(self, notes: Mapping[str, bytes], note: Callable[[str, bytes | None], None], rng: Rng) -> None:
-        self.before_commit: Callable[[Callable[[], None]], None] = lambda prepare: prepare()
-        """Has a function called once before the next commit takes its changes; without a disk, at once."""
+    def __init__(
+        self,
+        notes: Mapping[str, bytes],
+        note: Callable[[str, bytes | None], None],
+        rng: Rng,
+        *,
+        readers_of: Callable[[PeerId, str], Sequence[object]],
+        on_untold: Callable[[PeerId], None],
+        before_commit: Callable[[Callable[[], None]], None],
+    ) -> None:
+        """``readers_of`` returns a member's subscriptions and workers that a loss with this `key_of` affects.
+
+        ``on_untold`` is called with a member that may have unreported losses, so that it is told even if no message
+        follows. ``before_commit`` has a function called once before the next commit takes its changes.
+        """
+        self._before_commit = before_commit
+        self._readers_of = readers_of
+        self._on_untold = on_untold
         self._rng = rng
         self._notes = notes
         self._note = note
         self._reports: dict[PeerId, GapReport] = {}
-        self._tallies: defaultdict[tuple[PeerId, ...], Counter[str]] = defaultdict(Counter)
-        """For some members, the messages by topic that have skipped them all, and are in no note yet."""
-        self._tallied: set[PeerId] = set()
-        self.readers_of: Callable[[PeerId, str], Sequence[object]] = lambda _peer, _key: []
-        """Given a member and the key of a loss count (`key_of`), returns its affected subscriptions and workers."""
-        self.is_up: Callable[[PeerId], bool] = lambda _peer: True
-        """Whether a member that has readers is online. A leaf knows this without asking its hub for the record."""
-        self.on_untold: Callable[[PeerId], None] = lambda _peer: None
-        """Called with a member that may have unreported losses, so that it is told even if no more messages follow."""
+        self._tallies: defaultdict[tuple[_Account, ...], Counter[str]] = defaultdict(Counter)
+        """For some accounts, the messages by topic that have skipped them all, and are in no note yet."""
+        self._tallied: set[_Account] = set()
         self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
         """Counts of messages that were given up on an open link, and may have arrived. Reports leave them out until the
         reader has been asked."""
@@ -111,80 +139,90 @@ class GapReports:
         group = decode_topic_record(message.body).group
         return GapSubject(message.topic, None if group is None else group.hex()).key
 
-    def counts(self, peer: PeerId) -> dict[str, int]:
-        """Return by topic how many messages ``peer`` has missed, leaving out the losses that it has confirmed."""
-        if peer in self._tallied:
+    def counts(self, account: _Account) -> dict[str, int]:
+        """Return by topic how many messages a reader has missed, leaving out the losses that it has confirmed."""
+        if account in self._tallied:
             self._note_tallies()
-        stored = self._notes.get(_NOTE + peer)
+        stored = self._notes.get(f"{_NOTE}{account}")
         return msgpack.decode(stored, type=dict[str, int]) if stored else {}
 
-    def add(self, peer: PeerId, topic: str, count: int = 1) -> None:
-        """Record that ``peer`` has missed ``count`` more messages of ``topic``, and schedule a report to it."""
+    def _store(self, account: _Account, counts: Mapping[str, int]) -> None:
+        self._note(f"{_NOTE}{account}", msgpack.encode(counts) if counts else None)
+
+    def _accounts(self, reason: _Pending) -> list[_PendingCount]:
+        prefix = _NOTE + reason
+        return [
+            _PendingCount(reason, PeerId(key.removeprefix(prefix))) for key in self._notes if key.startswith(prefix)
+        ]
+
+    def add(self, account: _Account, topic: str, count: int = 1) -> None:
+        """Record that a reader has missed ``count`` more messages of ``topic``. A member will get a report."""
         assert count >= 0
-        self._add_all(peer, {topic: count})
+        self._add_all(account, {topic: count})
 
-    def _add_all(self, peer: PeerId, added: Mapping[str, int]) -> None:
-        counts = self.counts(peer)
+    def _add_all(self, account: _Account, added: Mapping[str, int]) -> None:
+        counts = self.counts(account)
         for topic, count in added.items():
-            key = topic if topic in counts else self._counted_as(peer, topic, counts)
+            key = self._counted_as(account, topic, counts)
             counts[key] = counts.get(key, 0) + count
-        self._note(_NOTE + peer, msgpack.encode(counts))
-        self.on_untold(peer)
+        self._store(account, counts)
+        if not isinstance(account, UnknownReaders | _PendingCount):
+            self._on_untold(account)
 
-    def add_skipped(self, peers: Iterable[PeerId], topics: Iterable[str]) -> None:
-        """Record that all ``peers`` have missed a message for each of ``topics``.
+    def add_skipped(self, accounts: Iterable[_Account], topics: Iterable[str]) -> None:
+        """Record that each of these readers has missed a message for each of ``topics``.
 
         Absent members can be many, so the messages of one commit share the work for each.
         """
-        skipped = tuple(peers)
+        skipped = tuple(accounts)
         if skipped not in self._tallies:
             self._tallied.update(skipped)
         tally = self._tallies[skipped]
         for topic in topics:
             tally[topic] += 1
-        self.before_commit(self._note_tallies)
+        self._before_commit(self._note_tallies)
 
     def _note_tallies(self) -> None:
         tallies, self._tallies, self._tallied = self._tallies, defaultdict(Counter), set()
-        for peers, tally in tallies.items():
-            for peer in peers:
-                self._add_all(peer, tally)
+        for accounts, tally in tallies.items():
+            for account in accounts:
+                self._add_all(account, tally)
 
-    def _counted_as(self, peer: PeerId, topic: str, counts: Mapping[str, int]) -> str:
+    def _counted_as(self, account: _Account, topic: str, counts: Mapping[str, int]) -> str:
         if topic in counts:
             return topic
-        if readers := self.readers_of(peer, topic):
-            return next((each for each in counts if self.readers_of(peer, each) == readers), topic)
+        if not isinstance(account, UnknownReaders | _PendingCount) and (readers := self._readers_of(account, topic)):
+            return next((each for each in counts if self._readers_of(account, each) == readers), topic)
         if len(counts) < _TOPICS_MAX:
             return topic
         return max(counts, key=lambda each: _shared_prefix_length(each, topic))
 
-    def _without(self, peer: PeerId, taken: Mapping[str, int]) -> dict[str, int]:
-        left = Counter(self.counts(peer))
+    def _without(self, account: _Account, taken: Mapping[str, int]) -> dict[str, int]:
+        left = Counter(self.counts(account))
         for topic, count in taken.items():
-            left -= Counter({self._counted_as(peer, topic, left): count})
+            left -= Counter({self._counted_as(account, topic, left): count})
         return dict(left)
 
     def add_unasked(self, topic: str, served: Sequence[PeerId]) -> None:
         """Count a message that was lost before this node could learn all its readers. The ``served`` members got their
         own copy."""
-        self.add(_UNASKED, topic)
+        self.add(UnknownReaders.UNASKED, topic)
         for peer in served:
-            self.add(PeerId(_SERVED + peer), topic)
+            self.add(_PendingCount(_Pending.SERVED, peer), topic)
 
     def unasked_topics(self) -> list[str]:
         """Return the topics of the messages that were lost before this node had learnt all their readers."""
-        return list(self.counts(_UNASKED))
+        return list(self.counts(UnknownReaders.UNASKED))
 
     def assign_unasked(self, topic: str, readers: Sequence[PeerId]) -> None:
         """Give a topic's ``readers`` gaps for the messages that were lost before this node knew these readers."""
-        if not (self.has(_UNASKED) and (count := self.counts(_UNASKED).get(topic))):
+        if not (count := self.counts(UnknownReaders.UNASKED).get(topic)):
             return
         for peer in readers:
-            if (missed := count - self.counts(PeerId(_SERVED + peer)).get(topic, 0)) > 0:
+            if (missed := count - self.counts(_PendingCount(_Pending.SERVED, peer)).get(topic, 0)) > 0:
                 self.add(peer, topic, missed)
-        served = [PeerId(key.removeprefix(_NOTE)) for key in self._notes if key.startswith(_NOTE + _SERVED)]
-        for each in (_UNASKED, *served):
+        self.remove(UnknownReaders.UNASKED, {topic: count})
+        for each in self._accounts(_Pending.SERVED):
             self.remove(each, {topic: count})
 
     def add_lapsed(self, peers: Iterable[PeerId], topics: Iterable[str]) -> None:
@@ -192,46 +230,17 @@ class GapReports:
 
         The count becomes a gap in `assign_lapsed`, unless a backfill delivers the message first.
         """
-        self.add_skipped([PeerId(_LAPSED + peer) for peer in peers], topics)
+        self.add_skipped([_PendingCount(_Pending.LAPSED, peer) for peer in peers], topics)
 
     def remove_lapsed(self, peer: PeerId, topic: str) -> None:
         """Take back one provisional loss (`add_lapsed`), because a backfill has given ``peer`` the message.
 
         A count of zero is kept, so that topics which share a counter still map to the same counter.
         """
-        counts = self.counts(key := PeerId(_LAPSED + peer))
-        topic = self._counted_as(key, topic, counts)
+        counts = self.counts(account := _PendingCount(_Pending.LAPSED, peer))
+        topic = self._counted_as(account, topic, counts)
         if count := counts.get(topic):
-            self._note(_NOTE + key, msgpack.encode(counts | {topic: count - 1}))
-
-    def add_absent(self, peer: PeerId, missed: Mapping[str, int]) -> None:
-        """Count the shared messages of an absence that has ended. What no backfill takes back becomes a gap."""
-        if missed:
-            counts = Counter(self.counts(PeerId(_ABSENT + peer))) + Counter(missed)
-            self._note(_NOTE + _ABSENT + peer, msgpack.encode(counts))
-
-    def remove_absent(self, peer: PeerId, topic: str, readers_of: Callable[[str], object]) -> None:
-        """Take back one message of `add_absent`, because a backfill has given it to ``peer``.
-
-        It may have been counted under another topic with the same readers.
-        """
-        counts = self.counts(PeerId(_ABSENT + peer))
-        if not counts.get(topic):
-            readers = readers_of(topic)
-            topic = next((each for each, count in counts.items() if count and readers_of(each) == readers), topic)
-        if count := counts.get(topic):
-            self._note(_NOTE + _ABSENT + peer, msgpack.encode(counts | {topic: count - 1}))
-
-    def absent_peers(self) -> list[PeerId]:
-        """Return the members that have a count of `add_absent`."""
-        return [PeerId(key.removeprefix(_NOTE + _ABSENT)) for key in self._notes if key.startswith(_NOTE + _ABSENT)]
-
-    def end_absent(self, peer: PeerId) -> None:
-        """Turn what is left of a member's count of `add_absent` into a gap."""
-        for topic, count in self.counts(PeerId(_ABSENT + peer)).items():
-            if count:
-                self.add(peer, topic, count)
-        self._note(_NOTE + _ABSENT + peer, None)
+            self._store(account, counts | {topic: count - 1})
 
     def assign_lapsed(self) -> None:
         """Give members gaps for the messages that skipped them because they seemed offline (`add_lapsed`).
@@ -239,11 +248,40 @@ class GapReports:
         Call it when no backfill can deliver those messages any more.
         """
         self._note_tallies()
-        for key in [each for each in self._notes if each.startswith(_NOTE + _LAPSED)]:
-            for topic, count in self.counts(PeerId(key.removeprefix(_NOTE))).items():
-                if count:
-                    self.add(PeerId(key.removeprefix(_NOTE + _LAPSED)), topic, count)
-            self._note(key, None)
+        for account in self._accounts(_Pending.LAPSED):
+            self._turn_into_gap(account)
+
+    def add_absent(self, peer: PeerId, missed: Mapping[str, int]) -> None:
+        """Count the shared messages of an absence that has ended. What no backfill takes back becomes a gap."""
+        if missed:
+            account = _PendingCount(_Pending.ABSENT, peer)
+            self._store(account, Counter(self.counts(account)) + Counter(missed))
+
+    def remove_absent(self, peer: PeerId, topic: str, readers_of: Callable[[str], object]) -> None:
+        """Take back one message of `add_absent`, because a backfill has given it to ``peer``.
+
+        It may have been counted under another topic with the same readers.
+        """
+        counts = self.counts(account := _PendingCount(_Pending.ABSENT, peer))
+        if not counts.get(topic):
+            readers = readers_of(topic)
+            topic = next((each for each, count in counts.items() if count and readers_of(each) == readers), topic)
+        if count := counts.get(topic):
+            self._store(account, counts | {topic: count - 1})
+
+    def absent_peers(self) -> list[PeerId]:
+        """Return the members that have a count of `add_absent`."""
+        return [each.member for each in self._accounts(_Pending.ABSENT)]
+
+    def end_absent(self, peer: PeerId) -> None:
+        """Turn what is left of a member's count of `add_absent` into a gap."""
+        self._turn_into_gap(_PendingCount(_Pending.ABSENT, peer))
+
+    def _turn_into_gap(self, account: _PendingCount) -> None:
+        for topic, count in self.counts(account).items():
+            if count:
+                self.add(account.member, topic, count)
+        self._store(account, {})
 
     def has(self, peer: PeerId) -> bool:
         """Whether a member has yet to be told of a loss."""
@@ -252,20 +290,19 @@ class GapReports:
     def peers(self) -> list[PeerId]:
         """Return the members that have yet to be told of a loss."""
         names = (key.removeprefix(_NOTE) for key in self._notes if key.startswith(_NOTE))
-        return [PeerId(each) for each in names if each != _UNASKED and not each.startswith((_SERVED, _LAPSED, _ABSENT))]
+        return [PeerId(each) for each in names if each not in UnknownReaders and not each.startswith(tuple(_Pending))]
 
     def forget(self, peer: PeerId) -> None:
         """Delete the counts of a member that will not come back."""
         self.remove(peer, self.counts(peer))
         self.doubted.pop(peer, None)
 
-    def remove(self, peer: PeerId, counts: Mapping[str, int]) -> None:
-        """Subtract ``counts`` from a member's losses, and limit its pending report to what is left."""
-        left = self._without(peer, counts)
-        self._note(_NOTE + peer, msgpack.encode(left) if left else None)
-        if (report := self._open_report(peer)) is not None:
+    def remove(self, account: _Account, counts: Mapping[str, int]) -> None:
+        """Subtract ``counts`` from a reader's losses, and limit a member's pending report to what is left."""
+        self._store(account, left := self._without(account, counts))
+        if not isinstance(account, UnknownReaders | _PendingCount) and (report := self._open_report(account)):
             report.counts = dict(Counter(report.counts) & Counter(left))
-            self._set_report(peer, report if report.counts else None)
+            self._set_report(account, report if report.counts else None)
 
     def _open_report(self, peer: PeerId) -> GapReport | None:
         if peer not in self._reports and (stored := self._notes.get(_REPORT_NOTE + peer)):
@@ -282,7 +319,7 @@ class GapReports:
 
     def is_awaited(self, peer: PeerId) -> bool:
         """Whether a member has a program that has yet to be told of a loss."""
-        return any(self.readers_of(peer, topic) for topic in self.counts(peer))
+        return any(self._readers_of(peer, topic) for topic in self.counts(peer))
 
     def report(self, peer: PeerId) -> GapReport | None:
         """Return the unconfirmed report of a member's losses, or create one. None if no loss is certain yet."""
@@ -302,7 +339,7 @@ class GapReports:
             return {}, 0
         if report.carrier is not None and report.carrier.tries > 1:  # its reader is stuck, perhaps for weeks
             report.carrier = None
-            self.on_untold(first.peer)
+            self._on_untold(first.peer)
         if first.tries <= 1:
             report.carrier = report.carrier or first
         return (report.counts, report.id) if report.carrier in messages else ({}, 0)
@@ -320,7 +357,7 @@ class GapReports:
         if report is not None and report.carrier is not None and report.carrier.has_ended:
             if report.carrier.state is DeliveryState.ACKNOWLEDGED:
                 self.confirm(peer, report)
-                self.on_untold(peer)
+                self._on_untold(peer)
             else:
                 report.carrier = None
 

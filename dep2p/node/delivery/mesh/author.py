@@ -65,7 +65,7 @@ class _Message(Struct, frozen=True):
 
 
 class MeshAuthor:
-    """Batches this node's messages into parcels for the mesh. It gets the readers' cursors as `MeshRelay.on_cursor`."""
+    """Batches this node's messages into parcels for the mesh."""
 
     def __init__(self, log: MessageLog, relay: MeshRelay) -> None:
         self._log = log
@@ -78,7 +78,6 @@ class MeshAuthor:
         """The last message of each parcel that no reader has confirmed."""
         self._sent_s = -math.inf
         self._sleeper = Sleeper()
-        relay.on_cursor = self._on_cursor
         self._context.start(self._send_all)
 
     def _state(self, lane: PeerSender) -> _MeshLane | None:
@@ -211,7 +210,8 @@ class MeshAuthor:
             state.held = first.number + len(batch) - 1
             note_sent(self._log, [each.copies[state] for each in batch])
 
-    def _on_cursor(self, report: LaneReport) -> None:
+    def on_cursor(self, report: LaneReport) -> None:
+        """Take a reader's cursor that has come back for one of this node's parcels."""
         if (state := self._lanes.get(lane_key(author_id(report.member), report.lane))) is None:
             return
         try:

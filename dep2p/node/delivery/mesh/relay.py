@@ -28,10 +28,15 @@ class MeshRelay:
     """Forwards only parcels that their author has signed and may publish, to members that may read all their topics."""
 
     def __init__(
-        self, context: DeliveryContext, pubsub: PubSub, membership: Membership, messages: ForwardedMessages
+        self,
+        context: DeliveryContext,
+        pubsub: PubSub,
+        membership: Membership,
+        messages: ForwardedMessages,
+        on_cursor: Callable[[LaneReport], None],
     ) -> None:
         self.links: MeshLinks = MeshLinks(context, self._on_message)
-        self.on_cursor: Callable[[LaneReport], None] = lambda _report: None
+        self._on_cursor = on_cursor
         """Called with each reader's cursor that comes back for a parcel which this node has published."""
         self._context = context
         self._pubsub = pubsub
@@ -89,6 +94,6 @@ class MeshRelay:
     def _pass_back(self, cursor: ReturnedCursor) -> None:
         peer = self._came_from.get(cursor.parcel_id)
         if peer == self._rights.own:
-            self.on_cursor(cursor.report)
+            self._on_cursor(cursor.report)
         elif peer is not None and cursor.hops < HOPS_MAX:
             self.links.send([peer], structs.replace(cursor, hops=cursor.hops + 1))

@@ -33,10 +33,12 @@ class ReaderDiscovery:
     the readers that are not known yet.
     """
 
-    def __init__(self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks) -> None:
+    def __init__(
+        self, host: Host, membership: Membership, hubs: PubSubHubs, links: ReaderLinks, on_change: Callable[[], None]
+    ) -> None:
         self.version: int = 0
         """Grows whenever the results of this object's methods may have changed."""
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change
         self._host = host
         self._membership = membership
         self._topology = membership.topology
@@ -46,7 +48,6 @@ class ReaderDiscovery:
         self._started_s = math.inf
         self._hold_ends_s = -math.inf
         self._is_answer_overdue = False
-        links.on_change = self.changed
 
     def start(self) -> None:
         """Record that the node starts dialing the realm's members, which begins the period of `is_starting`."""
@@ -59,7 +60,7 @@ class ReaderDiscovery:
         self.version += 1
         if self.is_complete:
             self._is_answer_overdue = False
-        self.on_change()
+        self._on_change()
         self._waiting.wake_all()
 
     @property

@@ -80,7 +80,7 @@ class KnownReaders:
 
     def __init__(self, context: DeliveryContext, membership: Membership, hubs: PubSubHubs) -> None:
         self.own: PeerId = membership.rights.own
-        self.directory: ReaderDirectory = ReaderDirectory()
+        self.directory: ReaderDirectory = context.directory
         self.own_shares: OwnShares = OwnShares()
         self.subscribers: list[ListingChanged] = []
         self.usual_ttl_s: float = delivery_age_s(context.limits)
@@ -109,7 +109,6 @@ class KnownReaders:
                 self.directory.set(PeerId(key.removeprefix(_NOTE)), msgpack.decode(value, type=MemberReaders))
         gone = (member for member, each in self.directory.members.items() if each.is_gone)
         self._gone_since_s = dict.fromkeys(gone, trio.current_time())
-        self.directory.on_change = self._on_change
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the members' presence and rights until cancelled."""
@@ -141,7 +140,7 @@ class KnownReaders:
         for member, listing in list(self.directory.members.items()):
             if listing.away_since_s is not None:
                 since_s = min(listing.away_since_s + ages.downtime_s, ages.now_s())
-                self.directory.set(member, structs.replace(listing, away_since_s=since_s))
+                self._set(member, structs.replace(listing, away_since_s=since_s))
 
     def review_soon(self) -> None:
         """Schedule a review, because any member may have come or gone."""
@@ -159,7 +158,10 @@ class KnownReaders:
                 self.review(member)
         self.review_soon()
 
-    def _on_change(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
+    def _set(self, member: PeerId, new: MemberReaders) -> None:
+        """Replace a member's entry. If that changes it, store it and tell the `subscribers`."""
+        if (old := self.directory.set(member, new)) is None:
+            return
         self._context.note(_NOTE + member, None if new == UNLISTED else msgpack.encode(new))
         if new == UNLISTED:
             self._readable.pop(member, None)
@@ -296,7 +298,7 @@ class KnownReaders:
         """On a leaf, store the part of a member's table that the hub has sent."""
         self._take_absence(member, news)
         if not (news.table.rows or news.is_gone):
-            self.directory.set(member, UNLISTED)
+            self._set(member, UNLISTED)
         elif self._has_room(member, news.table):
             self._list(member, news.table, away_s=news.away_s, is_gone=news.is_gone, lineage=news.lineage)
 
@@ -305,7 +307,7 @@ class KnownReaders:
         away_s = self.away_s(member)
         if away_s is not None and news.away_s is not None and news.away_s + _LATER_S < away_s:
             since_s = self._context.ages.now_s() - news.away_s
-            self.directory.set(member, structs.replace(self.directory.get(member), away_since_s=since_s))
+            self._set(member, structs.replace(self.directory.get(member), away_since_s=since_s))
 
     def take_inferred(self, member: PeerId, rows: tuple[ReaderRow, ...], away_s: float | None) -> None:
         """Store the readers inferred from pub/sub for a member that has declared none. Any signed table replaces
@@ -314,7 +316,7 @@ class KnownReaders:
         if rows or is_gone:
             self._list(member, ReaderTable(0, rows), away_s=away_s, is_gone=is_gone)
         else:
-            self.directory.set(member, UNLISTED)
+            self._set(member, UNLISTED)
 
     def _has_room(self, member: PeerId, table: ReaderTable) -> bool:
         has_record = self._hubs.is_leaf or self._topology.has_heard_of(member)
@@ -368,7 +370,7 @@ class KnownReaders:
                 del self._gone_since_s[member]
                 self._gone_since_s[member] = now
             else:
-                directory.set(member, UNLISTED)
+                self._set(member, UNLISTED)
         return len(due)
 
     def _drop_surplus(self) -> None:
@@ -382,7 +384,7 @@ class KnownReaders:
         unknown.sort(key=lambda each: (each in directory.capturing, directory.get(each).away_since_s))
         for member in unknown[:surplus]:
             self._context.counts["reader_tables_refused"] += bool(directory.get(member).rows)
-            directory.set(member, UNLISTED)
+            self._set(member, UNLISTED)
 
     def _list(
         self, member: PeerId, table: ReaderTable, *, away_s: float | None, is_gone: bool, lineage: Lineage | None = None
@@ -394,7 +396,7 @@ class KnownReaders:
             since_s = self._context.ages.now_s() - away_s
         rows = () if is_gone else self._allowed(member, table.rows)
         lineage = lineage or self.lineage(member)
-        self.directory.set(member, MemberReaders(table, rows, since_s, is_gone, lineage, self._is_transient(member)))
+        self._set(member, MemberReaders(table, rows, since_s, is_gone, lineage, self._is_transient(member)))
 
     def _is_transient(self, member: PeerId) -> bool:
         if self._topology.has_heard_of(member):

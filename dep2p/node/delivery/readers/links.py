@@ -57,10 +57,18 @@ class ReaderLinks:
     A leaf has a link to its hub or, without a hub, to each connected leaf. Connected full members share a link.
     """
 
-    def __init__(self, context: DeliveryContext, host: Host, known: KnownReaders, hubs: PubSubHubs) -> None:
-        self.on_change: Callable[[], None] = lambda: None
+    def __init__(
+        self,
+        context: DeliveryContext,
+        host: Host,
+        known: KnownReaders,
+        hubs: PubSubHubs,
+        on_change: Callable[[], None],
+        declare_own: Callable[[], None],
+    ) -> None:
+        self._on_change = on_change
         """Called when `is_complete` may have changed, for example because a link has delivered all readers or ended."""
-        self.declare_own: Callable[[], None] = lambda: None
+        self.declare_own = declare_own
         """Brings this node's own table up to date, before a flush."""
         self.progress: WaitQueue = WaitQueue()
         """Woken whenever a link has received something, or has ended."""
@@ -146,7 +154,7 @@ class ReaderLinks:
             for link, exchange in self._uplinks.items():
                 exchange.ask(self.scope)
                 link.wake()
-            self.on_change()
+            self._on_change()
 
     # Opening
 
@@ -250,7 +258,7 @@ class ReaderLinks:
         self._scopes.set(link, ())
         self._known.review_soon()
         self.progress.wake_all()
-        self.on_change()
+        self._on_change()
 
     # Messages
 
@@ -292,7 +300,7 @@ class ReaderLinks:
         if self.is_complete != was_complete:
             for other in list(filter(self._leaves_doubt, self._equals)):
                 other.end(StreamClosedError("this node knows the realm now"))
-            self.on_change()
+            self._on_change()
 
     def _pass_on(self, member: PeerId, old: MemberReaders, new: MemberReaders) -> None:
         links = list(self._scopes.overlapping(_filters_with_news(old, new))) if self._leaves else []

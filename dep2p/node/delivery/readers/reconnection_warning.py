@@ -11,7 +11,7 @@ import trio
 from dep2p.base.token_bucket import TokenBucket
 from dep2p.errors.outside_text import one_line
 from dep2p.host.interface import Connection, Host, HostEvent, PeerDisconnected
-from dep2p.node.delivery.log.message_log import logger
+from dep2p.node.delivery.log.losses import logger
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.realm.membership import Membership
 from dep2p.types import PeerId

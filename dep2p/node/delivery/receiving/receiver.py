@@ -1,5 +1,7 @@
 """The receiving end of reliable delivery in one realm: the links of all senders."""
 
+from collections.abc import Callable
+from functools import cached_property
 from typing import Final
 
 from dep2p.host.interface import ByteStream
@@ -22,12 +24,16 @@ _LINKS_PER_LANE_MAX: Final = 2
 class DeliveryInbound:
     """Accepts inbound links. Each gets its lane's receive window, which recognises duplicates."""
 
-    topics: ArrivalReader
-
-    def __init__(self, context: DeliveryContext) -> None:
+    def __init__(self, context: DeliveryContext, topics: Callable[[], ArrivalReader]) -> None:
+        self._topics = topics
         self._context = context
         self._receiving: dict[PeerId, list[ReceiveLink]] = {}
         self.windows: SenderWindows = SenderWindows(context, self._receiving)
+
+    @cached_property
+    def topics(self) -> ArrivalReader:
+        """The receiver of publishes, which is made after this object."""
+        return self._topics()
 
     def restore(self, key: str, row: InboxRow) -> None:
         """Restore a lane's window from an earlier run."""

@@ -4,7 +4,7 @@ Invariant: while any message is only on disk, new messages join the `DiskTail` t
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final, Protocol
 
@@ -23,7 +23,15 @@ from dep2p.node.delivery.sending.pager import LanePager
 from dep2p.node.delivery.sending.pins import LanePins
 from dep2p.node.delivery.sending.writer import LaneWriter
 from dep2p.node.realm.links.pull_link import SessionLink
-from dep2p.protocols.delivery.lanes import PARCEL_LANES, TOPIC_LANES, has_link, lane_key
+from dep2p.protocols.delivery.lanes import (
+    PARCEL_LANES,
+    TOPIC_LANES,
+    LaneOwner,
+    ReaderPool,
+    has_link,
+    lane_key,
+    receiver_name,
+)
 from dep2p.protocols.delivery.presence import ReceiverPresence
 from dep2p.protocols.delivery.sender import DeliveryPolicy, SendWindow
 from dep2p.protocols.delivery.states import ENDS, DeliveryState
@@ -65,16 +73,20 @@ class LaneUploads(Protocol):
         """Wait while a holder or the mesh delivers a lane's messages, until the lane is empty or needs its own link."""
 
 
-class LaneOwner(Protocol):
-    """The part of `MessageLog` that a lane uses, mainly to report its messages' changes of state."""
+class LaneLog(Protocol):
+    """The part of `MessageLog` that a lane needs in order to send."""
 
     policy: DeliveryPolicy
-    uploads: LaneUploads | None
-    parcels: Callable[[], HeldParcels]
-    serves_several: Callable[[PeerId, str], bool]
 
-    async def before_link(self, connection: Connection) -> None: ...
-    async def until_turn(self, lane: "PeerSender") -> None: ...
+    @property
+    def uploads(self) -> LaneUploads | None: ...
+    def parcels(self) -> HeldParcels: ...
+    async def before_link(self, lane: "PeerSender", connection: Connection) -> None: ...
+
+
+class LaneOutcomes(Protocol):
+    """The part of `MessageOutcomes` to which a lane reports what becomes of its messages."""
+
     def outlasts_member(self, lane: "PeerSender") -> bool: ...
     def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
     def created(self, receipt: Receipt) -> None: ...
@@ -89,27 +101,37 @@ class PeerSender:
     """
 
     def __init__(
-        self, context: DeliveryContext, owner: LaneOwner, peer: PeerId, lane: int, numbering: SendWindowRow
+        self,
+        context: DeliveryContext,
+        log: LaneLog,
+        outcomes: LaneOutcomes,
+        owner: LaneOwner,
+        lane: int,
+        numbering: SendWindowRow,
     ) -> None:
         self.armed_at = _NEVER
-        self.peer = peer
+        self.owner: LaneOwner = owner
+        self.peer: PeerId = PeerId("") if isinstance(owner, ReaderPool) else owner
+        """The member to which the lane sends. A pool's lane is never sent, and has none."""
         self.lane = lane
-        self.key: str = lane_key(peer, lane)
+        self.receiver_name: PeerId = receiver_name(owner)
+        self.key: str = lane_key(owner, lane)
         self.core: SendWindow[Receipt] = SendWindow(
             numbering.epoch,
-            structs.replace(owner.policy, retries_max=NUMBER_MAX) if lane in PARCEL_LANES else owner.policy,
+            structs.replace(log.policy, retries_max=NUMBER_MAX) if lane in PARCEL_LANES else log.policy,
             self._changed,
             next_number=numbering.next_number,
             on_acknowledged=self._acknowledged,
         )
-        self.tail: DiskTail = DiskTail(context, self.key, self.core, lambda receipt: owner.changed(self, receipt))
+        self.tail: DiskTail = DiskTail(context, self.key, self.core, lambda receipt: outcomes.changed(self, receipt))
         self.items: int = 0
         """The number of messages in memory, including those whose commit is pending."""
         self.size_bytes: int = 0
         self.last_topic_number: int = 0
         """No published message in the lane has a higher number."""
-        self._owner = owner
-        self._uploads = owner.uploads if peer != context.gate.rights.own and has_link(lane) else None
+        self._log = log
+        self._outcomes = outcomes
+        self._uploads = log.uploads if self.peer != context.gate.rights.own and has_link(lane) else None
         self.numbering: int = 0
         """How often the lane has restarted its numbers at 1."""
         self._unexpired_until_s = -_NEVER
@@ -187,7 +209,7 @@ class PeerSender:
         Returns True if the message entered the send window, in which case the caller must call `added`. Otherwise the
         message waits on disk, or is dropped if it is best-effort and was never stored.
         """
-        self._owner.created(receipt)
+        self._outcomes.created(receipt)
         if self.came.tasks:
             self.came.wake_all()
         if self._context.nursery is None:
@@ -275,7 +297,7 @@ class PeerSender:
     def _changed(self, receipt: Receipt) -> None:
         if receipt.state in ENDS:
             self.count(-1, -receipt.size_bytes)
-        self._owner.changed(self, receipt)
+        self._outcomes.changed(self, receipt)
 
     def _acknowledged(self, receipts: list[Receipt]) -> None:
         size = 0
@@ -287,7 +309,7 @@ class PeerSender:
         self.count(-len(receipts), -size - len(receipts) * OVERHEAD_BYTES)
         if self.receiver.waiting_for_programs:
             self.receiver.on_handled(each.name for each in receipts)
-        self._owner.acknowledged(self, receipts)
+        self._outcomes.acknowledged(self, receipts)
 
     def go_on(self) -> None:
         """Continue after messages have completed or were backfilled: refill the window, and admit blocked senders."""
@@ -378,7 +400,7 @@ class PeerSender:
     @property
     def is_orphaned(self) -> bool:
         """Whether the lane's member was removed, and its messages wait for a successor."""
-        return self._context.gate.rights.removal(self.peer) is not None and self._owner.outlasts_member(self)
+        return self._context.gate.rights.removal(self.peer) is not None and self._outcomes.outlasts_member(self)
 
     def fail_if_removed(self) -> bool:
         """Fail the lane's messages if the receiver or this node was removed from the realm; return whether one was.
@@ -388,7 +410,7 @@ class PeerSender:
         rights = self._context.gate.rights
         removal = None if self.peer == rights.own else rights.removal(self.peer)
         if removal is not None:
-            self._owner.fail_all(self, removal)
+            self._outcomes.fail_all(self, removal)
             self.dialer.skip_backoff()
         return removal is not None
 
@@ -396,11 +418,11 @@ class PeerSender:
 
     def serves_several(self, topic: str) -> bool:
         """Whether the member has both a program and another reader on the lane of this topic."""
-        return self._owner.serves_several(self.peer, topic)
+        return self._context.directory.get(self.peer).shares_lane(topic)
 
     def parcels(self) -> HeldParcels:
         """Return the component that keeps other authors' parcels on this node."""
-        return self._owner.parcels()
+        return self._log.parcels()
 
     async def until_direct(self) -> None:
         """Wait while a holder or the mesh delivers this lane's messages, so that the lane needs no link of its own."""
@@ -409,12 +431,8 @@ class PeerSender:
             self.resume_expiry()
 
     async def before_link(self, connection: Connection) -> None:
-        """Before opening a link, ask the peer which messages listed as lost it has handled after all.
-
-        Then wait for any pending publishes from release 0.4.0, which this lane must not overtake.
-        """
-        await self._owner.before_link(connection)
-        await self._owner.until_turn(self)
+        """Do what must precede this lane's new link; see `MessageLog.before_link`."""
+        await self._log.before_link(self, connection)
 
     # The epoch
 

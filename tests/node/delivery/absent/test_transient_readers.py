@@ -9,8 +9,7 @@ import trio
 
 from dep2p import Identity, Lagged, Limits, Node, NoPeersSubscribedError, Realm
 from dep2p.node.delivery.absent.backfill import Backfill
-from dep2p.node.delivery.absent.vanished import VANISHED
-from dep2p.protocols.delivery.lanes import PRECAUTION_LANE
+from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, ReaderPool
 from dep2p.storage.delivery_store import DeliveryBatch, SendWindowRow
 from dep2p.testing import MemoryNetwork
 from dep2p.testing.virtual_time import VirtualClocks, run_with_clocks
@@ -124,7 +123,7 @@ def test_a_reader_that_is_back_within_five_minutes_misses_nothing(play, has_disk
             assert not server.delivery().outbox()
             shop.network.heal()
             assert await read(orders, 100) == ORDERS
-            assert not shop.log.lane(VANISHED, PRECAUTION_LANE).backlog and not server.delivery().lost()
+            assert not shop.log.lane(ReaderPool.VANISHED, PRECAUTION_LANE).backlog and not server.delivery().lost()
 
     play(story)
 
@@ -158,7 +157,7 @@ def test_a_longer_absence_becomes_an_exact_gap(play):
             await shop.cut(node)
             await shop.publish(ttl_s=DAY_S)
             await shop.pass_time(3_600)
-            assert not shop.log.lane(VANISHED, PRECAUTION_LANE).backlog
+            assert not shop.log.lane(ReaderPool.VANISHED, PRECAUTION_LANE).backlog
             await shop.publish()
             shop.network.heal()
             assert await read(orders, 200) == [Lagged(10)]
@@ -239,7 +238,7 @@ def slow_backfill():
 
 async def until_backfill(shop):
     shop.network.heal()
-    while not shop.log.lane(VANISHED, PRECAUTION_LANE).pins:  # noqa: ASYNC110
+    while not shop.log.lane(ReaderPool.VANISHED, PRECAUTION_LANE).pins:  # noqa: ASYNC110
         await trio.sleep(1)
 
 
@@ -394,7 +393,7 @@ def test_a_run_that_is_killed_with_a_message_under_way_is_forgotten_with_that_lo
             server.delivery().forget_lost()
             await shop.pass_time(2_400)
             assert await shop.stored_about(node.peer_id) == []
-            assert not [key for key in shop.log.context.notes if key.startswith(VANISHED)]
+            assert not [key for key in shop.log.context.notes if key.startswith("vanished")]
 
     play(story)
 

@@ -101,11 +101,11 @@ def test_both_paths_store_the_same_bytes_at_the_same_offsets(tmp_path, seed):
             run_seeded(main, seed=seed)
         return [(each.seq, each.attributes, each.body) for each in rows]
 
-    with spy(TopicEntry, "_publish_run") as published, spy(TopicReceiver, "_capture_run") as captured:
+    with spy(TopicEntry, "_publish_batch") as published, spy(TopicReceiver, "_capture_run") as captured:
         by_runs = stored(tmp_path / "a")
     assert published.called and captured.called and len(by_runs) >= 15
     with (
-        patch.object(TopicEntry, "_is_plain_run", return_value=False),
+        patch.object(TopicEntry, "_is_captured_batch", return_value=False),
         patch.object(TopicReceiver, "_only_captures", return_value=False),
     ):
         assert stored(tmp_path / "b") == by_runs

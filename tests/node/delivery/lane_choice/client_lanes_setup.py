@@ -12,6 +12,6 @@ async def publish(site, client, topic, body, will_id=0):
     audience = topics.audience_of_client(topic, WEEK_S, [], [])
     headers = native_headers(MqttMessage(b"", b"", 1, will_id=will_id), client, 0.0)
     entry = await topics.entry_of_client(audience, topic, body, headers, WEEK_S)
-    await site.delivery().log.append(entry)
+    await site.delivery().log.appender.append(entry)
     await entry.stored()
     return entry.receipts[0].lane

@@ -8,10 +8,11 @@ import trio
 
 from dep2p import Lagged
 from dep2p.errors import StoreError
-from dep2p.node.delivery.losses.gaps import GapReports
+from dep2p.node.delivery.losses.gaps import UnknownReaders
 from dep2p.node.delivery.receipts import Receipt
 from tests.daemon.mqtt.world import Site
 from tests.node.delivery.log.log_setup import WEEK_S, in_a_fleet, numbers, publish_as_batch, read
+from tests.node.delivery.losses.gaps_setup import gap_reports
 
 
 @in_a_fleet
@@ -96,7 +97,7 @@ def test_a_report_keeps_its_id_and_counts_across_a_restart_until_it_is_confirmed
     notes, rng = {}, Random(1)
 
     def restarted():
-        return GapReports(notes, lambda key, value: notes.update({key: value}) if value else notes.pop(key), rng)
+        return gap_reports(notes, rng)
 
     gaps = restarted()
     gaps.add("reader", "a", 3)
@@ -135,9 +136,9 @@ async def test_a_reading_between_the_exit_of_a_program_and_that_of_its_node_arri
 
 def test_a_report_moves_on_from_a_message_whose_reader_is_stuck():
     notes, untold = {}, []
-    gaps = GapReports(notes, notes.__setitem__, Random(1))
+    gaps = gap_reports(notes, on_untold=untold.append)
     gaps.add("ann", "a", 3)
-    gaps.on_untold = untold.append
+    untold.clear()
     stuck, second, third = (Receipt(b"", 0, b"%d" % each, 0.0, peer="ann", name="a", tries=1) for each in range(3))
     counts, report_id = gaps.to_send_with([stuck])
     assert counts == {"a": 3} and gaps.to_send_with([second]) == ({}, 0)
@@ -146,9 +147,23 @@ def test_a_report_moves_on_from_a_message_whose_reader_is_stuck():
     assert gaps.to_send_with([third]) == (counts, report_id)
 
 
+def test_counts_that_are_no_gap_of_a_member_keep_their_stored_names_and_are_not_forgotten_with_ended_members():
+    notes, untold = {}, []
+    gaps = gap_reports(notes, on_untold=untold.append)
+    gaps.add(UnknownReaders.OWN_PROGRAMS, "a")
+    gaps.add_unasked("a", ["ann"])
+    gaps.add_lapsed(["bob"], ["a"])
+    gaps.add_absent("cy", {"a": 1})
+    gaps.add("dee", "a")
+    assert gaps.peers() == untold == ["dee"]
+    assert list(notes) == [
+        f"gaps {each}" for each in ("programs", "unasked", "served ann", "lapsed bob", "absent cy", "dee")
+    ]
+
+
 def test_a_delivered_copy_is_taken_back_only_from_the_count_of_its_own_readers():
     notes = {}
-    gaps = GapReports(notes, notes.__setitem__, Random(1))
+    gaps = gap_reports(notes)
     gaps.add_absent("ann", {"a.1": 2, "b.1": 1})
     for topic in ("a.2", "c.1"):
         gaps.remove_absent("ann", topic, lambda each: each[0])
