@@ -2,7 +2,7 @@
 
 import pytest
 
-from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
+from dep2p.node.delivery.receiving.capture_intake import CaptureIntake
 from dep2p.node.history.capture.repairing.channel_order import ChannelOrders
 from dep2p.protocols.capture.shadows import Shadow
 from dep2p.protocols.queues.ordering.author_order import AuthorOrder
@@ -94,6 +94,6 @@ RESENT_TO_A_NEW_CAPTURE = Plan(
 @pytest.mark.parametrize("is_planted", [False, True], ids=["product", "planted"])
 def test_the_backlog_of_a_program_does_not_overtake_the_backfill_of_a_capture_beside_it(monkeypatch, is_planted):
     if is_planted:
-        monkeypatch.setattr(TopicReceiver, "_precedes_backfill", lambda *_: False)
+        monkeypatch.setattr(CaptureIntake, "precedes_backfill", lambda *_: False)
     kinds = [each.kind for each in breaches_of(simulate(RESENT_TO_A_NEW_CAPTURE))]
     assert kinds == ["disorder: publish to capture"] * is_planted

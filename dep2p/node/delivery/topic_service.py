@@ -196,7 +196,7 @@ class DeliveryTopics:
 
     def _undeclared_rows(self) -> list[ReaderRow]:
         programs = [ReaderRow(name) for name in self._programs.filters.names()]
-        return programs + [ReaderRow(name, ReaderKind.SESSIONS) for name in self.receiver.broker_names()]
+        return programs + [ReaderRow(name, ReaderKind.SESSIONS) for name in self.receiver.broker.names()]
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The log and the captures must be running."""
@@ -394,7 +394,7 @@ class DeliveryTopics:
     def _is_read_here(self, topic: str, origin: object | None) -> bool:
         """Whether this node has a subscription to the topic outside any group, or expects one back after a restart."""
         readers, for_shares = self._pubsub.joined.local_readers(topic, origin), self._known.own_shares.subscriptions
-        is_expected = self._is_program_returning(topic) or self.receiver.is_broker_expected(topic)
+        is_expected = self._is_program_returning(topic) or self.receiver.broker.is_expected(topic)
         return is_expected or any(each.group is None and each not in for_shares for each in readers)
 
     def _is_program_returning(self, topic: str) -> bool:
@@ -449,7 +449,7 @@ class DeliveryTopics:
                 raise AccessDeniedError(denial_text(f"the critical peer {peer}", RightKind.SUBSCRIBE, topic))
 
     def _is_expected(self, topic: str) -> bool:
-        return self._programs.filters.is_returning(topic) or self.receiver.is_broker_expected(topic)
+        return self._programs.filters.is_returning(topic) or self.receiver.broker.is_expected(topic)
 
     async def _entry(
         self, audience: Audience, topic: str, body: bytes, headers: MessageHeaders, ttl_s: float, wait: bool

@@ -17,6 +17,8 @@ from dep2p.client import Client
 from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.delivery.accepting.topic_entry import TopicEntry
+from dep2p.node.delivery.receiving.arrival_checks import ArrivalChecks
+from dep2p.node.delivery.receiving.arrival_trace import ArrivalTrace
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.history.capture.chain import Chain
 from dep2p.node.history.capture.service import Captures
@@ -101,12 +103,12 @@ def test_both_paths_store_the_same_bytes_at_the_same_offsets(tmp_path, seed):
             run_seeded(main, seed=seed)
         return [(each.seq, each.attributes, each.body) for each in rows]
 
-    with spy(TopicEntry, "_publish_batch") as published, spy(TopicReceiver, "_capture_run") as captured:
+    with spy(TopicEntry, "_publish_batch") as published, spy(TopicReceiver, "_capture_and_confirm") as captured:
         by_runs = stored(tmp_path / "a")
     assert published.called and captured.called and len(by_runs) >= 15
     with (
         patch.object(TopicEntry, "_is_captured_batch", return_value=False),
-        patch.object(TopicReceiver, "_only_captures", return_value=False),
+        patch.object(TopicReceiver, "_is_only_for_captures", return_value=False),
     ):
         assert stored(tmp_path / "b") == by_runs
 
@@ -114,7 +116,7 @@ def test_both_paths_store_the_same_bytes_at_the_same_offsets(tmp_path, seed):
 async def test_a_trace_and_a_subscriber_of_another_topic_do_not_end_the_runs(autojump_clock, tmp_path):
     async with site_and_hub(tmp_path) as (site, hub), hub.subscribe("alarms.>"):
         await hub.tracer.start(tmp_path / "trace", TraceSettings())
-        with spy(TopicReceiver, "_admitted") as singly, spy(TopicReceiver, "_trace_delivery") as traced:
+        with spy(ArrivalChecks, "admitted") as singly, spy(ArrivalTrace, "delivered") as traced:
             assert not await burst(site, ["s.1", "s.2"] * 10)
         assert (singly.call_count, traced.call_count) == (0, 20)
 
