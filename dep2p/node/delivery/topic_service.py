@@ -24,7 +24,7 @@ from dep2p.node.delivery.accepting.audience_cache import AudienceCache
 from dep2p.node.delivery.accepting.audience_finder import BrokerShares, ClientPublish, ProgramPublish
 from dep2p.node.delivery.accepting.parts import PublisherParts
 from dep2p.node.delivery.accepting.topic_entry import TopicEntry
-from dep2p.node.delivery.jobs.feed import JobFeed
+from dep2p.node.delivery.jobs.intake import JobIntake
 from dep2p.node.delivery.log.entry import AppendedPublishes
 from dep2p.node.delivery.programs.feed import ProgramFeed
 from dep2p.node.delivery.programs.filters import ProgramFilters
@@ -54,7 +54,7 @@ from dep2p.types import PeerId
 if TYPE_CHECKING:
     from dep2p.node.delivery.forwarding.holder import ParcelKeeper
     from dep2p.node.delivery.mesh.author import MeshAuthor
-    from dep2p.node.delivery.mesh.relay import MeshRelay
+    from dep2p.node.delivery.mesh.forwarder import MeshForwarder
 
 _OWN_HEADERS_BYTES: Final = 32
 """The bytes reserved for dep2p's own headers on a publish that is sent singly, not counting the topic's name."""
@@ -98,7 +98,7 @@ class DeliveryTopics:
 
         self._programs = ProgramFeed(log, pubsub, resend)
         self.program_filters: ProgramFilters = self._programs.filters
-        jobs = JobFeed(context, pubsub, resend)
+        jobs = JobIntake(context, pubsub, resend)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
         self.readers: RealmReaders = RealmReaders(log, delivery.host, pubsub, membership, subscribers, captures)
         self.seen: SeenSubscribers = self.readers.seen
@@ -140,10 +140,10 @@ class DeliveryTopics:
             self.uploads = MemberRoutes(log, self.readers, pubsub.params.d_hi, lambda: self._mesh_author)
 
     @cached_property
-    def _mesh(self) -> "MeshRelay":
-        from dep2p.node.delivery.mesh.relay import MeshRelay
+    def _mesh(self) -> "MeshForwarder":
+        from dep2p.node.delivery.mesh.forwarder import MeshForwarder
 
-        return MeshRelay(
+        return MeshForwarder(
             self._log.context,
             self._pubsub,
             self._membership,

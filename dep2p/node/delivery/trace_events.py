@@ -62,8 +62,8 @@ def trace_forwarded(log: TraceLog, arrival: Arrival, realm: RealmId) -> None:
         log.put(event)
 
 
-def trace_relayed(log: TraceLog, messages: Iterable[RpcMessage], sender: PeerId, realm: RealmId) -> None:
-    """Trace that this node relays ``messages`` from ``sender`` in the mesh, which does not mean that it reads them."""
+def trace_passed_on(log: TraceLog, messages: Iterable[RpcMessage], sender: PeerId, realm: RealmId) -> None:
+    """Trace that this node passes on ``messages`` from ``sender`` in the mesh. It need not read them."""
     t, reason = log.t_us(), schema.FORWARDED_BY + sender
     for each in messages:
         if log.is_sampled(each.id):

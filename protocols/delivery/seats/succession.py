@@ -7,12 +7,7 @@ the union of their backlogs. Whichever of them a later subscription takes, it ma
 import math
 
 from dep2p.protocols.delivery.seats.choice import choose_seat
-from dep2p.protocols.delivery.seats.parts import (
-    AlikeSeats,
-    FilterLog,
-    Seat,
-    SeatOwner,
-)
+from dep2p.protocols.delivery.seats.parts import AlikeSeats, FilterLog, Seat, SeatOwner
 from dep2p.protocols.delivery.seats.position import SeatPosition
 from dep2p.protocols.delivery.seats.states import SeatEvent, SeatState
 from dep2p.protocols.delivery.seats.table import SeatTable

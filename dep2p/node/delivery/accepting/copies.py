@@ -10,10 +10,7 @@ from dep2p.node.delivery.accepting.audience import Audience
 from dep2p.node.delivery.accepting.parts import PublisherParts
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.delivery.types import TopicDraft
-from dep2p.protocols.delivery.lanes import (
-    CLIENT_LANE,
-    PASSING_LANES,
-)
+from dep2p.protocols.delivery.lanes import CLIENT_LANE, PASSING_LANES
 from dep2p.protocols.delivery.records import NO_GROUP, CopyPurpose
 from dep2p.protocols.delivery.sender_keys import SenderKeys
 

@@ -17,12 +17,7 @@ from typing import Final, cast
 
 import trio
 
-from dep2p.errors import (
-    DeliveryQueueFullError,
-    Dep2pError,
-    MessageTooLargeError,
-    StreamClosedError,
-)
+from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeError, StreamClosedError
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.log.bounds import LogBounds
 from dep2p.node.delivery.log.entry import LogEntry, SingleEntry
@@ -32,10 +27,7 @@ from dep2p.node.delivery.receipts import DISPENSABLE, EXPENDABLE, FOR_SLEEPER, U
 from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS
 from dep2p.node.delivery.sending.rows import stored_ttl
 from dep2p.node.delivery.sending.sender import PeerSender
-from dep2p.protocols.delivery.lanes import (
-    PRECAUTION_LANE,
-    UNASKED_LANE,
-)
+from dep2p.protocols.delivery.lanes import PRECAUTION_LANE, UNASKED_LANE
 from dep2p.protocols.delivery.states import PATIENCE_S, DeliveryState
 from dep2p.protocols.delivery.wire import NUMBER_MAX
 from dep2p.storage.delivery_store import OutboxRow

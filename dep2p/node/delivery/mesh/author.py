@@ -18,7 +18,7 @@ from dep2p.errors import ProtocolError, StreamClosedError
 from dep2p.node.delivery.forwarding.packing import make_parcel, note_sent, sign_parcel
 from dep2p.node.delivery.forwarding.uploaded_lane import UploadedLane
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.mesh.relay import MeshRelay
+from dep2p.node.delivery.mesh.forwarder import MeshForwarder
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.node.pubsub.access import author_id
@@ -67,10 +67,10 @@ class _Message(Struct, frozen=True):
 class MeshAuthor:
     """Batches this node's messages into parcels for the mesh."""
 
-    def __init__(self, log: MessageLog, relay: MeshRelay) -> None:
+    def __init__(self, log: MessageLog, forwarder: MeshForwarder) -> None:
         self._log = log
         self._context = log.context
-        self._relay = relay
+        self._forwarder = forwarder
         self._lanes: dict[str, _MeshLane] = {}
         self._unsent: deque[_Message] = deque()
         self._unsent_bytes = 0
@@ -198,7 +198,7 @@ class MeshAuthor:
         ]
         records, any_lane = [each.record for each in batch], next(iter(firsts))
         parcel = make_parcel(self._log, addresses, [each.copies[any_lane] for each in batch], records)
-        if not self._relay.publish(sign_parcel(self._log, parcel), records):
+        if not self._forwarder.publish(sign_parcel(self._log, parcel), records):
             for state in firsts:
                 self._leave(state)
             return

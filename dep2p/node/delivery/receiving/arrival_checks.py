@@ -2,11 +2,7 @@
 
 from collections.abc import Callable
 
-from dep2p.errors import (
-    MessageTooLargeError,
-    PublishRefusedError,
-    SealedContentError,
-)
+from dep2p.errors import MessageTooLargeError, PublishRefusedError, SealedContentError
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.programs.feed import ProgramFeed

@@ -10,14 +10,10 @@ from collections.abc import Callable
 import trio
 from msgspec import structs
 
-from dep2p.errors import (
-    MessageTooLargeError,
-    StoreError,
-    StreamClosedError,
-)
+from dep2p.errors import MessageTooLargeError, StoreError, StreamClosedError
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.base.journal import STORE_RETRY_S
-from dep2p.node.delivery.jobs.feed import JobFeed
+from dep2p.node.delivery.jobs.intake import JobIntake
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import RecordEntry
 from dep2p.node.delivery.programs.feed import ProgramFeed
@@ -41,7 +37,7 @@ class ProgramDispatch:
         pubsub: PubSub,
         captures: Captures,
         programs: ProgramFeed,
-        jobs: JobFeed,
+        jobs: JobIntake,
         broker: BrokerIntake,
         outcome_of: Callable[[str, bytes, int], str | None],
     ) -> None:

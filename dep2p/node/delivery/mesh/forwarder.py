@@ -11,7 +11,7 @@ from dep2p.node.delivery.mesh.links import MeshLinks
 from dep2p.node.delivery.mesh.reader import MeshReader
 from dep2p.node.delivery.receiving.parcel_check import check_parcel
 from dep2p.node.delivery.receiving.parcels import ForwardedMessages
-from dep2p.node.delivery.trace_events import trace_relayed
+from dep2p.node.delivery.trace_events import trace_passed_on
 from dep2p.node.pubsub.access import author_id
 from dep2p.node.pubsub.service import PubSub
 from dep2p.node.realm.membership import Membership
@@ -24,7 +24,7 @@ from dep2p.types import PeerId, peer_id_bytes
 _REMEMBERED_MAX: Final = 16_384
 
 
-class MeshRelay:
+class MeshForwarder:
     """Forwards only parcels that their author has signed and may publish, to members that may read all their topics."""
 
     def __init__(
@@ -70,7 +70,7 @@ class MeshRelay:
             return
         self._came_from[passed.parcel_id] = sender
         if self._context.trace_log is not None:
-            trace_relayed(self._context.trace_log, checked.messages, sender, self._context.realm_id)
+            trace_passed_on(self._context.trace_log, checked.messages, sender, self._context.realm_id)
         if passed.hops < HOPS_MAX:
             self._pass_on(structs.replace(passed, hops=passed.hops + 1), topics, sender)
         if (address := checked.address_of(self._rights.own)) is not None:
