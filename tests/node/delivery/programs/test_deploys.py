@@ -338,7 +338,7 @@ async def test_keep_seat_is_refused_where_there_is_no_seat(fleet):
 
 async def test_a_node_without_a_disk_builds_no_stored_seats_when_subscriptions_open_and_close(autojump_clock):
     async with open_nodes(1) as (node,):
-        with patch("dep2p.protocols.delivery.seats.table.StoredSeat") as stored:
+        with patch("dep2p.protocols.delivery.seats.disk.StoredSeat") as stored:
             async with node.subscribe("a") as first, node.subscribe("a", keep_seat=False):
                 await node.publish_reliably("a", b"x")
                 assert (await anext(first)).body == b"x"

@@ -73,7 +73,7 @@ def test_a_site_that_returns_long_after_a_removal_delivers_its_backlog(tmp_path,
         await trio.sleep(1400)
         async with fleet.running("site") as site:
             await trio.sleep(60)
-            vacant = site.delivery().log.capture_replacement.vacancies("a.b")
+            vacant = site.delivery().topics.capture_replacement.vacancies("a.b")
             await capture(fleet.hub)
             assert (await history(fleet.hub), state(site), bool(vacant)) == (numbers(5), ([], []), True)
 
