@@ -10,7 +10,7 @@ import trio
 
 from dep2p import FileTransferError, FolderTotals
 from dep2p.base.system.files import label_of
-from dep2p.calls.files.folders import source
+from dep2p.calls.files.folders import claim, source
 from dep2p.calls.files.folders.store import FolderStore
 from dep2p.protocols.messaging.folder_transfer import EntryRecord
 from tests.calls.files.folders import content_of, files_of, hidden, reasons, scans, written
@@ -92,6 +92,27 @@ async def test_a_directory_that_the_program_makes_in_the_place_of_a_received_one
         shutil.rmtree(world.inbox / "scans")
         (world.inbox / "scans").mkdir()
         assert (await world.send(folder)).reason == "exists" and content_of(world.inbox / "scans") == {}
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_without_extended_attributes_the_time_of_creation_tells_the_directories_apart(
+    opened, autojump_clock, monkeypatch, is_restored
+):
+    created_s = {"mark": 1.0, "directory": 2.0}  # Linux does not give Python these times
+    monkeypatch.setattr(claim, "set_label", lambda *_: None)
+    monkeypatch.setattr(
+        claim, "creation_time_of", lambda file: created_s["directory" if os.path.isdir(file) else "mark"]
+    )
+    async with opened() as world:
+        folder = scans(world)
+        for sent in (30, 0):
+            assert (await world.send(folder)).folder.sent_files == sent
+        shutil.rmtree(world.inbox / "scans")
+        (world.inbox / "scans").mkdir()
+        created_s |= {"directory": 4.0, "mark": 3.0 if is_restored else 1.0}
+        outcome = await world.send(folder)
+        assert outcome.folder.sent_files == 30 if is_restored else outcome.reason == "exists"
+        assert bool(content_of(world.inbox / "scans")) is is_restored
 
 
 @pytest.mark.parametrize("copy", [shutil.copy2, shutil.copyfile])

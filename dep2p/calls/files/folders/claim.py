@@ -16,6 +16,7 @@ from dep2p.base.system.files import (
     DIRECTORY,
     NO_FOLLOW,
     NO_WAIT,
+    creation_time_of,
     label_of,
     set_label,
     sync_open_directory,
@@ -27,6 +28,7 @@ from dep2p.calls.files.storing import Declined
 from dep2p.protocols.messaging.file_transfer import FileVerdictCode
 
 _MARK: Final = "dep2p-folder-v"
+_MARK_BYTES_MAX: Final = 1_024
 
 
 def open_directory(name: str, parent: int) -> int:
@@ -55,7 +57,7 @@ def claim_folder(inbox: Path, opened_inbox: int, name: str) -> int:
         if not is_own_part(mark, inbox):
             raise Declined(FileVerdictCode.REFUSED, f"{name} belongs to another user of the receiving directory")
         lock_file(mark, wait=True)  # another member may begin to send the same folder just now
-        content = os.read(mark, 64).decode(errors="replace")
+        content = os.read(mark, _MARK_BYTES_MAX).decode(errors="replace")
         try:
             FOLDER_MARK.check_mark(name, content, _MARK)
         except LaterReleaseError as error:
@@ -69,8 +71,8 @@ def claim_folder(inbox: Path, opened_inbox: int, name: str) -> int:
         except NotADirectoryError:
             raise taken from None
         on_error.callback(os.close, top)
-        # The program may have deleted the folder, and made its own. Inode numbers are reused, and so cannot tell.
-        if label_of(top) != label_of(mark) if content else os.listdir(top):
+        is_ours = _is_recorded(top, mark, content) if content else not os.listdir(top)
+        if not is_ours:
             raise taken
         if not content:
             _record(mark, top, opened_inbox, name)
@@ -85,11 +87,30 @@ def _is_taken(name: str, parent: int) -> bool:
     return False
 
 
+def _is_recorded(top: int, mark: int, content: str) -> bool:
+    """Whether a mark is of this very directory. The program may have deleted the folder, and made its own.
+
+    Inode numbers are reused, and so cannot tell.
+    """
+    if label_of(top) != label_of(mark):
+        return False
+    recorded = content.split("\n")[2:4]
+    # A restore from a backup gives both new times, and then only the name is left.
+    is_restored = recorded[:1] != [_creation_text(mark)]
+    return is_restored or recorded[1:] == [_creation_text(top)]
+
+
+def _creation_text(descriptor: int) -> str:
+    created_s = creation_time_of(descriptor)
+    return "" if created_s is None else f"{created_s:.6f}"
+
+
 def _record(mark: int, top: int, inbox: int, name: str) -> None:
     label = entropy.token_bytes(8)
     set_label(top, label)
     set_label(mark, label)
     sync_open_directory(top)
-    write_at(mark, f"{_MARK}{FOLDER_MARK.version}\n{name}\n".encode(), 0)
+    lines = f"{_MARK}{FOLDER_MARK.version}", name, _creation_text(mark), _creation_text(top)
+    write_at(mark, "".join(f"{line}\n" for line in lines).encode(), 0)
     os.fsync(mark)
     sync_open_directory(inbox)
