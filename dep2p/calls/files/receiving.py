@@ -450,10 +450,7 @@ class FileInbox:
                     await run_sync(partial.restart)
                 progress(FileTransfer(partial.target, stream.peer, offer.size, started_at, started_at))
             elif isinstance(event, FileEnd):
-                if event.sha256 != partial.digest():
-                    raise Declined(
-                        FileVerdictCode.CHECKSUM, "the checksum of the received data differs from the sender's"
-                    )
+                partial.verify(event.sha256)
                 return started_at
             if core.owes_ready:
                 partial.keeps_empty_part = True
