@@ -1,7 +1,8 @@
 """folders: `dep2p stream send` beside `rsync --fsync` through its daemon, over loopback.
 
 Both sides are timed as commands, from start to exit. The CPU time is that of all processes of a side. Only dep2p
-encrypts, and syncs the directories.
+encrypts, and syncs the directories. ``folders/single/cpu`` sets a small file that a program sends by itself beside a
+stream that makes the same three exchanges, and stores nothing.
 """
 
 import filecmp
@@ -11,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -28,10 +29,13 @@ from bench.harness.report import Result, Sample
 from bench.messaging.daemon import ready_daemon
 from dep2p import Realm
 from dep2p.client import Client
+from dep2p.client.streams import ClientStream
 
 _FOLDERS: Final = {"3000": (3_000, 2_000), "30000": (30_000, 2_000), "large": (10, 100_000_000)}
 """The number of files, and the bytes of each."""
 _FILES_PER_DIRECTORY: Final = 100
+_SINGLE_FILES: Final = 200
+_EXCHANGES: Final = 3
 
 
 class _Side:
@@ -59,7 +63,10 @@ async def folders(run: Run) -> list[Result]:
     results: list[Result] = []
     async with AsyncExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dep2p-folders-")))
-        (ours, receiver), theirs = await _started_dep2p(stack, root), await _started_rsync(stack, root)
+        desk, worker, peer = await _connected_daemons(stack)
+        results.append(await _single_files(run, root, desk, worker))
+        ours, receiver = await _started_dep2p(stack, root, desk, worker, peer)
+        theirs = await _started_rsync(stack, root)
         for name, (count, size_bytes) in _FOLDERS.items():
             if run.effort is TINY:
                 count, size_bytes = max(2, count // 300), min(size_bytes, 2_000_000)
@@ -75,13 +82,51 @@ async def folders(run: Run) -> list[Result]:
     return results
 
 
-async def _started_dep2p(stack: AsyncExitStack, root: Path) -> tuple[_Side, int]:
-    """Return the side, and the process id of its receiving command."""
+async def _connected_daemons(stack: AsyncExitStack) -> tuple[str, str, str]:
+    """Return the data directories of the sender and the receiver, and the receiver's id."""
     realm = Realm.generate("bench")
     desk, worker = [(await stack.enter_async_context(ready_daemon(realm, *DAEMON_OPTIONS)))[1] for _ in range(2)]
     async with Client.open(data_dir=desk) as sender, Client.open(data_dir=worker) as receiver:
         await sender.connect((await receiver.listen_addrs())[0])
+        return desk, worker, await receiver.peer_id()
+
+
+async def _single_files(run: Run, root: Path, desk: str, worker: str) -> Result:
+    files = list(_written(root / "single", 5 if run.effort is TINY else _SINGLE_FILES, 2_000).rglob("*.png"))
+
+    async def echo(streams: AsyncIterator[ClientStream]) -> None:
+        async for stream in streams:
+            async with stream:
+                async for item in stream:
+                    await stream.send(item)
+
+    async def exchange(_file: Path) -> None:
+        async with sender.stream(peer, "echo") as stream:
+            for _ in range(_EXCHANGES):
+                await stream.send(b"item")
+                await stream.receive()
+            await stream.send_eof()
+            await stream.receive()
+
+    async def measure(send: Callable[[Path], Awaitable[object]]) -> Sample:
+        async with receiver.receive_files(tempfile.mkdtemp(dir=root)):
+            began_s = family_cpu_s()
+            for file in files:
+                await send(file)
+            return Sample((family_cpu_s() - began_s) * 1_000 / len(files))
+
+    async with Client.open(data_dir=desk) as sender, Client.open(data_dir=worker) as receiver:
         peer = await receiver.peer_id()
+        async with receiver.accept("echo") as streams, trio.open_nursery() as nursery:
+            nursery.start_soon(echo, streams)
+            sends = partial(sender.send_file, peer), exchange
+            ours, bare = await alternate(run, [partial(measure, each) for each in sends])
+            nursery.cancel_scope.cancel()
+    return Result("folders/single/cpu", "ms", "a bare stream", ours, bare)
+
+
+async def _started_dep2p(stack: AsyncExitStack, root: Path, desk: str, worker: str, peer: str) -> tuple[_Side, int]:
+    """Return the side, and the process id of its receiving command."""
     dep2p = sys.executable, "-m", "dep2p", "--data-dir"
     command = [*dep2p, worker, "stream", "receive", str(root / "ours")]
     process = await trio.lowlevel.open_process(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)

@@ -63,7 +63,8 @@ NAMES = {
         f"folders/{case}{unit}"
         for case in ("3000", "3000/unchanged", "30000", "30000/unchanged", "large")
         for unit in ("", "/cpu")
-    },
+    }
+    | {"folders/single/cpu"},
     "dial": {"dial", "dial/request"},
     "memory": {"memory/idle", "memory/peer"},
     "footprint": {
