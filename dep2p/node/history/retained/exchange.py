@@ -114,7 +114,6 @@ class ValueExchange:
         self._filling = _Filling(has_partners=bool(keepers.announced()))
         self._progress = WaitQueue()
         self._has_chosen = False
-        copy.on_stored = self._pass_on
 
     def _is_filling(self) -> bool:
         return self._filling.goes_on(self._chosen)
@@ -190,7 +189,8 @@ class ValueExchange:
             self._nursery.start_soon(run_contained, partial(self._serve, peer), "the repair of retained values")
         return self._partners[peer]
 
-    def _pass_on(self, value: KeptValue, source: PeerId, news: ValueNews) -> None:
+    def pass_on(self, value: KeptValue, source: PeerId, news: ValueNews) -> None:
+        """Send a value that the copy has stored to the partners that may lack it."""
         if self._filling.awaited and self._is_filling():
             self._filling.note_stored(value.key)
         is_shortcut = source != self._keepers.own and source not in self._partners  # the best keepers get it anyway

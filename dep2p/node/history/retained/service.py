@@ -150,20 +150,24 @@ class RetainedValues:
 
     async def _open(self) -> "tuple[ValueCopy, ValueExchange]":
         from dep2p.node.history.retained.exchange import ValueExchange
-        from dep2p.node.history.retained.value_copy import ValueCopy
+        from dep2p.node.history.retained.value_copy import ValueCopy, ValueListeners
 
         async with self._opening:
             if self._kept is None:
                 await self._store.start()
-                copy = ValueCopy(self._keepers, self._engine())
-                copy.on_value = lambda news: self.on_value(news)
-                copy.on_late = self._tell_watchers
-                copy.on_replacing = lambda topic, headers: self.on_replacing(topic, headers)
+                listeners = ValueListeners(
+                    on_stored=lambda value, source, news: exchange.pass_on(value, source, news),  # `load` calls none
+                    on_value=lambda news: self.on_value(news),  # a broker may start later
+                    on_late=self._tell_watchers,
+                    on_replacing=lambda topic, headers: self.on_replacing(topic, headers),
+                )
+                copy = ValueCopy(self._keepers, self._engine(), listeners)
                 with trio.CancelScope(shield=True):
                     await copy.load(self._records())
-                self._kept = copy, ValueExchange(self._keepers, copy, self._running())
+                exchange = ValueExchange(self._keepers, copy, self._running())
+                self._kept = copy, exchange
                 self._keepers.includes_own = True
-                self._running().start_soon(run_contained, self._kept[1].run, "the repair of retained values")
+                self._running().start_soon(run_contained, exchange.run, "the repair of retained values")
                 if not self._membership.topology.is_leaf and self._membership.announce(RETAINED, [">"]):
                     self._keepers.counts["announcements_failed"] += 1
             return self._kept

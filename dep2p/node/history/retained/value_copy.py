@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from msgspec import Struct
@@ -73,17 +73,26 @@ def count_live(records: Iterable[bytes]) -> int:
     return count
 
 
+class ValueListeners(NamedTuple):
+    """What a copy calls when its values change."""
+
+    on_stored: Callable[[KeptValue, PeerId, ValueNews], None]
+    """Gets each new value and the member that it came from, for the other keepers."""
+    on_value: Callable[[ValueNews], bool]
+    """Tells the MQTT broker, and returns whether that has yet to pass the value on."""
+    on_late: Callable[[str], None]
+    """Gets the topic of a value whose live message may have been lost."""
+    on_replacing: Callable[[str, MessageHeaders], None]
+    """Gets the topic and headers of a value that is about to be stored."""
+
+
 class ValueCopy:
     """Stores and serves values. Without an engine they are only in memory."""
 
-    def __init__(self, keepers: Keepers, engine: "QueueEngine | None") -> None:
+    def __init__(self, keepers: Keepers, engine: "QueueEngine | None", listeners: ValueListeners) -> None:
         limits = keepers.limits
         self.table: ValueTable = ValueTable(limits.retained_items_max, limits.retained_bytes_max, self._forget)
-        self.on_stored: Callable[[KeptValue, PeerId, ValueNews], None] = lambda _value, _source, _news: None
-        self.on_value: Callable[[ValueNews], bool] = lambda _news: False
-        self.on_late: Callable[[str], None] = lambda _topic: None
-        """Called with the topic of a value whose live message may have been lost."""
-        self.on_replacing: Callable[[str, MessageHeaders], None] = lambda _topic, _headers: None
+        self._listeners = listeners
         self.owed: set[str] = set()
         """The topics whose values the MQTT broker has yet to pass on. The mark is stored with the value."""
         self._awaiting_key: dict[str, ValueNews] = {}
@@ -135,17 +144,17 @@ class ValueCopy:
         news = ValueNews(value.topic, sender_of(message.author), message.headers, is_live, is_change, replaced)
         self._announce(value, news)
         self._keepers.counts["values_stored"] += 1
-        self.on_stored(value, source, news)
+        self._listeners.on_stored(value, source, news)
         is_late = not is_live and now_ms - value.published_ms >= _LATE_MS
         if source != self._keepers.own and is_change and is_late and not self._keepers.pubsub.has_seen(message.id):
-            self.on_late(value.topic)
+            self._listeners.on_late(value.topic)
 
     def _announce(self, value: KeptValue, news: ValueNews) -> None:
         if self._awaits_key(value):
             self._awaiting_key[value.topic] = news
         else:
             self._awaiting_key.pop(value.topic, None)
-        if self.on_value(news):
+        if self._listeners.on_value(news):
             self.owed.add(value.topic)
         else:
             self.owed.discard(value.topic)
@@ -155,7 +164,7 @@ class ValueCopy:
         return is_sealed(value.data) and self._keepers.membership.sealer.awaits_key(value.data)
 
     def announce_opened(self) -> None:
-        """Repeat `on_value` for the values that came before their key, as after an outage with a change of keys."""
+        """Announce again the values that came before their key, as after an outage with a change of keys."""
         for topic, news in list(self._awaiting_key.items()):
             value = self.table.get(topic)
             if value is None:
@@ -281,7 +290,7 @@ class ValueCopy:
                     self._keepers.counts["values_refused_full"] += 1
                     refused = refusal
                 elif table.is_news(value, now_ms):
-                    self.on_replacing(value.topic, message.headers)
+                    self._listeners.on_replacing(value.topic, message.headers)
                     self.store(value, peer, message, is_live=is_live)
         await self.flush()
         if is_denied and not request.is_repair:
