@@ -181,3 +181,22 @@ async def test_a_leaf_reports_a_gap_to_a_reader_that_returns_to_its_hub(fleet):
         await trio.sleep(60)
         async with fleet.running("display") as display, display.subscribe("a") as messages:
             assert await read(messages) == [Lagged(1)]
+
+
+@in_a_fleet
+async def test_a_replay_of_a_loss_that_was_told_hides_no_later_one(fleet):
+    async def lose(body):
+        await fleet.cut(reader, fleet.hub)
+        await fleet.hub.publish_reliably("a", body, ttl_s=100)
+        await trio.sleep(110)
+
+    async with fleet.running("reader") as reader, reader.subscribe("a") as messages:
+        await trio.sleep(5)
+        await lose(b"told")
+        fleet.network.heal()
+        assert await read(messages, 120) == [Lagged(1)]
+        await lose(b"untold")
+        told, _untold = fleet.hub.delivery().lost()
+        assert await fleet.hub.delivery().replay(told.id) == 1
+        fleet.network.heal()
+        assert await read(messages, 120) == [Lagged(1), b"told"]
