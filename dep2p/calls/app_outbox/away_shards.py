@@ -1,11 +1,11 @@
 """The rows of an outbox that wait for a shard which is stopped or lost, while the other rows go on. Pure.
 
-Such a row has an ``error`` that begins with `SHARD_AWAY`. The first batch keeps its number, and its error names the
-publisher id, because the shard may have taken it. All later rows of that shard wait behind it, without a number.
+Such a row has an ``error`` that begins with `SHARD_AWAY`. The first batch keeps its number and its publisher id,
+because the shard may have taken it. All later rows of that shard wait behind it, without a number.
 """
 
 from collections.abc import Iterable
-from typing import Final, Literal
+from typing import Final, Literal, Self
 
 from msgspec import Struct
 
@@ -34,11 +34,13 @@ class RelayBatch(Struct, frozen=True):
 class AwayShard:
     """The rows that wait for one shard."""
 
-    def __init__(self, queue: str, destination: str, error: str) -> None:
+    def __init__(self, queue: str, destination: str, publisher: bytes, why: str) -> None:
         self.queue: str = queue
         self.destination: str = destination
-        self.error: str = error
-        """The text in the column ``error`` of its rows."""
+        self.publisher: bytes = publisher
+        """The id under which the first batch was sent."""
+        self.why: str = why
+        """The failure of the first batch."""
         self.first: RelayBatch | None = None
         """The batch that tries the shard. None if its rows were deleted."""
         self.outcome: Literal["taken", "not taken"] | None = None
@@ -49,19 +51,24 @@ class AwayShard:
     @classmethod
     def of(cls, batch: RelayBatch, why: str) -> "AwayShard":
         """Begin the wait with a batch that has failed."""
-        shard = cls(batch.queue, batch.destination, f"{SHARD_AWAY} ({batch.publisher.hex()}): {why}")
+        shard = cls(batch.queue, batch.destination, batch.publisher, why)
         shard.first = batch
         return shard
 
-    @property
-    def publisher(self) -> bytes:
-        """The id under which the first batch was sent."""
-        return bytes.fromhex(self.error.removeprefix(f"{SHARD_AWAY} (").partition(")")[0])
+    @classmethod
+    def from_row(cls, queue: str, destination: str, error: str) -> Self:
+        """Decode the columns of a row that waits; the counterpart of `error`. Raises ``ValueError``."""
+        publisher, _, why = error.removeprefix(f"{SHARD_AWAY} (").partition("): ")
+        return cls(queue, destination, bytes.fromhex(publisher), why)
 
     @property
-    def why(self) -> str:
-        """The failure of the first batch."""
-        return self.error.partition("): ")[2]
+    def error(self) -> str:
+        """The text in the column ``error`` of its rows.
+
+        The id has no column of its own: a relay may lack the right to add one, and relays of 0.15.0, which share the
+        table, would leave an outdated id in it.
+        """
+        return f"{SHARD_AWAY} ({self.publisher.hex()}): {self.why}"
 
     def add(self, attributes: Iterable[bytes]) -> None:
         """Note the keys of rows that wait."""

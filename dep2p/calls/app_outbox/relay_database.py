@@ -177,7 +177,7 @@ class OutboxDatabase:
         )
         for queue, destination, error, attributes in convert(rows, list[tuple[str, str, str, bytes]]):
             if (shard := found.get((queue, destination, error))) is None:
-                shard = found[queue, destination, error] = AwayShard(queue, destination, error)
+                shard = found[queue, destination, error] = AwayShard.from_row(queue, destination, error)
             shard.add([attributes])
         for shard in found.values():
             first = self._sound_rows(

@@ -160,7 +160,7 @@ class Consumer(ABC):
             await self.aclose()
 
 
-def _for_frame(delay_s: object, reason: object) -> tuple[int, str]:
+def _for_frame(delay_s: object, reason: object) -> tuple[int | None, str]:
     """Fit a delay and a reason into a frame of results: one that could not be written would end the link for all."""
     if delay_s is not None:
         check_number(delay_s, "delay_s")
@@ -343,7 +343,7 @@ class QueueMessage(Generic[BodyT]):
         self._has_result = True
         delivery = self._delivery
         self._require_held()
-        delay_ms = 0
+        delay_ms: int | None = 0
         if delay_s != 0.0 or reason != "":
             delay_ms, reason = _for_frame(delay_s, reason)
         result = DeliveryResult(kind, delivery.partition, delivery.seq, delay_ms, reason)

@@ -195,7 +195,7 @@ class Membership(LedgerStanding):
         self._responder = options.responder or RealmResponder(
             host, identity.peer_id, limits, rng=rng, features=features
         )
-        rule = WitnessRule(limits.realm_witnesses_min, limits.realm_witnesses_timeout_s)
+        rule = WitnessRule.of_settings(limits.realm_witnesses_min, limits.realm_witnesses_timeout_s)
         super().__init__(RealmAdmission(identity, realm.keys, realm.charter_id, rng, rule), realm, identity.peer_id)
         path = None if options.records_path is None else ledger_path(options.records_path)
         self.admission: AdmissionService = AdmissionService(

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dep2p import Backoff, ChannelLimits, QueueOptions
+from dep2p.protocols.queues.wire.frames import _SETTLE_ITEM, DeliveryResult, Settle, decode_settle, settle_payload
 from dep2p.testing import MemoryRealm
 from dep2p.testing.virtual_time import run_seeded
 from tests.node.queues.distributed.distributed_setup import cluster
@@ -195,3 +196,10 @@ def test_a_job_with_time_to_spare_is_retried_patiently():
             assert await gaps_of_a_handler(broker.queues) == await gaps_of_a_loop(broker.queues) == PATIENT
 
     run_seeded(main)
+
+
+@pytest.mark.parametrize(("delay_ms", "sent", "read"), [(None, 1, None), (0, 0, 0), (1, 2, 2), (700, 700, 700)])
+def test_a_requeue_without_a_delay_travels_as_the_previous_release_expects_it(delay_ms, sent, read):
+    payload = settle_payload(7, [DeliveryResult(Settle.REQUEUE, 1, 9, delay_ms)])
+    assert payload[8:] == _SETTLE_ITEM.pack(Settle.REQUEUE, 1, 9, sent, 0)
+    assert decode_settle(payload) == (7, [DeliveryResult(Settle.REQUEUE, 1, 9, read)])

@@ -16,7 +16,6 @@ from dep2p.node.queues.types import MessageDelivery
 from dep2p.protocols.queues import consumer as core
 from dep2p.protocols.queues.channel import Channel
 from dep2p.protocols.queues.failure_history import BEGUN, FAILED
-from dep2p.protocols.queues.flow.retries import USUAL_DELAY_MS
 from dep2p.protocols.queues.wire.frames import DeliveryResult, QueueCode, Settle, Settled
 
 logger: logging.Logger = logging.getLogger("dep2p.queues")
@@ -156,8 +155,8 @@ class LocalConsumer(Consumer):
                 continue
             try:
                 if kind == _REQUEUE:
-                    is_usual = result.delay_ms == USUAL_DELAY_MS
-                    delay_s = channel.usual_delay_s(consumer, key) if is_usual else result.delay_ms / 1000
+                    delay_ms = result.delay_ms
+                    delay_s = channel.usual_delay_s(consumer, key) if delay_ms is None else delay_ms / 1000
                     channel.requeue(consumer, key, delay_s, result.reason, now)
                 elif kind == _TOUCH:
                     deadline = channel.touch(consumer, key, now, result.reason)
