@@ -97,12 +97,6 @@ _FORMS_FOR_ERRORS: Final = {
     ("dep2p publish", "no such option: -l"): "dep2p publish TOPIC --lines",
     ("dep2p publish", "got unexpected extra"): "dep2p publish TOPIC 'several words'   (quote the body)",
     ("dep2p reply", "got unexpected extra"): "dep2p reply NAME --command 'echo ANSWER'",
-    ("dep2p queue put", "no such option: --defer"): "dep2p queue put QUEUE --delay TIME",
-    **{
-        (f"dep2p queue {verb}", f"no such option: {option}"): f"dep2p queue {successor} QUEUE CHANNEL"
-        for verb, successor in (("pause", "pause"), ("resume", "resume"), ("empty", "empty"), ("rm", "rm-channel"))
-        for option in ("--channel", "-c")
-    },
 }
 """By a command and the start of its error: what someone with the habits of other tools has meant."""
 _OPTIONS_WITH_VALUE: Final = ("--data-dir", "--socket", "--context")

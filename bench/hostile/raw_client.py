@@ -29,7 +29,6 @@ from dep2p.host.yamux.frames import (
 from dep2p.identity import Identity
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
-    REQUIRED_FEATURES,
     HandshakeBytes,
     HandshakeChannel,
     HandshakeEffect,
@@ -379,7 +378,7 @@ async def join_realm(connection: RawConnection, realm: Realm) -> None:
     handshake = HandshakeInitiator(
         realm.keys,
         HandshakeChannel(connection.own, connection.peer, connection.binding),
-        features=REQUIRED_FEATURES,
+        features=("hostile",),
         rng=random.SystemRandom(),
         now=trio.current_time(),
         timeout_s=_DIAL_TIMEOUT_S,

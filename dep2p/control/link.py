@@ -4,7 +4,7 @@ Any route of the HTTP API travels as a `RouteOp`. The calls that a program makes
 of their own, which carry bytes as bytes and need no routing. Pure.
 """
 
-from typing import Annotated, Final, Literal, get_args
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -244,15 +244,3 @@ AnyOp = (
 )
 UNCONFIRMED_HEADER: Final = b"dep2p-unconfirmed"
 """Marks a topic's feed that has begun without waiting until other members know its subscription."""
-FEATURES: Final = (
-    *(str(each.__struct_config__.tag) for each in get_args(AnyOp)),
-    "request_any.wait",
-    "publish_batch.topics",
-    "reply.headers",
-    "route.feed",
-    "route.stream_services",
-    "route.keep_seat",
-    "route.flush",
-    "route.serial",
-)
-"""What a client of 0.14.0 looks for in the welcome. Later clients look only at the version."""

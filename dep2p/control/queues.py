@@ -215,8 +215,6 @@ class ConsumerOpened(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The consumer's name in calls with results."""
     queue: str
     channel: str
-    takes_receipts: bool = False
-    """Whether the daemon reads ``read`` and ``stop`` in `SettleMessages`."""
     resume: str = ""
     """In an exclusive channel: the ``resume`` parameter with which this consumer gets its partitions back at once."""
     log: int = 0

@@ -4,11 +4,8 @@ import signal
 from contextlib import ExitStack
 
 import pytest
-import trio
 
 from bench.upgrade.releases import PREVIOUS_RELEASE, python_of
-from dep2p.client import Client
-from dep2p.errors import GovernanceError
 from tests.cli.real_daemons_setup import DEP2P, Person, see_each_other
 from tests.compatibility.conftest import COMMITS
 
@@ -57,34 +54,11 @@ def test_a_realm_and_an_invite_of_0_14_still_admit(start, older):
     ann.run("realm", "new", "team")
     invite = ann.run("realm", "invite", "team").stdout
     ann.program = DEP2P
-    assert ann.run("realm", "invite", "team", "--shared-secret").stdout == invite
     ann.kill(signal.SIGTERM)
     ann.start()
+    assert ann.run("realm", "invite", "team", "--shared-secret").stdout == invite
     assert "--shared-secret" in ann.run("realm", "invite", "team", expect=None).stderr
     guests = start("bob"), start("cat")
     for guest in guests:
         guest.run("realm", "join", "-", data=invite)
     see_each_other(ann, *guests)
-
-
-def test_a_plain_invite_of_the_command_line_of_0_14_begins_no_ledger(start, older):
-    ann = start("ann")
-    ann.program = older
-    ann.run("realm", "new", "team")
-    refused = ann.run("realm", "invite", "team", expect=None)
-    assert refused.returncode and "--shared-secret" in refused.stderr
-    ann.program = DEP2P
-    assert ann.run("realm", "invite", "team", "--shared-secret").stdout.startswith("dep2p-invite-v1:")
-
-
-def test_a_plain_call_gets_no_unlimited_invite_from_a_daemon_of_0_14(start, older):
-    ann = start("ann", older)
-    ann.run("realm", "new", "team")
-
-    async def program():
-        async with Client.open(data_dir=ann.directory) as client:
-            with pytest.raises(GovernanceError, match="shared_secret=True"):
-                await client.invite()
-            assert (await client.invite(shared_secret=True)).startswith("dep2p-invite-v1:")
-
-    trio.run(program)

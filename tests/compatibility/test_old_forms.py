@@ -4,9 +4,6 @@ from contextlib import closing
 
 import pytest
 
-from dep2p.daemon.api.routes.queues.operations import ROUTES
-from dep2p.daemon.api.routing import find_route
-from dep2p.daemon.problems import Problem
 from dep2p.testing import MemoryRealm
 from tests.cli.conftest import cli, home
 
@@ -17,21 +14,12 @@ __all__ = ["cli", "home"]
     ("words", "successor"),
     [
         ("queue pause jobs", "--all-channels"),
-        ("queue empty jobs -c mail", "dep2p queue empty QUEUE CHANNEL"),
-        ("queue rm jobs --channel mail", "dep2p queue rm-channel QUEUE CHANNEL"),
-        ("queue put jobs x --defer 1", "--delay"),
         ("daemon --set limits.handshake_failures_per_address_per_min=3", "handshake_failures_per_peer_per_min"),
     ],
 )
 def test_an_old_flag_is_refused(cli, words, successor):
     done = cli(*words.split())
     assert done.code and successor in done.err
-
-
-@pytest.mark.parametrize(("method", "tail"), [("GET", "dead"), ("POST", "dead/remove")])
-def test_an_old_route_is_refused(method, tail):
-    with pytest.raises(Problem, match="dead-letters/delete"):
-        find_route(ROUTES, method, f"/v1/queues/jobs/channels/mail/{tail}")
 
 
 def test_calls_that_an_alias_has_completed_are_refused():

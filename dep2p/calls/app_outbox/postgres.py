@@ -24,21 +24,17 @@ class ServerPatience:
     hour."""
 
 
-class _MalformedAddressError(psycopg.ProgrammingError, ValueError):
-    """A ``ValueError`` like any refused address, and the driver's error, which earlier releases raised."""
-
-
 def connect(
     address: str, *, application_name: str, patience: ServerPatience | None = None
 ) -> psycopg.Connection[TupleRow]:
     """Connect, with commits of single statements. Blocks. What the address names goes before ``patience``.
 
-    Raises ``psycopg.Error``.
+    Raises ``psycopg.Error``, and ``ValueError`` for a malformed address.
     """
     try:
         complete = with_patience(address, application_name, patience or ServerPatience())
     except psycopg.ProgrammingError:  # its text quotes the address, or the password
-        raise _MalformedAddressError(
+        raise ValueError(
             "the PostgreSQL address is malformed: check the names of its options, and percent-encode its password"
         ) from None
     db = psycopg.connect(complete, autocommit=True)

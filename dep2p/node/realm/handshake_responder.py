@@ -23,7 +23,6 @@ from dep2p.errors import (
 from dep2p.host.interface import ByteStream, Connection, Host, with_round_trips
 from dep2p.protocols.realm.handshake import (
     AUTH_PROTOCOL,
-    REQUIRED_FEATURES,
     HandshakeBytes,
     HandshakeChannel,
     HandshakeEffect,
@@ -43,7 +42,7 @@ from dep2p.protocols.wire.frame import encode_error
 from dep2p.protocols.wire.headers import HeaderKey, encode_headers
 from dep2p.types import PeerId, RealmId, Rng
 
-FEATURES: Final = ("zstd", *REQUIRED_FEATURES)
+FEATURES: Final = ("zstd",)
 """Features of this implementation. The same for all realms, or they would tell them apart."""
 RESPONDING_MAX: Final = 256
 """The most inbound handshakes in progress. Each holds a stream and a few hundred bytes."""

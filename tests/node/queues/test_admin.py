@@ -18,7 +18,6 @@ from dep2p.protocols.queues.admin import (
     ListDeadLetters,
     MessageList,
     PeekMessages,
-    QueueRoute,
     operation_of,
 )
 from dep2p.protocols.queues.operations.catalog import OPERATIONS
@@ -165,8 +164,8 @@ async def test_each_reply_comes_out_of_the_wire_as_it_went_in(autojump_clock: tr
             assert decode_answer(request, encode_answer(reply)) == reply, op
 
 
-def test_the_names_that_the_previous_release_sends_are_read_and_not_sent() -> None:
-    raw = b'{"dead":[],"more":false,"later":1}'
+def test_an_answer_may_have_later_fields_and_names_a_body_data() -> None:
+    raw = b'{"dead_letters":[],"more":false,"later":1}'
     page = decode_answer(ListDeadLetters(queue="q", channel="c"), raw)
     assert json.loads(encode_answer(page)) == {"dead_letters": [], "more": False}
     message: dict[str, object] = {"id": "0" * 16, "published_s": 1.0, "key": "", "tags": [], "priority": 0}
@@ -178,12 +177,6 @@ def test_the_names_that_the_previous_release_sends_are_read_and_not_sent() -> No
     shown = reply_fields(found.messages[0])
     assert (shown["body"], "data" in shown) == ("eA==", False)
     assert parse_reply(MessageList, reply_fields(found)) == found
-    request = parse_request({"op": "route", "queue": "q"})
-    row = {"partition": 1, "messages": 0, "bytes": 0, "last_seq": 0, "node": "n", "share": "s", "elsewhere": 2}
-    route = decode_answer(request, json.dumps({"version": 1, "partitions": [row], "routes": []}).encode())
-    assert isinstance(route, QueueRoute)
-    assert (route.partitions[0].shard, route.partitions[0].off_partition) == ("s", 2)
-    assert json.loads(encode_answer(route))["partitions"][0].keys() - row.keys() == {"shard", "off_partition"}
 
 
 @pytest.mark.parametrize("payload", [b"[]", b"5", b"{", b'{"queue":"jobs"}', b'{"op":5}', b"\xff"])

@@ -13,7 +13,7 @@ from dep2p.identity import Identity
 from dep2p.node.realm.handshake_responder import FEATURES
 from dep2p.node.realm.membership import Membership, MembershipOptions
 from dep2p.protocols.realm import handshake, own_record
-from dep2p.protocols.realm.handshake import REQUIRED_FEATURES, too_old_text
+from dep2p.protocols.realm.handshake import too_old_text
 from dep2p.protocols.realm.keys import length_prefixed
 from dep2p.protocols.realm.ledger.entries import InviteClaim, InviteWithdrawal, decode_entry, key_bytes, sign_entry
 from dep2p.protocols.realm.marks import CROWDED_MARK
@@ -23,14 +23,14 @@ from dep2p.testing import MemoryNetwork
 from tests.node.realm.ledger.governance_setup import meshed, problems, talks
 from tests.node.realm.realm_nodes import OTHER, TEAM, realm_nodes, until
 
-FEATURES_OF_0_12 = tuple(each for each in FEATURES if each != "changes")
+FEATURES_OF_0_14 = (*FEATURES, "changes")
 EXTENSIONS = ((11, {"zone": [1, b"x"]}), (200, "later"))
 
 
 @pytest.fixture(autouse=True)
 def old_nodes_name_no_wire_version(monkeypatch):
     def encode(headers):
-        is_old = "changes" not in headers[HeaderKey.FEATURES]
+        is_old = "changes" in headers[HeaderKey.FEATURES]
         return encode_headers({HeaderKey.FEATURES: headers[HeaderKey.FEATURES]} if is_old else headers)
 
     monkeypatch.setattr(handshake, "encode_headers", encode)
@@ -96,15 +96,15 @@ def test_a_claim_with_unknown_fields_is_refused():
 
 
 @pytest.mark.parametrize("old_dials", [True, False])
-async def test_a_member_before_0_13_0_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
+async def test_a_member_before_0_15_0_is_refused_and_named_on_both_nodes_until_it_is_upgraded(
     autojump_clock, caplog, old_dials
 ):
     caplog.set_level("INFO", "dep2p.realm")
     async with realm_nodes() as nodes:
-        ann, old = await nodes.add(), await nodes.add(features=FEATURES_OF_0_12)
+        ann, old = await nodes.add(), await nodes.add(features=FEATURES_OF_0_14)
         refusal = too_old_text(old.host.peer_id)
         for _ in range(12 if old_dials else 1):  # more than the failures that a peer is allowed
-            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.14\.0"):
+            with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.15\.0"):
                 await (old.connect(ann) if old_dials else ann.connect(old))
         await until(lambda: refusal in (problems(old) if old_dials else failures_logged(caplog)))
         assert ann.membership.problems() == (refusal,) and not talks(ann, old)
@@ -116,7 +116,7 @@ async def test_a_member_before_0_13_0_is_refused_and_named_on_both_nodes_until_i
 
 async def test_the_wire_version_decides_where_a_peer_names_one(autojump_clock, monkeypatch):
     async with realm_nodes() as nodes:
-        ann, later = await nodes.add(), await nodes.add(features=("changes",))
+        ann, later = await nodes.add(), await nodes.add(features=("later",))
         await later.connect(ann)
         monkeypatch.setattr(handshake, "WIRE_VERSION", handshake.OLDEST_WIRE_VERSION - 1)
         with pytest.raises(ProtocolError, match="too old"):
@@ -125,7 +125,7 @@ async def test_the_wire_version_decides_where_a_peer_names_one(autojump_clock, m
 
 async def test_an_old_node_of_another_realm_is_not_reported(autojump_clock):
     async with realm_nodes() as nodes:
-        ann, stranger = await nodes.add(), await nodes.add(OTHER, features=FEATURES_OF_0_12)
+        ann, stranger = await nodes.add(), await nodes.add(OTHER, features=FEATURES_OF_0_14)
         with pytest.raises(NotMemberError):
             await stranger.connect(ann)
         await trio.sleep(30)
@@ -152,7 +152,7 @@ async def test_a_sleeping_leaf_that_relays_has_room_for_its_marks_when_it_is_cro
 
 
 @pytest.mark.parametrize("is_transient", [False, True])
-async def test_a_record_with_every_mark_gives_up_only_the_preferences_among_hubs(is_transient):
+async def test_a_record_has_room_for_every_mark(is_transient):
     """Even a transient node has a clone if a snapshot of its machine is resumed."""
     host = MemoryNetwork().host()
     options = MembershipOptions(is_transient=is_transient, is_intermittent=True)
@@ -165,9 +165,5 @@ async def test_a_record_with_every_mark_gives_up_only_the_preferences_among_hubs
     second.seen(first.issue("active", 0, 2).record, 0)
     first.seen(second.issue("active", 0, 3).record, 0)
     features = {each.partition("=")[0] for each in first.issue("active", 0, 4).record.features}
-    last = "transient" if is_transient else "hub"
-    assert features == {*REQUIRED_FEATURES, "leaf", "intermittent", "run", "after", "cloned", last} - {
-        "flush",
-        "changes",
-    }
-    assert len(features) == 16
+    marks = {"leaf", "intermittent", "run", "after", "cloned", "hub", "crowded"}
+    assert features == marks | ({"transient"} if is_transient else set())

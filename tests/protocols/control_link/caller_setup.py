@@ -3,14 +3,13 @@
 from msgspec import msgpack
 
 from dep2p.control.errors import error_from_problem
-from dep2p.control.link import FEATURES
 from dep2p.protocols.control_link.caller import LinkCaller
 from dep2p.protocols.control_link.opening import Welcome
 from dep2p.protocols.wire.frame import FINAL, FrameDecoder, FrameType, encode_frame
 
 WELCOME = Welcome(
     version="1",
-    features=FEATURES,
+    features=(),
     calls_max=2,
     calls_bytes_max=100,
     frame_bytes_max=50,

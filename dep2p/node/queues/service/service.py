@@ -423,16 +423,13 @@ class QueueService:
                 "would have that name: export what is in it, then delete it (`dep2p queue rm`)"
             )
 
-    def _spare_shards(self, request: AdminRequest[AdminReply], requester: PeerId | None) -> None:
+    def _spare_shards(self, request: AdminRequest[AdminReply]) -> None:
         if isinstance(request, DeleteQueue):
-            key = (self._realm_id, request.queue)
-            # A standby only passes on what its programs ask.
-            member = None if requester is None or self._is_own(requester) else requester
-            require_deletable(request, self._engine.registry.queues.get(key), self._rights.of(*key), member)
+            require_deletable(request, self._engine.registry.queues.get((self._realm_id, request.queue)))
 
     async def _perform(self, request: AdminRequest[R], owner: str, requester: PeerId | None = None) -> R:
         local = BrokerAdmin(self._engine, self._rights, self._realm_id, owner)
-        self._spare_shards(request, requester)
+        self._spare_shards(request)
         try:
             if self.controller.handles(request):
                 reply = await self.controller.perform(request, local.perform, requester)

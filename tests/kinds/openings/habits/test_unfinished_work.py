@@ -11,6 +11,7 @@ import trio
 
 from dep2p import Dep2pError, QueueOptions, RetryMessage
 from dep2p.calls import unentered
+from dep2p.client import DaemonUnreachableError
 from dep2p.testing import run_seeded
 from tests.kinds.openings.handlers_setup import KINDS, served
 from tests.kinds.openings.program import Program
@@ -204,10 +205,10 @@ def test_a_closed_client_of_a_daemon_neither_hangs_nor_stays_silent(play, warned
                 await client.publish_buffered("t", b"")
         with pytest.raises(RuntimeError, match="may not have been published"):
             await client.flush()
-        assert await client.peer_id() == world.me
+        with pytest.raises(DaemonUnreachableError, match="the client is closed"):
+            await client.peer_id()
 
     play(scenario)
-    assert len(warned("the client is closed")) == 1
 
 
 LOOPS = {

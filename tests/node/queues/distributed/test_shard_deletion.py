@@ -30,12 +30,13 @@ async def test_an_operator_deletes_a_shard_only_by_force(autojump_clock, asker):
         assert not shards(host) and not shards(controller)
 
 
-async def test_a_controller_of_the_last_release_needs_no_force(autojump_clock):
+async def test_the_broker_itself_refuses_a_controller_without_force(autojump_clock):
     async with cluster(2) as nodes:
         controller, host = nodes.sides
         await make(controller.queues, [host], 1)
-        await controller.service.ask(host.peer, DeleteQueue(queue=shards(host)[0]))
-        assert not shards(host)
+        with pytest.raises(QueueAccessError, match="is a shard"):
+            await controller.service.ask(host.peer, DeleteQueue(queue=shards(host)[0]))
+        assert shards(host)
 
 
 async def test_a_queue_whose_name_only_looks_like_a_shards_is_deleted(autojump_clock):

@@ -33,9 +33,7 @@ async def hosts(control: Control, request: HttpRequest) -> ASGIApp:
     """List the realm's queues with their hosts, or search for the hosts of one."""
     name = path_text(request, "queue") if "queue" in request.path_params else None
     try:
-        return json_response(
-            HostedQueues(tuple(await control.node.queues.hosts(name, realm=_realm(request))), can_follow=True)
-        )
+        return json_response(HostedQueues(tuple(await control.node.queues.hosts(name, realm=_realm(request)))))
     except ValueError as error:
         raise Problem("D1005", str(error)) from None
 
