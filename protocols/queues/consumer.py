@@ -109,6 +109,7 @@ class ChannelConsumer:
         *,
         on_deliver: Callable[[list[HeldRun]], None],
         on_closed: Callable[[str], None],
+        withdraw_unread: Callable[[float], list[tuple[int, int]]] = _nothing_unread,
     ) -> None:
         self.id = consumer_id
         self.trace_name: str = consumer_id
@@ -147,7 +148,7 @@ class ChannelConsumer:
         """Whether it has outlasted an isolation: it may be waiting for a full batch before it settles any message."""
         self.heard_at: float | None = None
         """The time of its last sign of life, for a consumer on a connection."""
-        self.withdraw_unread: Callable[[float], list[tuple[int, int]]] = _nothing_unread
+        self.withdraw_unread: Callable[[float], list[tuple[int, int]]] = withdraw_unread
         """Takes back the deliveries that its program has not asked for, when the oldest of them is overdue."""
 
     def release_callbacks(self) -> None:

@@ -25,11 +25,17 @@ class WindowCommit(QueueCommit):
     """Under load, a commit waits briefly for as many messages as were in flight at the end of the last one."""
 
     def __init__(self, store: QueueStore, journal: BrokerJournal, after: Callable[[], None]) -> None:
-        super().__init__(store, journal, before=lambda: None, after=after, is_busy=lambda: self.is_under_load)
+        super().__init__(
+            store,
+            journal,
+            before=lambda: None,
+            after=after,
+            is_busy=lambda: self.is_under_load,
+            may_wait_until=self._rest_due_s,
+        )
         self._journal = journal
         self._window = 0
         self._refilled_at_s = 0.0
-        self.may_wait_until: Callable[[], float] = self._rest_due_s
 
     @property
     def is_under_load(self) -> bool:

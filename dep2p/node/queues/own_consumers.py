@@ -24,9 +24,9 @@ _ANY_QUEUE: Final = ""
 class OwnConsumers:
     """Names the exclusive consumers of a node, and knows when each was here last. It outlives realms and terms."""
 
-    def __init__(self) -> None:
-        self.peer: str = ""
-        """The node's peer id; the node sets it."""
+    def __init__(self, peer: str = "") -> None:
+        self.peer: str = peer
+        """The node's peer id."""
         self._open: dict[tuple[str, bytes], int] = {}
         self._last_s: dict[tuple[str, bytes], float] = {}
         self._unknown_s: float | None = None

@@ -70,11 +70,9 @@ class QueueNames:
         """Since when each other member has claimed a name that this node claims."""
         self._changed = trio.Event()
         self._counts: Counter[str] = Counter()
-        queues.on_changed = self._note_change
-        queues.find_rival = self._rival
-        queues.search = self.search
 
-    def _note_change(self) -> None:
+    def note_change(self) -> None:
+        """See `QueueNaming`."""
         self._changed.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -176,7 +174,7 @@ class QueueNames:
         contests = [(name, peer) for name in own for peer in claims.get(name, ())]
         self._contested_since_s = {each: before.get(each, now) for each in contests}
 
-    async def _rival(self, name: str) -> PeerId | None:
+    async def find_rival(self, name: str) -> PeerId | None:
         """Return another member that owns or contests the name of a queue here."""
         if not self._is_judged(name):
             with trio.move_on_after(_RIVAL_S):

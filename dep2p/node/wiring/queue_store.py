@@ -5,13 +5,14 @@ them at once. Why: docs/design/daemon.md.
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from dep2p.base.concurrency.imports import import_in_thread
 from dep2p.base.concurrency.shared_nursery import shared_nursery
@@ -34,9 +35,10 @@ from dep2p.storage.sqlite.store import SqliteStore
 from dep2p.types import PeerId, RealmId, Rng
 
 if TYPE_CHECKING:
-    from dep2p.node.queues.broker.engine import QueueEngine
+    from dep2p.node.queues.broker.engine import NodeOfEngine, QueueEngine
     from dep2p.node.queues.broker.interfaces import CaptureHost
     from dep2p.node.queues.broker.ownership import StoreOwnership
+    from dep2p.node.queues.service.named_queues import QueueNaming
     from dep2p.node.queues.service.service import QueueService
 
 T = TypeVar("T")
@@ -76,8 +78,7 @@ class NodeQueueStore:
             from dep2p.node.queues.broker.ownership import LeasedStoreOwnership
 
             stores = settings.shared_stores(peer)
-            self._ownership = LeasedStoreOwnership(stores, peer, self._new_engine, settings.defaults)
-            self._ownership.fairness = fairness
+            self._ownership = LeasedStoreOwnership(stores, peer, self._new_engine, settings.defaults, fairness)
         else:
             self._store = settings.make_store(data_dir)
             self._calls = StoreCalls(self._store.location)
@@ -86,24 +87,27 @@ class NodeQueueStore:
             if "://" in settings.store:
                 self._own_alone()
 
-    def _new_engine(self, store: QueueStore) -> "QueueEngine":
+    def _new_engine(self, store: QueueStore, node: "NodeOfEngine") -> "QueueEngine":
         from dep2p.node.queues.broker.engine import QueueEngine
 
         if isinstance(store, ServerStore):
             store.rows.damage.on_loss = self._on_loss
-        engine = QueueEngine(store, defaults=self._settings.defaults, rights=self.rights, lacks_disk=self._lacks_disk)
-        engine.captures = self.captures
-        if self._settings.removed_members_messages == "drop":
-            engine.registry.dropped_authors = self.rights.removed_authors
-        return engine
+        return QueueEngine(
+            store,
+            defaults=self._settings.defaults,
+            rights=self.rights,
+            node=replace(node, captures=self.captures),
+            lacks_disk=self._lacks_disk,
+            drops_removed=self._settings.removed_members_messages == "drop",
+        )
 
     def _own_alone(self) -> "StoreOwnership":
+        from dep2p.node.queues.broker.engine import NodeOfEngine
         from dep2p.node.queues.broker.ownership import StoreOwnership
+        from dep2p.node.queues.own_consumers import OwnConsumers
 
-        self._ownership = StoreOwnership(self._new_engine(self._store))
-        self._ownership.engine.commits.on_lost = self._lose
-        self._ownership.fairness = self._fairness
-        self._ownership.consumers.peer = self._peer
+        node = NodeOfEngine(consumers=OwnConsumers(self._peer), on_unwritable=self._lose)
+        self._ownership = StoreOwnership(self._new_engine(self._store, node), self._fairness)
         self._ownership.trace_to(self._log)
         return self._ownership
 
@@ -219,8 +223,17 @@ class QueueServiceOnDemand:
     """Starts the `QueueService` of a realm for the first program or verified member that needs it."""
 
     def __init__(
-        self, host: Host, gate: RealmGate, realm_id: RealmId, limits: Limits, store: NodeQueueStore, rng: Rng
+        self,
+        host: Host,
+        gate: RealmGate,
+        realm_id: RealmId,
+        limits: Limits,
+        store: NodeQueueStore,
+        rng: Rng,
+        naming: Callable[[], "QueueNaming"],
     ) -> None:
+        """``naming``: returns the keeper of the realm's queue names, which is made later because it uses this."""
+        self._naming = naming
         self._host = host
         self._gate = gate
         self._realm_id = realm_id
@@ -230,28 +243,25 @@ class QueueServiceOnDemand:
         self._service: QueueService | None = None
         self._nursery: trio.Nursery | None = None
         self._serving = ExitStack()
-        self.find_rival: Callable[[str], Awaitable[PeerId | None]] | None = None
-        """See `QueueService.find_rival`."""
-        self.search: Callable[[str], Awaitable[list[HostedQueue]]] | None = None
-        """See `NameOwners.search`."""
-        self.on_changed: Callable[[], None] = lambda: None
-        """Called when the service starts, and when a queue was created or deleted."""
         self._is_draining = False
         self._counters: Counter[str] = Counter()
 
     def service(self) -> "QueueService":
         """Return the service; the first call starts it."""
         if self._service is None:
-            from dep2p.node.queues.service.service import QueueService
+            from dep2p.node.queues.service.service import OwnedQueues, QueueService
 
-            ownership, rights = self._store.ownership(), self._store.rights
+            queues = OwnedQueues(self._store.ownership(), self._store.rights)
             self._service = QueueService(
-                self._host, self._gate, self._realm_id, self._limits, ownership, rights, rng=self._rng
+                self._host,
+                self._gate,
+                self._realm_id,
+                self._limits,
+                queues,
+                rng=self._rng,
+                naming=self._naming(),
             )
-            self._service.find_rival = self.find_rival
-            self._service.name_owners.search = self.search
-            self._service.on_changed = self.on_changed
-            self.on_changed()
+            self._naming().note_change()
             if self._nursery is not None:
                 self._serving.enter_context(self._service.serving(self._nursery))
         return self._service

@@ -263,7 +263,10 @@ class NodeServices:
         parts.pubsub.offer_jobs = JobOffers(
             parts.messaging, delivery.log, topics.readers.known, topics.readers.lanes
         ).offer
-        queues = QueueServiceOnDemand(self._host, parts.membership, realm_id, self._limits, self.queue_store, self._rng)
+        queues = QueueServiceOnDemand(
+            self._host, parts.membership, realm_id, self._limits, self.queue_store, self._rng, lambda: names
+        )
+        names: QueueNames = QueueNames(realm_id, parts.membership, parts.messaging, delivery, self.queue_store, queues)
         gathers = TopicGathers(parts.messaging, parts.pubsub, self._limits, self._host.peer_id)
         gathers.never_answering = captures.never_answering
         return RealmServices(
@@ -278,7 +281,7 @@ class NodeServices:
                 fairness=self.fairness,
             ),
             queues=queues,
-            queue_names=QueueNames(realm_id, parts.membership, parts.messaging, delivery, self.queue_store, queues),
+            queue_names=names,
             captures=captures,
             reliable_topics=topics,
             retained=RetainedValues(

@@ -14,7 +14,7 @@ from dep2p.node.queues.broker.engine import EngineBounds, QueueEngine
 from dep2p.node.queues.broker.ownership import StoreOwnership
 from dep2p.node.queues.public.queues import Queues
 from dep2p.node.queues.service.realm_queues import RemoteQueues
-from dep2p.node.queues.service.service import QueueService
+from dep2p.node.queues.service.service import OwnedQueues, QueueService
 from dep2p.protocols.queues.admin import MessageInfo
 from dep2p.storage.memory import MemoryStore
 from dep2p.storage.queue_store import QueueStore
@@ -60,7 +60,7 @@ class QueueSide:
         self._store = store or MemoryStore()
         self.ownership = self.make_ownership()
         self.service = QueueService(
-            self.host, self.gate, REALM, limits, self.ownership, self.rights, rng=Random(next(_seeds))
+            self.host, self.gate, REALM, limits, OwnedQueues(self.ownership, self.rights), rng=Random(next(_seeds))
         )
         self.queues = self.service.own()
 

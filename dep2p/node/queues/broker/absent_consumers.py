@@ -39,9 +39,9 @@ class _Absent(NamedTuple):
 class AbsentConsumers:
     """The watch of one engine. It has a task only while a channel has a member without a link."""
 
-    def __init__(self, engine: OperatingEngine) -> None:
-        self.own: OwnConsumers = OwnConsumers()
-        self.brokers: Callable[[], Sequence[str]] = tuple
+    def __init__(self, engine: OperatingEngine, own: OwnConsumers, brokers: Callable[[], Sequence[str]]) -> None:
+        self.own: OwnConsumers = own
+        self.brokers: Callable[[], Sequence[str]] = brokers
         """The nodes that share the store: a stored local consumer may be of any of them."""
         self._engine = engine
         self._channels: dict[ExclusiveChannel, None] = {}

@@ -66,14 +66,21 @@ class CommitLoop:
         rights: Rights | None,
         on_lost: Callable[[Dep2pError], None],
         collect: Callable[[], None],
+        on_unwritable: Callable[[StoreError], None],
     ) -> None:
-        """``on_lost`` is called when another node owns the store. ``collect`` adds waiting publishes."""
+        """``on_lost`` is called when another node owns the store. ``collect`` adds waiting publishes.
+        ``on_unwritable`` is called when only a restart can make the store work again."""
         self.store = store
         self.registry = registry
         self.commits: QueueCommit = QueueCommit(
-            store, self, before=self._before, after=self._after, is_busy=lambda: bool(registry.out or registry.awake)
+            store,
+            self,
+            before=self._before,
+            after=self._after,
+            is_busy=lambda: bool(registry.out or registry.awake),
+            may_wait_until=self._may_wait_until,
+            on_lost=on_unwritable,
         )
-        self.commits.may_wait_until = self._may_wait_until
         self._publishers_due_s = -math.inf
         self._rights = rights
         self._on_lost = on_lost

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 import trio
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dep2p.base.concurrency.contained import run_contained
 from dep2p.base.seams import entropy
@@ -67,6 +67,7 @@ from dep2p.protocols.queues.repeated_create import options_to_create
 from dep2p.protocols.queues.wire.exclusive import MEMBER_BYTES
 from dep2p.storage.queue_commit import QueueCommit
 from dep2p.storage.queue_store import QueueStore
+from dep2p.storage.shared_store import OwnedStore
 from dep2p.storage.sqlite.history import BlockHistory
 from dep2p.storage.sqlite.store import SqliteStore
 
@@ -91,6 +92,20 @@ class EngineBounds(Struct, frozen=True, kw_only=True):
     consumers_max: int = 100_000
 
 
+class NodeOfEngine(Struct, frozen=True, kw_only=True):
+    """What an engine has from its node. It outlasts the engine, of which a failover group makes one for each term."""
+
+    realms: dict[str, RealmReach] = {}
+    """The joined realms, by id."""
+    captures: Mapping[str, CaptureHost] = {}
+    """Their captures of topics."""
+    consumers: OwnConsumers = field(default_factory=OwnConsumers)
+    brokers: Callable[[], Sequence[str]] = tuple
+    """Returns the nodes that share the store."""
+    on_unwritable: Callable[[StoreError], None] = lambda _error: None
+    """Called when only a restart can make the store work again."""
+
+
 class QueueEngine:
     """The queues of a node. Everything but `run` may be called while `run` runs in another task of the same trio
     thread.
@@ -106,19 +121,25 @@ class QueueEngine:
         defaults: QueueOptions | None = None,
         rights: Rights | None = None,
         bounds: EngineBounds | None = None,
-        registry: QueueRegistry | None = None,
+        node: NodeOfEngine | None = None,
         lacks_disk: bool = False,
+        drops_removed: bool = False,
     ) -> None:
-        """``lacks_disk``: the store is in memory although nobody has chosen that, so it takes only ephemeral queues."""
+        """``lacks_disk``: the store is in memory although nobody has chosen that, so it takes only ephemeral queues.
+        ``drops_removed``: the messages of removed members are not delivered."""
+        node = node or NodeOfEngine()
         self._lacks_disk = lacks_disk
         self.store = store
-        self.registry: QueueRegistry = registry or QueueRegistry()
         self.blocks: BlockHistory | None = store.history if isinstance(store, SqliteStore) else None
         """The history of captures, if the store keeps it in blocks."""
-        self.registry.has_blocks = self.blocks is not None
+        self.registry: QueueRegistry = QueueRegistry(
+            has_blocks=self.blocks is not None,
+            dropped_authors=rights.removed_authors if drops_removed and rights is not None else None,
+            on_too_many_dead_letters=self._trim_dead_letters,
+        )
         self.defaults: QueueOptions = defaults or QueueOptions()
         """Options of queues whose maker sets none."""
-        self.is_held: Callable[[], bool] = lambda: True
+        self.is_held: Callable[[], bool] = store.is_held if isinstance(store, OwnedStore) else lambda: True
         """Whether no other node can have the store by now: only then may leases be promised without a commit."""
         self._bounds = bounds or EngineBounds()
         self._pending = Pending()
@@ -132,7 +153,9 @@ class QueueEngine:
         """Publishes that wait for their queue to load, in order: a publisher's numbers must rise."""
         self._joined: dict[Queue, JoinedPublish] = {}
         """Single messages from this scheduler step, which are batched into one publish."""
-        loop = self._loop = CommitLoop(store, self.registry, rights, self._stop_consumers, self._take_joined)
+        loop = self._loop = CommitLoop(
+            store, self.registry, rights, self._stop_consumers, self._take_joined, node.on_unwritable
+        )
         self.commits: QueueCommit = loop.commits
         self.repairs: AwaitedRepairs = loop.repairs
         # Bound directly to the loop's methods: an extra call per message would be measurable.
@@ -147,19 +170,21 @@ class QueueEngine:
         self.inspector: QueueInspector = QueueInspector(self)
         """Describes queues and messages."""
         self.dead_letters: DeadLetters = DeadLetters(self, self._pending)
-        self.registry.on_too_many_dead_letters = self.dead_letters.trim_soon
         self.simple: SimpleReceivers = SimpleReceivers(self)
         """The receivers: messages that simple consumers hold, without a subscription."""
         self.figures: ChannelFigures = ChannelFigures(self, self.inspector)
         self.schedules: QueueSchedules = QueueSchedules(self, {} if rights is None else rights.removed_authors)
         self.moving: MovingShards = MovingShards(self)
-        self.absent: AbsentConsumers = AbsentConsumers(self)
+        self.absent: AbsentConsumers = AbsentConsumers(self, node.consumers, node.brokers)
         self.stalls: StallWatch = StallWatch(self)
         self.workers: ExpectedWorkers = ExpectedWorkers(self)
-        self.realms: dict[str, RealmReach] = {}
+        self.realms: dict[str, RealmReach] = node.realms
         """The joined realms, by id."""
-        self.captures: Mapping[str, CaptureHost] = {}
+        self.captures: Mapping[str, CaptureHost] = node.captures
         """Their captures of topics."""
+
+    def _trim_dead_letters(self, queue: Queue, channel: Channel) -> None:
+        self.dead_letters.trim_soon(queue, channel)
 
     def trace_to(self, log: TraceLog | None) -> None:
         """Write events to this trace from now on; None ends that."""

@@ -34,8 +34,8 @@ class BrokerGroupMember(LocalConsumer):
             on_deliver=self._on_deliver,
             on_closed=self.stop_because,
             on_lease=self._on_lease,
+            on_recall=self._on_recall,
         )
-        self.member.on_recall = self._on_recall
         self.core: ChannelConsumer = self.member
         self.on_lease: Callable[[Lease], None] = lambda _lease: None
         """Called with each lease for the consumer; its link sets it."""

@@ -46,8 +46,8 @@ class LocalConsumer(Consumer):
             window,
             on_deliver=self._on_deliver,
             on_closed=self.stop_because,
+            withdraw_unread=self._withdraw_unread,
         )
-        self.core.withdraw_unread = self._withdraw_unread
         self.error: Dep2pError | None = None
         self._engine = engine
         self._channel = channel

@@ -14,7 +14,7 @@ import trio
 
 from dep2p.base.concurrency.exception_groups import first_error
 from dep2p.errors import Dep2pError, NotOwnerError, StoreError
-from dep2p.node.queues.broker.engine import QueueEngine
+from dep2p.node.queues.broker.engine import NodeOfEngine, QueueEngine
 from dep2p.node.queues.broker.interfaces import RealmReach
 from dep2p.node.queues.client_metrics import FlowCounts
 from dep2p.node.queues.own_consumers import OwnConsumers
@@ -45,19 +45,17 @@ class StoreOwnership:
     is_shared = False
     """Whether other nodes may be the broker, too."""
 
-    def __init__(self, engine: QueueEngine) -> None:
+    def __init__(self, engine: QueueEngine, fairness: Fairness | None = None) -> None:
         self.defaults: QueueOptions = engine.defaults
         self.flows: FlowCounts = FlowCounts()
         """The producers and consumers of this node's programs, wherever their queues are."""
-        self.fairness: Fairness = Fairness()
-        """Quotas and turns of members; the node sets its own."""
+        self.fairness: Fairness = fairness or Fairness()
+        """Quotas and turns of members."""
         self.realms: dict[str, RealmReach] = engine.realms
         """The joined realms, for the engine of each term."""
         self.consumers: OwnConsumers = engine.absent.own
         """The exclusive consumers of this node's programs, wherever their queues are."""
         self._own = engine
-        if isinstance(engine.store, OwnedStore):  # a replacement node may take a server's store over
-            engine.is_held = engine.store.is_held
 
     @property
     def engine(self) -> QueueEngine:
@@ -139,16 +137,20 @@ class LeasedStoreOwnership(StoreOwnership):
     is_shared = True
 
     def __init__(
-        self, stores: SharedStores, own: str, make: Callable[[QueueStore], QueueEngine], defaults: QueueOptions
+        self,
+        stores: SharedStores,
+        own: str,
+        make: Callable[[QueueStore, NodeOfEngine], QueueEngine],
+        defaults: QueueOptions,
+        fairness: Fairness | None = None,
     ) -> None:
         """``own``: this node's peer id. ``make``: makes an engine on a store that is not open."""
         self.defaults = defaults
         self.flows: FlowCounts = FlowCounts()
-        self.fairness: Fairness = Fairness()
+        self.fairness: Fairness = fairness or Fairness()
         self.counters: Counter[str] = Counter()
         self.realms: dict[str, RealmReach] = {}
-        self.consumers: OwnConsumers = OwnConsumers()
-        self.consumers.peer = own
+        self.consumers: OwnConsumers = OwnConsumers(own)
         self._stores = stores
         self._peer = own
         self._make = make
@@ -280,10 +282,9 @@ class LeasedStoreOwnership(StoreOwnership):
     async def _run_term(self, task_status: trio.TaskStatus[None]) -> None:
         before = self._seen
         store = self._stores.store(before)
-        engine = self._make(store)
-        engine.is_held, engine.realms = store.is_held, self.realms
-        engine.absent.own = self.consumers
-        engine.absent.brokers = lambda: self.nodes
+        engine = self._make(
+            store, NodeOfEngine(realms=self.realms, consumers=self.consumers, brokers=lambda: self.nodes)
+        )
         try:
             await engine.open()
         except NotOwnerError as error:

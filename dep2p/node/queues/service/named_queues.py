@@ -1,7 +1,7 @@
 """The queues of a realm by name: this node's own, or else that of the name's owner."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import trio
 from cachetools import FIFOCache
@@ -31,12 +31,27 @@ _STAY_HERE: Final = (
 _REMEMBERED_MAX: Final = 1_000
 
 
+class QueueNaming(Protocol):
+    """The keeper of a realm's queue names."""
+
+    async def search(self, name: str) -> Sequence[HostedQueue]:
+        """Return the queues that a name can mean."""
+        ...
+
+    async def find_rival(self, name: str) -> PeerId | None:
+        """Return another member that claims the name of one of this node's queues."""
+        ...
+
+    def note_change(self) -> None:
+        """Note that the service has started, or that a queue may have been created or deleted."""
+        ...
+
+
 class NameOwners:
     """The other members that own queue names, remembered until a call to one fails."""
 
-    def __init__(self, ownership: StoreOwnership) -> None:
-        self.search: Callable[[str], Awaitable[Sequence[HostedQueue]]] | None = None
-        """Returns the queues that a name can mean."""
+    def __init__(self, ownership: StoreOwnership, naming: QueueNaming | None) -> None:
+        self._naming = naming
         self.known: FIFOCache[str, PeerId] = FIFOCache(_REMEMBERED_MAX)
         self._ownership = ownership
         self._turns: dict[str, trio.StrictFIFOLock] = {}
@@ -61,7 +76,7 @@ class NameOwners:
 
     async def _search(self, name: str) -> PeerId | None:
         self._unanswered.add(name)
-        found = () if self.search is None else await self.search(name)
+        found = () if self._naming is None else await self._naming.search(name)
         if found and not (owner := chosen_host(name, found)).is_here and owner.host not in self._ownership.nodes:
             self.known[name] = owner.host
         self._unanswered.discard(name)

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import trio
 from cachetools import FIFOCache
@@ -48,7 +48,7 @@ from dep2p.node.queues.remote.publisher import PeerPublisher
 from dep2p.node.queues.sealing import QueueSealing
 from dep2p.node.queues.service.member_names import with_peer_ids
 from dep2p.node.queues.service.member_quotas import QueueQuotas
-from dep2p.node.queues.service.named_queues import NamedQueues, NameOwners
+from dep2p.node.queues.service.named_queues import NamedQueues, NameOwners, QueueNaming
 from dep2p.node.queues.service.realm_queues import LocalQueues, RealmQueues, RemoteQueues
 from dep2p.node.queues.service.shard_deletion import require_deletable
 from dep2p.node.queues.types import SubscribeOptions, check_messages, new_messages
@@ -96,6 +96,13 @@ _DISTRIBUTED_MAX: Final = 1_000
 """Tables of queues on several nodes; the oldest is forgotten, and asked for again."""
 
 
+class OwnedQueues(NamedTuple):
+    """A node's queues, which the services of all its realms share."""
+
+    ownership: StoreOwnership
+    rights: Rights
+
+
 class QueueService:
     """The queues of one realm. Everything but `run` may be called while `run` runs in another task."""
 
@@ -105,11 +112,12 @@ class QueueService:
         gate: RealmGate,
         realm_id: RealmId,
         limits: Limits,
-        ownership: StoreOwnership,
-        rights: Rights,
+        store: OwnedQueues,
         *,
         rng: Rng,
+        naming: QueueNaming | None = None,
     ) -> None:
+        ownership, rights = store
         self.protocol: str = queue_protocol(realm_id)
         self.peer_id: PeerId = host.peer_id
         self._host = host
@@ -130,11 +138,8 @@ class QueueService:
         self._consumers: dict[RemoteConsumer, None] = {}
         self._nursery: trio.Nursery | None = None
         self._is_draining = False
-        self.find_rival: Callable[[str], Awaitable[PeerId | None]] | None = None
-        """Returns another member that claims the name of one of this node's queues."""
-        self.name_owners: NameOwners = NameOwners(ownership)
-        self.on_changed: Callable[[], None] = lambda: None
-        """Called when a queue may have been created or deleted."""
+        self._naming = naming
+        self.name_owners: NameOwners = NameOwners(ownership, naming)
         shards = ShardClient(self._queues_at, self._allowing_for, self._is_removed, self._is_up_at)
         self.controller: QueueController = QueueController(ownership, rights, realm_id, host.peer_id, shards)
         """The controller of queues whose partitions are on several nodes."""
@@ -436,19 +441,19 @@ class QueueService:
             else:
                 reply = await local.perform(request)
         finally:
-            if isinstance(request, CreateQueue | DeleteQueue):
-                self.on_changed()
+            if isinstance(request, CreateQueue | DeleteQueue) and self._naming is not None:
+                self._naming.note_change()
         if isinstance(request, CreateQueue) and (captures := self._engine.captures.get(self._realm_id)) is not None:
-            # After `on_changed`, or a member that begins later and waits less would get the queue's name.
+            # After `note_change`, or a member that begins later and waits less would get the queue's name.
             await captures.until_known(request.queue)
         if isinstance(request, CreateQueue) and requester is None:
             return cast(R, await self._with_name_owner(cast(QueueInfo, reply)))
         return reply
 
     async def _with_name_owner(self, created: QueueInfo) -> QueueInfo:
-        if self.find_rival is None or created.options.capture:  # the copies of a capture share their name
+        if self._naming is None or created.options.capture:  # the copies of a capture share their name
             return created
-        return replace(created, name_owner=await self.find_rival(created.name) or "")
+        return replace(created, name_owner=await self._naming.find_rival(created.name) or "")
 
     # Requests to others
 

@@ -50,6 +50,7 @@ class SharedMemory:
             raise StoreError(f"{peer} cannot reach the server")
 
 
+@OwnedStore.register  # isinstance does not see the methods that it passes on
 class OwnedMemoryStore:
     """One term."""
 
@@ -137,8 +138,8 @@ class SetSide(QueueSide):
     def make_ownership(self) -> LeasedStoreOwnership:
         rights = self.rights
 
-        def make(store: Any) -> QueueEngine:
-            return QueueEngine(store, rights=rights)
+        def make(store: Any, node: Any) -> QueueEngine:
+            return QueueEngine(store, rights=rights, node=node)
 
         return LeasedStoreOwnership(MemoryStores(self.server, self.peer), self.peer, make, QueueOptions())
 
