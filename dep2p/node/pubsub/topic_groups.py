@@ -62,6 +62,7 @@ class TopicGroups:
         self._counts: Counter[str] = Counter()
         self._is_withdrawn = False
         self._is_reading = True
+        self._is_starting = True
         pubsub.joined.groups = self
 
     # PubSub
@@ -241,8 +242,21 @@ class TopicGroups:
                 if named >= GROUP_ANSWER_MAX:  # members that started without a hub could not be refused
                     self._counts["group_readers_beyond_answer"] += 1
 
+    async def _until_attached(self) -> None:
+        """Wait briefly for a first hub. Until its report, every reader of the stored records seems to need a dial."""
+        topology, attached = self._membership.topology, trio.Event()
+        unsubscribe = topology.subscribe(lambda _peer: attached.set() if topology.hubs() else None)
+        try:
+            with trio.move_on_after(0 if topology.hubs() else _ANSWER_S):
+                await attached.wait()
+        finally:
+            unsubscribe()
+
     async def _reach_out(self) -> None:
         """Connect to readers of this node's groups that are neither connected nor reported by a hub."""
+        if self._is_starting:
+            self._is_starting = False
+            await self._until_attached()
         for group in list(self._subscriptions):
             readers = sorted(self._membership.offers.readers(group))
             room = CONNECTED_READERS_MAX - sum(map(self._membership.topology.is_reachable, readers))

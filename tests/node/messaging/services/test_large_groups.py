@@ -9,6 +9,7 @@ import trio
 from dep2p import Node
 from dep2p.client import Client
 from dep2p.host.interface import PeerConnected
+from dep2p.node.realm.membership import Membership
 from dep2p.protocols.realm.hub_messages import MemberQuery
 from dep2p.protocols.realm.lookups import ANSWER_MAX, GROUP_LEAVES_MAX
 from tests.node.pubsub.star import each_once, open_star
@@ -110,9 +111,37 @@ async def test_a_restarting_worker_dials_only_the_readers_that_no_hub_has_report
             opening = Node.open(star.realm, host=host, identity=identity, data_dir=tmp_path)
             async with opening as node, node.subscribe("jobs", group="workers"):
                 await trio.sleep(10)
+            host.kill()  # otherwise two hosts have its identity, and the others keep their links to the old one
         assert (
             0 < [each.connection.direction for each in events if isinstance(each, PeerConnected)].count("outbound") < 9
         )
+
+
+async def test_a_restarting_worker_dials_no_reader_before_its_first_hub_has_reported(
+    autojump_clock, tmp_path, monkeypatch
+):
+    connect, dialed = Membership.connect, []
+
+    async def noted(membership, peer, **options):
+        if trio.lowlevel.current_task().name.endswith("TopicGroups.run"):
+            dialed.append(peer)
+        return await connect(membership, peer, **options)
+
+    async with open_star() as star:
+        for _ in range(6):
+            await star.read(await star.add(), "jobs", group="workers")
+        await trio.sleep(20)
+        identity = None
+        for _ in range(2):
+            host = star.network.host(identity)
+            identity = host.identity
+            opening = Node.open(star.realm, host=host, identity=identity, data_dir=tmp_path)
+            async with opening as node, node.subscribe("jobs", group="workers"):
+                await trio.sleep(10)
+                assert list(node.pubsub().joined.groups.stats().values()) == [7]
+            host.kill()
+            monkeypatch.setattr(Membership, "connect", noted)
+        assert dialed == []
 
 
 async def test_a_leaf_joins_a_group_soon_although_its_hub_is_silent(autojump_clock):
