@@ -75,6 +75,8 @@ def overflowed(count):
         (None, [FIRST, SECOND, (5, "r", "interrupted"), (6, "r", "got", TWO)], []),
         ("repeat", [FIRST, SECOND, (50, "r", "interrupted"), (51, "r", "got", TWO)], []),
         ("delay", [FIRST, (40, "r", "got", TWO)], [STRANGERS_OUTAGE]),
+        (None, [FIRST, (5, "r", "interrupted"), (11, "r", "got", ONE), (19, "r", "got", TWO)], []),
+        ("delay", [FIRST, (5, "r", "interrupted"), (6, "r", "got", ONE), (40, "r", "got", TWO)], []),
         (None, [FIRST, (410, "r", "got", TWO)], [LONG_OUTAGE]),
         ("late", [FIRST, (460, "operator", "deadline"), (470, "r", "got", TWO)], [LONG_OUTAGE]),
         ("false gap", [FIRST, SECOND, GAP], []),

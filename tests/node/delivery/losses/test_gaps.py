@@ -198,5 +198,6 @@ async def test_a_replay_of_a_loss_that_was_told_hides_no_later_one(fleet):
         await lose(b"untold")
         told, _untold = fleet.hub.delivery().lost()
         assert await fleet.hub.delivery().replay(told.id) == 1
+        assert fleet.hub.delivery().context.gaps.counts(reader.peer_id) == {"a": 1}  # a report may be on its way
         fleet.network.heal()
         assert await read(messages, 120) == [Lagged(1), b"told"]
