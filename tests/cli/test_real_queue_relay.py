@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.cli import tree
 from dep2p.sync import Client, create_outbox, publish_in
 from tests.daemon.processes import DaemonProcess
@@ -39,7 +39,7 @@ def test_it_publishes_reports_a_refused_row_and_exits_when_another_relay_takes_o
             try:
                 assert json.loads(relay.stdout.readline()) == {"event": "relaying", "table": "mail"}
                 assert "'missing' refuses message 2" in json.loads(relay.stdout.readline())["reason"]
-                with closing(OutboxDatabase(path, "mail")) as newer, db:
+                with closing(AppOutboxDatabase(path, "mail")) as newer, db:
                     newer.open()
                     publish_in(db, "jobs", b"2", table="mail")
                 assert json.loads(relay.communicate(timeout=60)[1])["code"] == "D5303"

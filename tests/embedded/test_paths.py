@@ -12,7 +12,7 @@ import pytest
 
 from dep2p import Identity, Node, Realm, TraceSettings
 from dep2p.base.files.home_paths import home_path, home_place
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.client import ControlError
 from dep2p.daemon.lock import hold_lock
 from dep2p.daemon.problems import Problem
@@ -59,7 +59,7 @@ def test_secrets_and_the_sql_outbox_are_below_the_home_folder(home):
     peer = Identity.load_or_create(Path("~/node.key")).peer_id
     assert Identity.load_or_create("~/node.key").peer_id == Identity.load("~/node.key").peer_id == peer
     Identity.generate().save("~/other.key")
-    with closing(OutboxDatabase("~/app.db", "outbox")) as outbox:
+    with closing(AppOutboxDatabase("~/app.db", "outbox")) as outbox:
         outbox.open()
     with closing(sqlite3.connect(home / "app.db")) as database:
         assert database.execute("select count(*) from outbox").fetchone() == (0,)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dep2p import publish_in
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from tests.embedded.embedded_client_setup import in_memory
 from tests.embedded.joined_publishes_setup import jobs_at
 from tests.node.queues.api.outbox_setup import app as app
@@ -33,7 +33,7 @@ def test_a_step_reads_only_the_bodies_of_its_batch(app):
     for _ in range(20):
         publish_in(app.db, "jobs", bytes(200_000))
     app.db.commit()
-    with closing(OutboxDatabase(app.path, "dep2p_outbox")) as database:
+    with closing(AppOutboxDatabase(app.path, "dep2p_outbox")) as database:
         database.open()
         tracemalloc.start()
         try:
@@ -46,7 +46,7 @@ def test_a_step_reads_only_the_bodies_of_its_batch(app):
 @pytest.mark.long_except("asyncio")
 @pytest.mark.real
 def test_a_relay_reports_a_frozen_database_and_ends_without_it(run, app, monkeypatch):
-    thawed, stuck, claim = threading.Event(), [], OutboxDatabase._claim
+    thawed, stuck, claim = threading.Event(), [], AppOutboxDatabase._claim
 
     def frozen(database):
         stuck.append(threading.current_thread())
@@ -58,7 +58,7 @@ def test_a_relay_reports_a_frozen_database_and_ends_without_it(run, app, monkeyp
             while not (stuck and "has not answered" in relay.problem):  # noqa: ASYNC110
                 await anyio.sleep(0.01)
 
-    monkeypatch.setattr(OutboxDatabase, "_claim", frozen)
+    monkeypatch.setattr(AppOutboxDatabase, "_claim", frozen)
     monkeypatch.setattr("dep2p.calls.queues.relay._SILENT_S", 0.1)
     monkeypatch.setattr("dep2p.calls.queues.relay._CLOSE_S", 0.1)
     app.order(1)

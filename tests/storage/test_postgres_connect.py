@@ -7,7 +7,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from dep2p.calls.app_outbox.postgres import ServerPatience, connect
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.storage.postgres.store import PostgresStore
 
 BOUNDS = ("connect_timeout", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout")
@@ -29,7 +29,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, str]]:
 
 
 def _outbox(address: str) -> None:
-    OutboxDatabase(address, "dep2p_outbox").open()
+    AppOutboxDatabase(address, "dep2p_outbox").open()
 
 
 def _store(address: str) -> None:

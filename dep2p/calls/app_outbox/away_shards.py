@@ -16,7 +16,7 @@ from dep2p.protocols.queues.wire.frames import WireMessage
 SHARD_AWAY: Final = "waits for its shard"
 
 
-class RelayBatch(Struct, frozen=True):
+class OutboxRelayBatch(Struct, frozen=True):
     """Messages of one queue that a relay publishes together."""
 
     publisher: bytes
@@ -41,7 +41,7 @@ class AwayShard:
         """The id under which the first batch was sent."""
         self.why: str = why
         """The failure of the first batch."""
-        self.first: RelayBatch | None = None
+        self.first: OutboxRelayBatch | None = None
         """The batch that tries the shard. None if its rows were deleted."""
         self.outcome: Literal["taken", "not taken"] | None = None
         """What has become of that batch. With an outcome, the rows go on."""
@@ -49,7 +49,7 @@ class AwayShard:
         self._logical: set[int] = set()
 
     @classmethod
-    def of(cls, batch: RelayBatch, why: str) -> "AwayShard":
+    def of(cls, batch: OutboxRelayBatch, why: str) -> "AwayShard":
         """Begin the wait with a batch that has failed."""
         shard = cls(batch.queue, batch.destination, batch.publisher, why)
         shard.first = batch
@@ -78,7 +78,7 @@ class AwayShard:
         """Whether a destination is this shard, on any node."""
         return destination.split(" ")[::2] == self.destination.split(" ")[::2]
 
-    def holds_up(self, batch: RelayBatch) -> bool:
+    def holds_up(self, batch: OutboxRelayBatch) -> bool:
         """Whether a batch has to wait too. An expansion may have given a key of the waiting rows another shard."""
         if batch.queue != self.queue:
             return False

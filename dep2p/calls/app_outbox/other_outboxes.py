@@ -22,7 +22,7 @@ _OTHER_SCHEMA: Final = """select relnamespace::regnamespace::text from pg_class
 where relname = '{table}_relay' and oid <> to_regclass('{table}_relay') order by 1 limit 1"""
 
 
-class OutboxFile:
+class AppOutboxFile:
     """The SQLite file of an outbox, which a restore or a reset may replace under its name."""
 
     def __init__(self, address: str) -> None:

@@ -22,10 +22,10 @@ from dep2p.base.seams import entropy
 from dep2p.base.text.database_urls import without_driver
 from dep2p.calls.app_outbox.addresses import database_at
 from dep2p.calls.app_outbox.app_outbox import row_checksum
-from dep2p.calls.app_outbox.away_shards import SHARD_AWAY, AwayShard, RelayBatch
+from dep2p.calls.app_outbox.away_shards import SHARD_AWAY, AwayShard, OutboxRelayBatch
 from dep2p.calls.app_outbox.connections import POSTGRES, SQLITE, AppConnection, Rows, app_connection
-from dep2p.calls.app_outbox.other_outboxes import OtherSchemas, OutboxFile
-from dep2p.calls.app_outbox.relay_owner import NO_OWNER, RelayOwner
+from dep2p.calls.app_outbox.other_outboxes import AppOutboxFile, OtherSchemas
+from dep2p.calls.app_outbox.relay_owner import NO_OWNER, OutboxRelayOwner
 from dep2p.calls.app_outbox.tables import checked_table, column_names, create_tables
 from dep2p.errors import (
     StoreLockedError,
@@ -58,20 +58,20 @@ class _Numbering(NamedTuple):
     next_number: int
 
 
-class OutboxDatabase:
+class AppOutboxDatabase:
     """The relay's connection. Every method blocks, and is called by one worker thread at a time."""
 
     def __init__(self, address: str | Path, table: str) -> None:
         self._database = database_at(address)
         self._address = without_driver(home_place(address))
         self._table = checked_table(table)
-        self._owner = RelayOwner()
+        self._owner = OutboxRelayOwner()
         self._has_claimed = False
         self.is_abandoned = False
         """Any thread may set it. A call that still waits then commits nothing, since a newer relay may be running."""
         self._db: AppConnection | None = None
         self._close: Callable[[], None] = _nothing
-        self._file = OutboxFile(self._address)
+        self._file = AppOutboxFile(self._address)
         self._other_schemas = OtherSchemas(self._table, logger)
         self._checksum = "null"
         """The column of checksums, if the table has it."""
@@ -96,7 +96,7 @@ class OutboxDatabase:
             present = column_names(self._database, db.run, self._table)
             self._checksum = "checksum" if "checksum" in present else "null"
             if not self._has_claimed:
-                self._owner = RelayOwner.after(self._stored_owner())
+                self._owner = OutboxRelayOwner.after(self._stored_owner())
                 self._read_missing()
             else:  # a failed commit may have been written, or the database restored
                 self._read_away()
@@ -192,7 +192,7 @@ class OutboxDatabase:
                 )
         self.away = list(found.values())
 
-    def step(self, done: RelayBatch | None) -> RelayBatch | None:
+    def step(self, done: OutboxRelayBatch | None) -> OutboxRelayBatch | None:
         """Remove what was published, and take the next batch: one transaction. Raises StoreLockedError when another
         relay has taken over. After `close` it connects again."""
         if self._database == SQLITE and self._db is not None and self._file.is_replaced(self._table):
@@ -218,7 +218,7 @@ class OutboxDatabase:
         self.away = [each for each in self.away if each not in back]
         return batch
 
-    def hold(self, batch: RelayBatch, why: str) -> None:
+    def hold(self, batch: OutboxRelayBatch, why: str) -> None:
         """Let a batch wait behind the rows that hold it up, or as the first one of its shard, which has failed."""
         waiting = next((each for each in self.away if each.holds_up(batch)), None)
         shard = waiting or AwayShard.of(batch, why[:_ERROR_CHARS])
@@ -246,7 +246,7 @@ class OutboxDatabase:
             shard.destination,
         )
 
-    def set_apart(self, batch: RelayBatch, error: str) -> None:
+    def set_apart(self, batch: OutboxRelayBatch, error: str) -> None:
         """Act on a refusal: a single message stays in the table with its error; the messages of a larger batch go one
         by one."""
         if len(batch.ids) > 1:
@@ -271,7 +271,7 @@ class OutboxDatabase:
             self._run(f"update {self._table} set error = null where error like ? and queue = ?", waiting, queue)
         self.missing.pop(queue, None)
 
-    def divide(self, batch: RelayBatch) -> None:
+    def divide(self, batch: OutboxRelayBatch) -> None:
         """Let the messages of a batch go one by one. They keep their numbers, so that the queue does not also take the
         whole batch, which an earlier relay may still be sending."""
         with self._step():
@@ -279,7 +279,7 @@ class OutboxDatabase:
                 for number, each in enumerate(batch.ids, batch.number):
                     self._number([each], number, batch.destination)
 
-    def send_to(self, batch: RelayBatch, destinations: Sequence[str]) -> list[int]:
+    def send_to(self, batch: OutboxRelayBatch, destinations: Sequence[str]) -> list[int]:
         """Send a batch that was not taken to new destinations. The messages of one destination become a batch of their
         own. Returns the batches' numbers."""
         groups: dict[str, list[int]] = {}
@@ -336,7 +336,7 @@ class OutboxDatabase:
             self._numbered.update(each for (each,) in convert(found, list[tuple[int]]))
         return stored
 
-    def _unfinished(self, publisher: bytes) -> RelayBatch | None:
+    def _unfinished(self, publisher: bytes) -> OutboxRelayBatch | None:
         """Return the batch that was taken, and perhaps published, before a crash: it goes again, under the same
         number."""
         numbered = self._unsent
@@ -375,7 +375,7 @@ class OutboxDatabase:
             ids.append(row_id)
         return ids
 
-    def _new(self, stored: _Numbering) -> RelayBatch | None:
+    def _new(self, stored: _Numbering) -> OutboxRelayBatch | None:
         taken: list[_Row] = []
         while not taken:  # all of the chosen rows may be damaged
             if not (ids := self._next_ids()):
@@ -430,8 +430,8 @@ class _Row(NamedTuple):
     body: bytes
 
 
-def _batch(rows: Sequence[_Row], publisher: bytes, number: int, destination: str) -> RelayBatch:
-    return RelayBatch(
+def _batch(rows: Sequence[_Row], publisher: bytes, number: int, destination: str) -> OutboxRelayBatch:
+    return OutboxRelayBatch(
         publisher,
         number,
         rows[0].queue,

@@ -15,7 +15,7 @@ _START_BYTES: Final = 8
 _RANDOM_BYTES: Final = 16
 
 
-class RelayOwner(Struct, frozen=True):
+class OutboxRelayOwner(Struct, frozen=True):
     """A relay, as the column ``owner`` names it."""
 
     mark: bytes = NO_OWNER

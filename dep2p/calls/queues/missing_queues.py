@@ -16,7 +16,7 @@ _LOOK_S: Final = 2.0
 """How often, and for how long, a relay asks for one of the missing queues."""
 
 
-class RelayBroker(NumberedBroker, Protocol):
+class OutboxRelayBroker(NumberedBroker, Protocol):
     """The broker of a relay, which also answers questions."""
 
     def ask(self, request: AdminRequest[R]) -> Awaitable[R]:
@@ -27,13 +27,13 @@ class RelayBroker(NumberedBroker, Protocol):
 class MissingQueues:
     """Asks the broker, since trying the rows themselves would write to the app's database each time.
 
-    ``names`` is `OutboxDatabase.missing`, and ``readmit`` lets the rows of one of them go.
+    ``names`` is `AppOutboxDatabase.missing`, and ``readmit`` lets the rows of one of them go.
     """
 
     def __init__(
         self,
         library: AsyncLibrary,
-        broker: RelayBroker,
+        broker: OutboxRelayBroker,
         names: dict[str, None],
         readmit: Callable[[str], Awaitable[None]],
     ) -> None:

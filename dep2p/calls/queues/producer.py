@@ -417,7 +417,7 @@ class BaseProducer(ABC):
                     _sending(send).is_off_partition = True
                     self.counts["taken_by_other_broker"] += 1
             self._do(self._core.sent(dispatch, ids, self._library.now()))
-            if (shard := dispatch.lane.shard) is not None and shard != parse_message_id(ids[0])[0]:
+            if (shard := dispatch.target.shard) is not None and shard != parse_message_id(ids[0])[0]:
                 self._do(self._core.refresh(self._library.now()))  # the queue has been expanded
         self._forget_over()
 

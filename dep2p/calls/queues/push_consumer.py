@@ -164,8 +164,8 @@ class BasePushConsumer:
                 self.settings.drain_timeout_s,
             )
 
-    def _lane_of(self, entry: ProcessQueueEntry) -> int:
-        """Return the lane for a message's result: one for each shard."""
+    def _shard_of(self, entry: ProcessQueueEntry) -> int:
+        """Return the shard to which a message's result goes."""
         return entry.partition if self._is_distributed else 0
 
     def _note_cancelled(self, entry: ProcessQueueEntry, message_id: str, now: float) -> None:

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Final, Self, TypeVar, TypeVarTuple
 
 from dep2p.base.concurrency.exception_groups import unwrap_single
-from dep2p.calls.app_outbox.away_shards import AwayShard, RelayBatch
+from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRelayBatch
 from dep2p.calls.app_outbox.database_thread import DatabaseThread
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.calls.queues.async_library import AsyncLibrary, Signal, TaskGroup
-from dep2p.calls.queues.missing_queues import MissingQueues, RelayBroker
-from dep2p.calls.queues.relay_flow import OutboxWork, RelayFlow
+from dep2p.calls.queues.missing_queues import MissingQueues, OutboxRelayBroker
+from dep2p.calls.queues.relay_flow import AppOutboxWork, OutboxRelayFlow
 from dep2p.errors import Dep2pError, QueueFullError, StoreLockedError, StreamClosedError
 from dep2p.protocols.timing.backoff import Backoff
 
@@ -35,15 +35,15 @@ class BaseOutboxRelay:
     """An outbox relay, created by ``queues.relay(…)``. It runs until its ``async with`` block ends."""
 
     def __init__(
-        self, library: AsyncLibrary, broker: RelayBroker, address: str | Path, *, table: str, poll_s: float
+        self, library: AsyncLibrary, broker: OutboxRelayBroker, address: str | Path, *, table: str, poll_s: float
     ) -> None:
         if not 0.001 <= poll_s <= 3_600:
             raise ValueError(f"poll_s is {poll_s}: it must be from 0.001 to 3,600")
         self._library = library
-        self._database = OutboxDatabase(address, table)
+        self._database = AppOutboxDatabase(address, table)
         self._missing = MissingQueues(library, broker, self._database.missing, self._readmit)
-        work = OutboxWork(self._set_apart, self._divide, self._send_to, self._missing.readmits, self._hold)
-        self._flow = RelayFlow(broker, work)
+        work = AppOutboxWork(self._set_apart, self._divide, self._send_to, self._missing.readmits, self._hold)
+        self._flow = OutboxRelayFlow(broker, work)
         self.counts: Counter[str] = self._flow.counts
         """Counters: ``published`` (including batches repeated after a crash), ``refused``, ``failed``, and
         ``redirected`` (messages that were reassigned to another node of a distributed queue)."""
@@ -101,7 +101,7 @@ class BaseOutboxRelay:
                 self._database.is_abandoned = not closed.done()
 
     async def _run(self, group: TaskGroup) -> None:
-        done: RelayBatch | None = None
+        done: OutboxRelayBatch | None = None
         failures = 0
         while True:
             self._wake = self._library.event()
@@ -187,17 +187,17 @@ class BaseOutboxRelay:
                     "whether a transaction locks the outbox's tables"
                 )
 
-    async def _set_apart(self, batch: RelayBatch, error: str) -> None:
+    async def _set_apart(self, batch: OutboxRelayBatch, error: str) -> None:
         await self._call(self._database.set_apart, batch, error)
 
-    async def _hold(self, batch: RelayBatch, why: str) -> None:
+    async def _hold(self, batch: OutboxRelayBatch, why: str) -> None:
         await self._call(self._database.hold, batch, why)
 
     async def _readmit(self, queue: str) -> None:
         await self._call(self._database.readmit, queue)
 
-    async def _divide(self, batch: RelayBatch) -> None:
+    async def _divide(self, batch: OutboxRelayBatch) -> None:
         await self._call(self._database.divide, batch)
 
-    async def _send_to(self, batch: RelayBatch, destinations: Sequence[str]) -> list[int]:
+    async def _send_to(self, batch: OutboxRelayBatch, destinations: Sequence[str]) -> list[int]:
         return await self._call(self._database.send_to, batch, destinations)

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
-from dep2p.calls.app_outbox.away_shards import AwayShard, RelayBatch
+from dep2p.calls.app_outbox.away_shards import AwayShard, OutboxRelayBatch
 from dep2p.calls.app_outbox.relay_database import NO_QUEUE_YET, logger
 from dep2p.errors import (
     AccessDeniedError,
@@ -49,20 +49,20 @@ class NumberedBroker(Protocol):
         ...
 
 
-class OutboxWork(Struct, frozen=True):
-    """The steps of a relay at its database, `OutboxDatabase`, each in a thread."""
+class AppOutboxWork(Struct, frozen=True):
+    """The steps of a relay at its database, `AppOutboxDatabase`, each in a thread."""
 
-    set_apart: Callable[[RelayBatch, str], Awaitable[None]]
-    divide: Callable[[RelayBatch], Awaitable[None]]
-    send_to: Callable[[RelayBatch, Sequence[str]], Awaitable[list[int]]]
+    set_apart: Callable[[OutboxRelayBatch, str], Awaitable[None]]
+    divide: Callable[[OutboxRelayBatch], Awaitable[None]]
+    send_to: Callable[[OutboxRelayBatch, Sequence[str]], Awaitable[list[int]]]
     readmits: Callable[[str], Awaitable[bool]]
-    hold: Callable[[RelayBatch, str], Awaitable[None]]
+    hold: Callable[[OutboxRelayBatch, str], Awaitable[None]]
 
 
-class RelayFlow:
+class OutboxRelayFlow:
     """The steps of a relay with one batch, on any event loop: of a node, or of a client."""
 
-    def __init__(self, broker: NumberedBroker, work: OutboxWork) -> None:
+    def __init__(self, broker: NumberedBroker, work: AppOutboxWork) -> None:
         self.counts: Counter[str] = Counter()
         self.problem: str = ""
         self._broker = broker
@@ -74,7 +74,9 @@ class RelayFlow:
         self._crowded = ""
         """The queue whose last batch was divided. Its next one does not wait for room as a whole."""
 
-    async def publish(self, batch: RelayBatch, away: Sequence[AwayShard], *, has_waited: bool) -> RelayBatch | None:
+    async def publish(
+        self, batch: OutboxRelayBatch, away: Sequence[AwayShard], *, has_waited: bool
+    ) -> OutboxRelayBatch | None:
         """Publish a batch. Returns it when it is in the queue; None when it was refused and set apart or divided, has
         new destinations, or waits for its shard."""
         if any(each.holds_up(batch) for each in away):
@@ -109,7 +111,7 @@ class RelayFlow:
         self.counts["published"] += len(batch.ids)
         return batch
 
-    async def _took_unless_away(self, batch: RelayBatch) -> bool:
+    async def _took_unless_away(self, batch: OutboxRelayBatch) -> bool:
         try:
             return await self._took(batch)
         except _AWAY as error:
@@ -120,7 +122,7 @@ class RelayFlow:
             await self._work.hold(batch, f"{type(error).__name__}: {error}")
             return False
 
-    async def _is_deleted(self, batch: RelayBatch) -> bool:
+    async def _is_deleted(self, batch: OutboxRelayBatch) -> bool:
         """Whether the queue of a batch is gone, and not only one of its shards."""
         try:
             await self._broker.destinations(batch.queue, batch.messages[:1], is_stale=True)
@@ -151,7 +153,7 @@ class RelayFlow:
             self.counts["published"] += len(batch.ids)
             shard.outcome = "taken"
 
-    async def _took(self, batch: RelayBatch) -> bool:
+    async def _took(self, batch: OutboxRelayBatch) -> bool:
         """Whether the queue took the batch; when not, the batch has new destinations."""
         was_unreached = batch.number in self._unreached
         self._unreached.pop(batch.number, None)
@@ -178,7 +180,7 @@ class RelayFlow:
         await self._redirect(batch, why)
         return False
 
-    async def _redirect(self, batch: RelayBatch, why: Dep2pError) -> None:
+    async def _redirect(self, batch: OutboxRelayBatch, why: Dep2pError) -> None:
         """Choose new destinations. Raises ``why`` when they stay the same: in strict order, or while a queue is being
         expanded."""
         is_stale = isinstance(why, PartitionMovedError | QueueNotFoundError)

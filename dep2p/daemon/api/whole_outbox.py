@@ -8,10 +8,10 @@ from dep2p.control.replies import OutboxList, OutboxMessage
 from dep2p.daemon.api.context import Control
 
 if TYPE_CHECKING:
-    from dep2p.daemon.mqtt.bridge_outbox import BridgeOutbox
+    from dep2p.daemon.mqtt.bridge_backlog import BridgeBacklog
 
 
-def bridge_outbox(control: Control, realm: str | None = None) -> "BridgeOutbox | None":
+def bridge_backlog(control: Control, realm: str | None = None) -> "BridgeBacklog | None":
     """Return the bridges' part, if they serve this realm. Raises NotInRealmError."""
     found = None if control.mqtt is None else control.mqtt.outbox
     return found if found is None or realm is None or control.node.realm(realm).name == found.realm else None
@@ -19,7 +19,7 @@ def bridge_outbox(control: Control, realm: str | None = None) -> "BridgeOutbox |
 
 def oldest_of_bridges(control: Control, realm: str | None = None) -> list[OutboxMessage]:
     """List the oldest message that waits for each bridge."""
-    bridges = bridge_outbox(control, realm)
+    bridges = bridge_backlog(control, realm)
     oldest: dict[str, OutboxMessage] = {}
     for each in () if bridges is None else bridges.waiting():
         oldest.setdefault(each.peer, each)
@@ -29,7 +29,7 @@ def oldest_of_bridges(control: Control, realm: str | None = None) -> list[Outbox
 def outbox_listing(control: Control, *, failed: bool, realm: str | None = None) -> OutboxList:
     """List the waiting or the lost messages of both parts."""
     listed = control.node.outbox.listing(failed=failed, realm=realm)
-    if (bridges := bridge_outbox(control, realm)) is None:
+    if (bridges := bridge_backlog(control, realm)) is None:
         return listed
     more = bridges.failed() if failed else bridges.waiting()
     return replace(listed, items=(*listed.items, *more), lost=listed.lost + bridges.failed_count)

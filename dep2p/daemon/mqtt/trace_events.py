@@ -34,9 +34,9 @@ class TracedClients:
     """The clients of one broker."""
 
     def __init__(
-        self, trace: RouterTrace, table: RoutingTable, space: BrokerSpace, feed: Mapping[str, Subscription]
+        self, trace: RouterTrace, table: RoutingTable, space: BrokerSpace, subscribed: Mapping[str, Subscription]
     ) -> None:
-        self._feed = feed
+        self._subscribed = subscribed
         self._trace = trace
         self._table = table
         self._space = space
@@ -71,13 +71,13 @@ class TracedClients:
 
     def _share_of(self, pattern: str, subscription: Subscription) -> str | None:
         """Return the shared subscription that is the only reader behind one of the broker's subscriptions."""
-        if self._feed.get(pattern) is not subscription or not self._table.groups:
+        if self._subscribed.get(pattern) is not subscription or not self._table.groups:
             return None
         readers = list(islice((reader for name, reader in self._readers if includes(pattern, name)), 2))
         return readers[0].text if len(readers) == 1 and isinstance(readers[0], SharedGroup) else None
 
     def _review_shares(self) -> None:
-        for pattern, each in self._feed.items():
+        for pattern, each in self._subscribed.items():
             if each.trace is not None and each.trace.group != self._share_of(pattern, each):
                 self._trace.unwatch(each)
                 self._trace.watch(pattern, [each])
@@ -99,11 +99,11 @@ class TracedClients:
     def _review_feed(self, name: str, is_open: bool) -> None:
         """The broker's subscription stays for some seconds after its last client, but is no reader then."""
         if is_open:
-            for pattern, each in self._feed.items():
+            for pattern, each in self._subscribed.items():
                 if each.trace is None and includes(pattern, name):
                     self._trace.watch(pattern, [each])
-        elif name in self._feed and not self._table.may_have_clients(name, includes):
-            self._trace.unwatch(self._feed[name])
+        elif name in self._subscribed and not self._table.may_have_clients(name, includes):
+            self._trace.unwatch(self._subscribed[name])
 
     def dropped(self, client_id: str, message_id: bytes, topic: bytes, reason: str) -> None:
         """Record a message that a client will not get."""

@@ -9,9 +9,9 @@ from collections.abc import Hashable
 
 
 class TurnGroups[K: Hashable]:
-    """Keys that wait in two lanes, early and late work, each in the order in which they came and with its weight.
+    """Keys that wait in two lines, early and late work, each in the order in which they came and with its weight.
 
-    Half of each group is for either lane, and what one lane leaves is the other's. So a peer that has just come waits
+    Half of each group is for either line, and what one line leaves is the other's. So a peer that has just come waits
     for others that have, and not for those that have kept the node at work for long; nor do these wait for a stream of
     newcomers.
 
@@ -35,7 +35,7 @@ class TurnGroups[K: Hashable]:
         return len(self._early) + len(self._late)
 
     def add(self, key: K, weight: int, *, is_early: bool = False) -> None:
-        """Put a key that does not wait yet behind the others of its lane."""
+        """Put a key that does not wait yet behind the others of its line."""
         (self._early if is_early else self._late)[key] = min(weight, self._half)
 
     def remove(self, key: K) -> None:
@@ -53,14 +53,14 @@ class TurnGroups[K: Hashable]:
         return group
 
     @staticmethod
-    def _take(lane: OrderedDict[K, int], weight_max: int, group: list[K]) -> int:
-        """Move keys from a lane to the group; return the weight that is left."""
+    def _take(line: OrderedDict[K, int], weight_max: int, group: list[K]) -> int:
+        """Move keys from a line to the group; return the weight that is left."""
         left = weight_max
-        while lane:
-            key, weight = next(iter(lane.items()))
+        while line:
+            key, weight = next(iter(line.items()))
             if group and weight > left:
                 break
-            del lane[key]
+            del line[key]
             group.append(key)
             left -= weight
         return left

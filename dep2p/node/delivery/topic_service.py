@@ -26,8 +26,8 @@ from dep2p.node.delivery.accepting.parts import PublisherParts
 from dep2p.node.delivery.accepting.topic_entry import TopicEntry
 from dep2p.node.delivery.jobs.intake import JobIntake
 from dep2p.node.delivery.log.entry import AppendedPublishes
-from dep2p.node.delivery.programs.feed import ProgramFeed
 from dep2p.node.delivery.programs.filters import ProgramFilters
+from dep2p.node.delivery.programs.intake import ProgramIntake
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
 from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.realm_readers import RealmReaders
@@ -96,7 +96,7 @@ class DeliveryTopics:
         def resend(name: str) -> None:
             delivery.inbound.app_came(("topic", name))
 
-        self._programs = ProgramFeed(log, pubsub, resend)
+        self._programs = ProgramIntake(log, pubsub, resend)
         self.program_filters: ProgramFilters = self._programs.filters
         jobs = JobIntake(context, pubsub, resend)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)

@@ -105,7 +105,7 @@ class GroupReaders(Protocol):
 
 
 class ProgramOutcomes(Protocol):
-    """Learns what this node's subscriptions do with their messages (`dep2p.node.delivery.programs.feed`)."""
+    """Learns what this node's subscriptions do with their messages (`dep2p.node.delivery.programs.intake`)."""
 
     def subscriptions_changed(self, name: str, subscription: "Subscription", *, has_new: bool) -> None: ...
     def is_filter_awaited(self, name: str) -> bool: ...

@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import trio
 
-from dep2p.daemon.mqtt.feed import RealmFeed
+from dep2p.daemon.mqtt.realm_subscriptions import RealmSubscriptions
 from tests.daemon.mqtt.world import open_sites
 
 
@@ -16,7 +16,9 @@ async def test_a_filter_that_an_announced_pattern_covers_is_not_announced_again(
         for number in range(60):
             await fleet.subscribe(f"dev/{number}/cmd")
         await trio.sleep(12)
-        with patch.object(RealmFeed, "_changed", autospec=True, side_effect=RealmFeed._changed) as changed:
+        with patch.object(
+            RealmSubscriptions, "_changed", autospec=True, side_effect=RealmSubscriptions._changed
+        ) as changed:
             device = await here.subscriber("dev/new/cmd")
         assert not changed.called
         await (await there.connect()).publish("dev/new/cmd", b"hello", 1)

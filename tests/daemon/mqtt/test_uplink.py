@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from dep2p.config.mqtt import MqttConfig
-from dep2p.daemon.mqtt.feed import RealmFeed
 from dep2p.daemon.mqtt.listeners import mqtt_certificates
+from dep2p.daemon.mqtt.realm_subscriptions import RealmSubscriptions
 from dep2p.errors import ConfigError
 from dep2p.testing import MemoryNetwork
 from tests.daemon.mqtt.uplink_setup import IMAGE, images_crossing
@@ -97,8 +97,8 @@ def test_a_wrong_local_topic_is_refused(tmp_path, text):
 
 @pytest.mark.parametrize(("delay_s", "expected"), [(1, [b"first", b"second"]), (5, [b"second"])])
 async def test_qos_1_does_not_overtake_qos_0(autojump_clock, monkeypatch, delay_s, expected):
-    held, pass_on = [], RealmFeed._on_messages
-    monkeypatch.setattr(RealmFeed, "_on_messages", lambda *arguments: held.append(arguments))
+    held, pass_on = [], RealmSubscriptions._on_messages
+    monkeypatch.setattr(RealmSubscriptions, "_on_messages", lambda *arguments: held.append(arguments))
     async with open_sites(2) as (one, other):
         reader, writer = await other.subscriber("a/+"), await one.connect()
         await writer.send(writer.publish_packet("a/0", b"first") + writer.publish_packet("unwanted", b""))

@@ -6,7 +6,7 @@ import random
 import pytest
 from msgspec import msgpack, structs
 
-from dep2p.client.link.lanes import lane_of
+from dep2p.client.link.call_groups import group_of
 from dep2p.control.errors import error_from_problem
 from dep2p.control.link import FinishOp, NotifyOp, QueuePublishOp, RequestOp, RouteOp
 from dep2p.protocols.control_link.caller import GRACE_S, LinkCaller, LinkSilentError
@@ -19,7 +19,7 @@ HEARTBEAT = (FrameType.REQUEST, HEARTBEAT_ID, b"\x80")
 
 
 def roomy():
-    caller = LinkCaller(b"", 5.0, error_from_problem, lane_of)
+    caller = LinkCaller(b"", 5.0, error_from_problem, group_of)
     welcome = structs.replace(WELCOME, calls_max=CALLS_MAX, calls_bytes_max=BYTES_MAX)
     caller.feed(b"HTTP/1.1 101 \r\n\r\n" + answer(0, msgpack.encode(welcome), 0))
     return caller, lambda op: caller.start(msgpack.encode(op), math.inf)

@@ -12,7 +12,7 @@ from dep2p.node.delivery.absent.vanished import VanishedReaders
 from dep2p.node.delivery.accepting.audience_finder import AudienceFinder
 from dep2p.node.delivery.lane_choice.reader_lanes import ReaderLanes
 from dep2p.node.delivery.log.message_log import MessageLog
-from dep2p.node.delivery.programs.feed import ProgramFeed
+from dep2p.node.delivery.programs.intake import ProgramIntake
 from dep2p.node.history.capture.service import Captures
 from dep2p.node.pubsub.service import PubSub
 from dep2p.types import PeerId
@@ -29,7 +29,7 @@ class PublisherParts(Struct, frozen=True):
     pubsub: PubSub
     captures: Captures
     lanes: ReaderLanes
-    programs: ProgramFeed
+    programs: ProgramIntake
     finder: AudienceFinder
     vanished: VanishedReaders
     absent: AbsentReaders

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dep2p.errors import MessageTooLargeError, PublishRefusedError, SealedContentError
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.context import DeliveryContext
-from dep2p.node.delivery.programs.feed import ProgramFeed
+from dep2p.node.delivery.programs.intake import ProgramIntake
 from dep2p.node.delivery.receiving.broker_intake import BrokerIntake
 from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.rights.right_set import RightKind
@@ -20,7 +20,7 @@ class ArrivalChecks:
         self,
         context: DeliveryContext,
         pubsub: PubSub,
-        programs: ProgramFeed,
+        programs: ProgramIntake,
         broker: BrokerIntake,
         on_new: Callable[[Arrival], None],
     ) -> None:

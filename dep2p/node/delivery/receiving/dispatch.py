@@ -16,7 +16,7 @@ from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.jobs.intake import JobIntake
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import RecordEntry
-from dep2p.node.delivery.programs.feed import ProgramFeed
+from dep2p.node.delivery.programs.intake import ProgramIntake
 from dep2p.node.delivery.programs.seat_store import SeatedMessage
 from dep2p.node.delivery.receiving.broker_intake import BrokerIntake
 from dep2p.node.delivery.sending.sender import PeerSender
@@ -36,7 +36,7 @@ class ProgramDispatch:
         log: MessageLog,
         pubsub: PubSub,
         captures: Captures,
-        programs: ProgramFeed,
+        programs: ProgramIntake,
         jobs: JobIntake,
         broker: BrokerIntake,
         outcome_of: Callable[[str, bytes, int], str | None],

@@ -16,7 +16,7 @@ from dep2p.base.encoding.bodies import BodyT
 from dep2p.base.system.clocks import asleep_s
 from dep2p.calls.queues.job_values import encode_value
 from dep2p.calls.queues.push_consumer import BasePushConsumer
-from dep2p.calls.queues.result_lanes import ResultLanes
+from dep2p.calls.queues.shard_results import ShardResults
 from dep2p.errors import Dep2pError
 from dep2p.node.queues.consumer import Consumer, QueueMessage
 from dep2p.node.queues.public.broker import QueueBroker
@@ -148,8 +148,8 @@ class PushConsumer(BasePushConsumer):
         self._starts: deque[ProcessQueueEntry] = deque()
         self._workers = 0
         self._idle_workers = trio.lowlevel.ParkingLot()
-        self._results: ResultLanes[SendResult] | None = None
-        self._renewals: ResultLanes[ProcessQueueEntry] | None = None
+        self._results: ShardResults[SendResult] | None = None
+        self._renewals: ShardResults[ProcessQueueEntry] | None = None
         self._room = trio.lowlevel.ParkingLot()
 
     # Life
@@ -166,8 +166,8 @@ class PushConsumer(BasePushConsumer):
                 async with trio.open_nursery() as nursery:
                     self._group = nursery
                     confirm, renew = partial(self._confirm, consumer), partial(self._renew, consumer)
-                    self._results = ResultLanes(nursery, confirm, items_max=_CONFIRM_ITEMS, calls_max=_CONFIRMERS)
-                    self._renewals = ResultLanes(nursery, renew, items_max=_CONFIRM_ITEMS)
+                    self._results = ShardResults(nursery, confirm, items_max=_CONFIRM_ITEMS, calls_max=_CONFIRMERS)
+                    self._renewals = ShardResults(nursery, renew, items_max=_CONFIRM_ITEMS)
                     if self._broker.flows is not None:
                         self._broker.flows.add(self)
                     nursery.start_soon(self._receive_all, consumer)
@@ -234,7 +234,7 @@ class PushConsumer(BasePushConsumer):
             elif isinstance(effect, SendResult):
                 if effect.confirmed:
                     assert self._results is not None
-                    self._results.add(self._lane_of(effect.entry), effect)
+                    self._results.add(self._shard_of(effect.entry), effect)
                 else:
                     given_back.append(_result(effect))
             elif isinstance(effect, CancelHandler):
@@ -258,7 +258,7 @@ class PushConsumer(BasePushConsumer):
     def _renew_soon(self, entries: list[ProcessQueueEntry]) -> None:
         assert self._renewals is not None
         for entry in entries:
-            self._renewals.add(self._lane_of(entry), entry)
+            self._renewals.add(self._shard_of(entry), entry)
 
     def _start(self, entry: ProcessQueueEntry) -> None:
         self._starts.append(entry)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dep2p.calls.app_outbox.app_outbox import create_outbox, publish_in
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.errors import QueueFullError, StoreError, StoreLockedError, StreamClosedError
 from dep2p.node.queues.access import Rights
 from dep2p.node.queues.broker.ownership import StoreOwnership
@@ -126,7 +126,7 @@ async def test_a_refused_message_stays_with_its_error_and_the_others_go_on(app: 
 async def test_a_damaged_row_is_not_published_and_the_others_are(app: App, harm: str, is_numbered: bool) -> None:
     app.order(1, 2, 3)
     if is_numbered:
-        database = OutboxDatabase(app.path, "dep2p_outbox")
+        database = AppOutboxDatabase(app.path, "dep2p_outbox")
         database.open()
         database.step(None)
         database.close()
@@ -211,7 +211,7 @@ async def test_a_flush_ends_with_the_block_of_its_relay(app: App) -> None:
 
 
 async def test_a_relay_that_was_replaced_does_not_take_the_outbox_back_when_it_connects_anew(app: App) -> None:
-    old, new = OutboxDatabase(app.path, "dep2p_outbox"), OutboxDatabase(app.path, "dep2p_outbox")
+    old, new = AppOutboxDatabase(app.path, "dep2p_outbox"), AppOutboxDatabase(app.path, "dep2p_outbox")
     old.open()
     new.open()
     old.close()
@@ -305,7 +305,7 @@ async def test_new_rows_become_messages_after_the_database_was_restored(app: App
 
 @pytest.mark.parametrize("is_renumbered", [False, True])
 def test_a_restore_under_a_running_relay_repeats_no_number(app: App, is_renumbered: bool) -> None:
-    backup, database = sqlite3.connect(":memory:"), OutboxDatabase(app.path, "dep2p_outbox")
+    backup, database = sqlite3.connect(":memory:"), AppOutboxDatabase(app.path, "dep2p_outbox")
     database.open()
     app.order(1)
     first = database.step(None)
@@ -330,7 +330,7 @@ def test_an_outbox_of_a_later_release_is_refused_and_left_untouched(app: App) ->
     app.db.execute("insert into dep2p_outbox_relay values (1, x'00', 1, x'00', 99, '9.0.0')")
     app.order(1)
     before = list(app.db.iterdump())
-    database = OutboxDatabase(app.path, "dep2p_outbox")
+    database = AppOutboxDatabase(app.path, "dep2p_outbox")
     for use in (database.open, lambda: create_outbox(app.db)):
         with pytest.raises(StoreError, match=r"9\.0\.0 or later"):
             use()
@@ -344,7 +344,7 @@ def test_an_outbox_without_a_version_is_relayed(app: App) -> None:
         "create table dep2p_outbox_relay (one integer primary key, publisher blob, next integer, owner blob)"
     )
     app.order(1)
-    database = OutboxDatabase(app.path, "dep2p_outbox")
+    database = AppOutboxDatabase(app.path, "dep2p_outbox")
     database.open()
     assert [message.body for message in database.step(None).messages] == [b"1"]
     database.close()
@@ -352,7 +352,7 @@ def test_an_outbox_without_a_version_is_relayed(app: App) -> None:
 
 def test_a_batch_that_a_restore_brings_back_keeps_its_number_under_a_later_relay(app: App) -> None:
     backup = sqlite3.connect(":memory:")
-    old, new = OutboxDatabase(app.path, "dep2p_outbox"), OutboxDatabase(app.path, "dep2p_outbox")
+    old, new = AppOutboxDatabase(app.path, "dep2p_outbox"), AppOutboxDatabase(app.path, "dep2p_outbox")
     app.order(1, 2)
     old.set_apart(old.step(None), "too large together")
     first = new.step(None)
@@ -389,7 +389,7 @@ def test_a_batch_that_a_restore_brings_back_keeps_its_number_under_a_later_relay
 def test_an_address_that_is_not_understood_is_refused_and_not_repeated(address, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ValueError, match="address") as refusal:
-        OutboxDatabase(address, "dep2p_outbox").open()
+        AppOutboxDatabase(address, "dep2p_outbox").open()
     assert "secret" not in str(refusal.value)
     assert not list(tmp_path.iterdir())
 
@@ -397,7 +397,7 @@ def test_an_address_that_is_not_understood_is_refused_and_not_repeated(address, 
 @pytest.mark.parametrize("name", ["app", "my app.db", "user=7.sqlite3", "./host=a", "a@b", Path("host=a")])
 def test_a_file_may_have_an_unusual_name(name, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    database = OutboxDatabase(name, "dep2p_outbox")
+    database = AppOutboxDatabase(name, "dep2p_outbox")
     database.open()
     database.close()
     assert (tmp_path / name).is_file()
@@ -409,7 +409,7 @@ async def test_a_batch_that_was_divided_at_a_full_queue_may_come_again_whole(
 ) -> None:
     monkeypatch.setattr("dep2p.calls.queues.relay._WHOLE_TRIES", 1)
     app.order(1, 2, 3)
-    with closing(OutboxDatabase(app.path, "dep2p_outbox")) as earlier, closing(sqlite3.connect("")) as backup:
+    with closing(AppOutboxDatabase(app.path, "dep2p_outbox")) as earlier, closing(sqlite3.connect("")) as backup:
         whole = earlier.step(None)
         app.db.backup(backup)
         async with open_nodes(1) as (node,):

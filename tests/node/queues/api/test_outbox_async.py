@@ -11,7 +11,7 @@ import pytest
 
 from dep2p import create_outbox_async, publish_in, publish_in_async
 from dep2p.base.files.formats import LaterReleaseError
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.protocols.queues.attributes import decode_attributes
 from tests.storage import servers
 
@@ -56,7 +56,7 @@ def test_only_a_committed_row_reaches_the_relay_and_a_later_format_is_refused(dr
             with pytest.raises(ValueError, match="publish_in_async"):
                 publish_in(db, "jobs", b"x", table=table)
 
-            with contextlib.closing(OutboxDatabase(address, table)) as relay:
+            with contextlib.closing(AppOutboxDatabase(address, table)) as relay:
                 relay.open()
                 batch = relay.step(None)
             assert [(each.body, decode_attributes(each.attributes).key) for each in batch.messages] == [

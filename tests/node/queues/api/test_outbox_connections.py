@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from dep2p import create_outbox, create_outbox_async, publish_in, publish_in_async
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.testing import open_nodes
 from tests.docs.howto.pages import HOWTO
 from tests.examples.programs import wait_for
@@ -67,7 +67,7 @@ def engine_url(driver, address):
 
 def relayed(address):
     bodies, batch = [], None
-    with closing(OutboxDatabase(address, "dep2p_outbox")) as relay:
+    with closing(AppOutboxDatabase(address, "dep2p_outbox")) as relay:
         while batch := relay.step(batch):
             bodies += [each.body for each in batch.messages]
     return bodies
@@ -290,7 +290,7 @@ def test_the_work_of_a_step_does_not_grow_with_the_backlog(driver, address, back
             fill(db, rows, "'refused'" if backlog == "refused" else "null")
             fill(db, 1_000, "null")
             db.commit()
-        with closing(OutboxDatabase(address, "dep2p_outbox")) as relay:
+        with closing(AppOutboxDatabase(address, "dep2p_outbox")) as relay:
             batch = relay.step(None)
             work = work_meter(relay._db.driver)
             before = work()
@@ -317,7 +317,7 @@ def work_meter(db):
 
 def test_a_relay_names_the_outbox_of_another_schema_that_appears_after_its_start(server, admin, caplog, monkeypatch):
     monkeypatch.setattr("dep2p.calls.app_outbox.other_outboxes._LOOK_S", 0)
-    with closing(OutboxDatabase(server.url, "dep2p_outbox")) as relay:
+    with closing(AppOutboxDatabase(server.url, "dep2p_outbox")) as relay:
         assert relay.step(None) is None and not caplog.records
         admin.execute("create schema shop; set search_path = shop")
         create_outbox(admin)

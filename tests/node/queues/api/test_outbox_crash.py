@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from dep2p.calls.app_outbox.app_outbox import create_outbox, publish_in
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
 from dep2p.node.queues.access import Access, Rights
 from dep2p.node.queues.broker.engine import QueueEngine
 from dep2p.node.queues.broker.ownership import StoreOwnership
@@ -193,7 +193,7 @@ def test_an_earlier_table_in_postgresql_gets_checksums_from_its_owner_and_works_
             with db.transaction():
                 publish_in(db, "jobs", body, table="earlier")
         db.execute("update earlier set body = '9' where id = 2")
-    with contextlib.closing(OutboxDatabase(postgres, "earlier")) as database:
+    with contextlib.closing(AppOutboxDatabase(postgres, "earlier")) as database:
         database.open()
         assert [message.body for message in database.step(None).messages] == [b"1", b"3"]
         assert database.waiting == (2, 1)

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from dep2p.base.seams import time
-from dep2p.calls.app_outbox.relay_database import OutboxDatabase
-from dep2p.calls.app_outbox.relay_owner import RelayOwner
+from dep2p.calls.app_outbox.relay_database import AppOutboxDatabase
+from dep2p.calls.app_outbox.relay_owner import OutboxRelayOwner
 from dep2p.errors import StoreLockedError, StreamClosedError
 from dep2p.protocols.queues.operations.offsets import DescribeProducer
 from tests.node.queues.api.outbox_setup import App, Shaky, app  # noqa: F401  (a fixture)
@@ -59,7 +59,7 @@ async def test_a_relay_that_waits_for_a_full_queue_keeps_its_outbox(app, autojum
 
 
 def test_a_relay_hands_the_outbox_back_also_after_it_has_lost_its_connection(app):
-    older, newer = OutboxDatabase(app.path, "dep2p_outbox"), OutboxDatabase(app.path, "dep2p_outbox")
+    older, newer = AppOutboxDatabase(app.path, "dep2p_outbox"), AppOutboxDatabase(app.path, "dep2p_outbox")
     older.open()
     newer.open()
     newer.close()
@@ -69,7 +69,7 @@ def test_a_relay_hands_the_outbox_back_also_after_it_has_lost_its_connection(app
 
 
 def test_a_replaced_relay_that_stops_frees_nothing(app):
-    first, second, third = relays = [OutboxDatabase(app.path, "dep2p_outbox") for _ in range(3)]
+    first, second, third = relays = [AppOutboxDatabase(app.path, "dep2p_outbox") for _ in range(3)]
     for each in relays:
         each.open()
     second.release()
@@ -79,27 +79,27 @@ def test_a_replaced_relay_that_stops_frees_nothing(app):
 
 def test_only_an_owner_that_is_known_to_be_older_is_replaced():
     of_0_12, ahead = b"\xff" * 16, b"\x7f" * 24
-    assert RelayOwner.after(of_0_12).may_replace(of_0_12)
-    assert not RelayOwner.after(of_0_12).may_replace(b"\x00" * 16)
-    assert not RelayOwner(ahead).may_replace(RelayOwner.after(ahead).mark)
+    assert OutboxRelayOwner.after(of_0_12).may_replace(of_0_12)
+    assert not OutboxRelayOwner.after(of_0_12).may_replace(b"\x00" * 16)
+    assert not OutboxRelayOwner(ahead).may_replace(OutboxRelayOwner.after(ahead).mark)
 
 
 async def test_an_owner_is_marked_with_its_start_so_that_it_replaces_any_that_a_restore_brings_back(autojump_clock):
-    earlier = RelayOwner.after(b"")
+    earlier = OutboxRelayOwner.after(b"")
     await trio.sleep(1)
-    later = RelayOwner.after(b"")
+    later = OutboxRelayOwner.after(b"")
     assert later.may_replace(earlier.mark) and not earlier.may_replace(later.mark)
     assert int.from_bytes(later.released) == time.time_ns() // 1_000  # relays of other releases compare it
 
 
 def test_a_relay_that_takes_its_outbox_back_goes_on_as_a_new_one(app):
-    with closing(OutboxDatabase(app.path, "dep2p_outbox")) as older:
+    with closing(AppOutboxDatabase(app.path, "dep2p_outbox")) as older:
         older.open()
         app.order(1)
         first = older.step(None)
         older.step(first)
         older.missing["created meanwhile"] = None
-        newer = OutboxDatabase(app.path, "dep2p_outbox")
+        newer = AppOutboxDatabase(app.path, "dep2p_outbox")
         newer.open()
         newer.release()
         assert older.take_back() and not older.missing
@@ -144,7 +144,7 @@ async def test_a_relay_follows_a_replaced_file_once_that_has_an_outbox(tmp_path,
 
 def test_a_relay_that_stops_does_not_create_its_deleted_file_again(tmp_path):
     (path := tmp_path / "app.db").touch()
-    database = OutboxDatabase(path, "dep2p_outbox")
+    database = AppOutboxDatabase(path, "dep2p_outbox")
     database.open()
     database.close()
     path.unlink()

@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dep2p.protocols.queues.clients.destinations import Kind, RouteCache
-from dep2p.protocols.queues.clients.lanes import UNSETTLED_MAX
 from dep2p.protocols.queues.clients.producer import (
     Dispatch,
     FetchRoute,
@@ -25,6 +24,7 @@ from dep2p.protocols.queues.clients.producer import (
     ProducerEffect,
     SendFailure,
 )
+from dep2p.protocols.queues.clients.send_targets import UNSETTLED_MAX
 from dep2p.protocols.queues.names import logical_partition
 from dep2p.protocols.queues.ordering.route_table import RouteTable
 from dep2p.protocols.timing.backoff import Backoff

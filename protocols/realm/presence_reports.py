@@ -20,7 +20,7 @@ _AUDIENCES: Final[tuple[Audience, ...]] = ("attached", "hubs")
 HOLD_DOWN_S: Final = 10.0
 
 
-class PresenceFeed:
+class PresenceReports:
     """The reports on the links between a full member and its hubs or attached full members."""
 
     def __init__(self, members_max: int) -> None:

@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from dep2p.protocols.control_link.backlog import CallLane
+from dep2p.protocols.control_link.backlog import CallGroup
 
 _ACKNOWLEDGEMENTS: Final = frozenset(
     {
@@ -42,8 +42,8 @@ class _Addressing(Struct):
 _DECODE: Final = msgpack.Decoder(_Addressing).decode
 
 
-def lane_of(payload: bytes) -> CallLane:
-    """Return the lane of an encoded operation."""
+def group_of(payload: bytes) -> CallGroup:
+    """Return the group of an encoded operation."""
     call = _DECODE(payload)
     if call.target:
         parts = call.target.partition("?")[0].split("/")[2:]  # fixed words and names alternate
@@ -53,4 +53,4 @@ def lane_of(payload: bytes) -> CallLane:
         name = None if call.op in _ORDERED_BY_PEER else call.name or call.topic or call.queue or call.consumer
         name = str(call.id).rpartition(":")[0] if call.op == "receipt" else name
         kind, destination = call.op, f"{call.realm} {call.peer} {name}"
-    return CallLane(kind, destination, kind in _ACKNOWLEDGEMENTS)
+    return CallGroup(kind, destination, kind in _ACKNOWLEDGEMENTS)

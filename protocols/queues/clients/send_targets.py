@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Final
 
 UNSETTLED_MAX: Final = 128
-"""The most keyed strict messages of a lane that are in flight or whose outcome is unknown. Each has its own publisher,
+"""The most keyed strict messages of a target that are in flight or whose outcome is unknown. Each has its own publisher,
 and a queue or shard remembers 1,024 publishers; it would store a forgotten publisher's message again on a retry.
 """
 
 
-class SendLane[Q]:
+class SendTarget[Q]:
     """The key queues that go to one broker or shard, and the attempts that they have under way."""
 
     def __init__(self, in_flight_max: int, shard: int | None = None) -> None:

@@ -23,7 +23,7 @@ def _is_chosen(bridge: str, number: int, message_id: str | None, peer: str | Non
     return message_id in (None, f"{bridge}:{number}") and peer in (None, bridge)
 
 
-class BridgeOutbox:
+class BridgeBacklog:
     """The client id of a bridge's session stands in the place of a peer. A change is on disk when its call returns."""
 
     def __init__(self, realm: str, site: RealmBroker, bridges: Mapping[str, MqttBridge]) -> None:

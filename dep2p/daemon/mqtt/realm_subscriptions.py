@@ -50,7 +50,7 @@ def _apart_from(names: Collection[str], others: Collection[str]) -> list[str]:
     return [name for name in names if name not in others and not any(filters_overlap(name, each) for each in others)]
 
 
-class RealmFeed:
+class RealmSubscriptions:
     """Keeps a cover of the clients' filters subscribed, and passes each message on once."""
 
     def __init__(
