@@ -57,7 +57,7 @@ def _rename_package(tree, name):
     # Its simulated daemon imports the helpers of this tree's tests, some of which have moved since.
     simulated = (tree / "tests/simulation/virtual.py").read_text()
     (package / "simulated.py").write_text(
-        simulated.replace("from tests.node.pubsub.capture.", "from tests.node.history.capture.")
+        simulated.replace("from tests.history.capture.", "from tests.node.history.capture.")
     )
     for folder in (package, tree / "protocols", tree / "gossipsub"):
         for path in folder.rglob("*.py"):
