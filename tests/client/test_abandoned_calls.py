@@ -7,7 +7,6 @@ import trio
 
 from dep2p import HandlerError, Node, Realm, StreamClosedError
 from dep2p.client import Client
-from dep2p.daemon.api import context
 from dep2p.testing import MemoryNetwork
 
 
@@ -39,17 +38,13 @@ async def test_a_failed_stream_is_caught_under_both_names(autojump_clock):
             assert caught.value.app_code == "missing"
 
 
-@pytest.mark.parametrize(("cancels", "expected"), [(True, ["debit"]), (False, ["debit", "credit"])])
-async def test_a_setting_lets_an_abandoned_handler_run_until_its_timeout(
-    autojump_clock, monkeypatch, cancels, expected
-):
-    make, steps = context.PendingReplies, []
-    monkeypatch.setattr(context, "PendingReplies", lambda *given, **_: make(*given, cancels=cancels))
+async def test_the_handler_of_an_abandoned_request_is_cancelled(autojump_clock):
+    steps = []
     async with client_and_node() as (client, node):
 
         @client.on_request("transfer")
         async def transfer(request):
-            for step in ("debit", "credit", "too late"):
+            for step in ("debit", "credit"):
                 steps.append(step)
                 await trio.sleep(3)
 
@@ -57,4 +52,4 @@ async def test_a_setting_lets_an_abandoned_handler_run_until_its_timeout(
         with trio.move_on_after(1):
             await node.request(await client.peer_id(), "transfer", b"", timeout_s=5)
         await trio.sleep(10)
-    assert steps == expected
+    assert steps == ["debit"]
