@@ -49,3 +49,19 @@ def test_only_a_message_without_its_own_time_to_live_follows_a_changed_setting(
             assert [each.ttl_s for each in sender.delivery().outbox()] == [ttl_s] * 2
 
     in_a_fleet(story)(tmp_path)
+
+
+@pytest.mark.parametrize(("setting_s", "ttl_s"), [(None, 300), (5_000, 5_000)])
+def test_a_row_of_release_0_14_keeps_its_five_minutes_unless_the_setting_is_given(tmp_path, setting_s, ttl_s):
+    async def story(fleet):
+        async with fleet.running("away") as away:
+            pass
+        async with fleet.running("sender") as sender:
+            realm = sender.delivery().realm_id
+            await sender.delivery().send(away.peer_id, "news", b"")
+        (path,) = (tmp_path / "sender").rglob("delivery.sqlite")
+        await trio.to_thread.run_sync(lambda: rewrite(path, realm, flags=8, ttl_ms=0))
+        async with fleet.running("sender", delivery_age_max_s=setting_s) as sender:
+            assert [each.ttl_s for each in sender.delivery().outbox()] == [ttl_s]
+
+    in_a_fleet(story)(tmp_path)
