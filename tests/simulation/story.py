@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import trio
 
-from dep2p.node.delivery.log.outcomes import MessageOutcomes
+from dep2p.node.delivery.log.outcomes import LogOutcomes
 from dep2p.node.delivery.sending.sender import PeerSender
 from dep2p.protocols.delivery import lanes
 from dep2p.testing.virtual_time import machine
@@ -74,20 +74,20 @@ def _watching_lanes(message):
         note(lane, [receipt], "queued")
         real(lane, receipt)
 
-    def changed(log, lane, receipt, real=MessageOutcomes.changed):
+    def changed(log, lane, receipt, real=LogOutcomes.changed):
         note(lane, [receipt], f"{receipt.state.value} ({receipt.reason})".removesuffix(" ()"))
         real(log, lane, receipt)
 
-    def acknowledged(log, lane, receipts, real=MessageOutcomes.acknowledged):
+    def acknowledged(log, lane, receipts, real=LogOutcomes.acknowledged):
         note(lane, receipts, "confirmed")
         real(log, lane, receipts)
 
-    def release(log, lane, receipts, real=MessageOutcomes.release):
+    def release(log, lane, receipts, real=LogOutcomes.release):
         note(lane, receipts, "passed on")
         real(log, lane, receipts)
 
     with (
         patch.object(PeerSender, "reserve", reserve),
-        patch.multiple(MessageOutcomes, changed=changed, acknowledged=acknowledged, release=release),
+        patch.multiple(LogOutcomes, changed=changed, acknowledged=acknowledged, release=release),
     ):
         yield hops

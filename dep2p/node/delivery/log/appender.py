@@ -21,7 +21,7 @@ from dep2p.errors import DeliveryQueueFullError, Dep2pError, MessageTooLargeErro
 from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.log.bounds import LogBounds
 from dep2p.node.delivery.log.entry import LogEntry, SingleEntry
-from dep2p.node.delivery.log.outcomes import MessageOutcomes
+from dep2p.node.delivery.log.outcomes import LogOutcomes
 from dep2p.node.delivery.log.topic_side import TopicSide
 from dep2p.node.delivery.receipts import DISPENSABLE, EXPENDABLE, FOR_SLEEPER, UNSTORED, Receipt
 from dep2p.node.delivery.sending.disk_tail import PAGE_ITEMS
@@ -44,7 +44,7 @@ class LogAppender:
         context: DeliveryContext,
         topics: Callable[[], TopicSide],
         bounds: LogBounds,
-        outcomes: MessageOutcomes,
+        outcomes: LogOutcomes,
         forget_idle: Callable[[], None],
         is_gone: Callable[[PeerSender, str], bool],
     ) -> None:

@@ -46,7 +46,7 @@ _MISSED_BY_SLEEPER: Final = "messages_left_to_gap"
 _COUNTED: Final = {state: f"messages_{state}" for state in ENDS}
 
 
-class MessageOutcomes:
+class LogOutcomes:
     """Receives each change of a message's state from its lane."""
 
     def __init__(

@@ -85,7 +85,7 @@ class LaneLog(Protocol):
 
 
 class LaneOutcomes(Protocol):
-    """The part of `MessageOutcomes` to which a lane reports what becomes of its messages."""
+    """The part of `LogOutcomes` to which a lane reports what becomes of its messages."""
 
     def outlasts_member(self, lane: "PeerSender") -> bool: ...
     def fail_all(self, lane: "PeerSender", reason: str) -> None: ...
