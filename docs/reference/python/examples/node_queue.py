@@ -4,7 +4,7 @@ Shows: Node.queues, Queues.create, QueueHandle.publish, QueueHandle.publish_many
 QueueMessage.finish, QueueMessage.requeue, QueueMessage.reject, QueueMessage.release, QueueMessage.touch,
 QueueMessage.attempts, QueueHandle.info, QueueMessage.body, QueueMessage.is_redelivered, Queues.consume,
 Queues.info, Queues.publish, Queues.publish_many, QueueMessage, QueueHandle, NodeQueues, Messages, MessageOptions,
-ConsumeOptions, QueueOptions
+ConsumeOptions, QueueOptions, OptionsInForce
 """
 
 import trio
@@ -30,7 +30,9 @@ async def main() -> None:
                     await message.release()  # this attempt does not count
                 else:
                     await message.finish(durable=True)
-        print((await jobs.info()).dead)  # 1
+        info = await jobs.info()
+        print(info.dead)  # 1
+        print(info.options.max_attempts, info.options.dead_items_max)  # 3 100000
 
 
 trio.run(main)
