@@ -7,8 +7,8 @@ from typing import Final
 
 UNSETTLED_MAX: Final = 128
 """The most keyed strict messages of a target that are in flight or whose outcome is unknown. Each has its own
-publisher, and a queue or shard remembers 1,024 publishers; it would store a forgotten publisher's message again on a retry.
-"""
+publisher, and a queue or shard remembers 1,024 publishers; it would store a forgotten publisher's message again on a
+retry."""
 
 
 class SendTarget[Q]:
