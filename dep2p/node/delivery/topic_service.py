@@ -162,15 +162,18 @@ class DeliveryTopics:
             stream.reset()
 
     @cached_property
-    def parcels(self) -> "ParcelKeeper":
-        """The parcels that this node holds for other authors. It is created on first use."""
+    def _parcels(self) -> "ParcelKeeper":
         from dep2p.node.delivery.forwarding.holder import ParcelKeeper
 
         return ParcelKeeper(self._log, self._membership)
 
     async def _accept_uploads(self, stream: ByteStream) -> None:
-        if not self._log.context.start(partial(self.parcels.serve, stream)):
+        if not self._log.context.start(partial(self._parcels.serve, stream)):
             stream.reset()
+
+    def parcels(self) -> "ParcelKeeper":
+        """See `TopicSide`."""
+        return self._parcels
 
     def is_up(self, member: PeerId) -> bool:
         """See `TopicSide`."""

@@ -101,7 +101,7 @@ class LogOutcomes:
         else:
             # A reader that has refused a parcel would refuse it from the author too, so the others need not wait.
             if lane.lane in PARCEL_LANES and state is DeliveryState.FAILED and not receipt.was_refused:
-                self._topics().parcels.on_failure(lane.peer)
+                self._topics().parcels().on_failure(lane.peer)
             if self._is_durable:
                 lane.core.leave(receipt.number)  # until `lane.removed`, after the commit
             if receipt.reason == f"rejected: {NOT_CAPTURED}" and not receipt.head and lane.lane not in UNAWAITED_LANES:

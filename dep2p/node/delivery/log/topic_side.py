@@ -41,11 +41,13 @@ class TopicSide(Protocol):
         """The routes through a holder or the mesh. None on a leaf without a disk, which only sends directly."""
 
     @property
-    def parcels(self) -> HeldParcels: ...
-    @property
     def unaddressed(self) -> UnaddressedCopies: ...
     @property
     def capture_replacement(self) -> CaptureKeeper: ...
+
+    def parcels(self) -> HeldParcels:
+        """Return the parcels that this node holds for other authors."""
+        ...
 
     def is_up(self, member: PeerId) -> bool:
         """Whether a member that has readers is online, also if it has no connection to this node."""

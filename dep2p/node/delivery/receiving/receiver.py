@@ -1,7 +1,6 @@
 """The receiving end of reliable delivery in one realm: the links of all senders."""
 
 from collections.abc import Callable
-from functools import cached_property
 from typing import Final
 
 from dep2p.host.interface import ByteStream
@@ -30,7 +29,7 @@ class DeliveryInbound:
         self._receiving: dict[PeerId, list[ReceiveLink]] = {}
         self.windows: SenderWindows = SenderWindows(context, self._receiving)
 
-    @cached_property
+    @property
     def topics(self) -> ArrivalReader:
         """The receiver of publishes, which is made after this object."""
         return self._topics()

@@ -78,8 +78,6 @@ class LaneLog(Protocol):
 
     policy: DeliveryPolicy
 
-    @property
-    def uploads(self) -> LaneUploads | None: ...
     def parcels(self) -> HeldParcels: ...
     async def before_link(self, lane: "PeerSender", connection: Connection) -> None: ...
 
@@ -105,6 +103,7 @@ class PeerSender:
         context: DeliveryContext,
         log: LaneLog,
         outcomes: LaneOutcomes,
+        uploads: LaneUploads | None,
         owner: LaneOwner,
         lane: int,
         numbering: SendWindowRow,
@@ -131,7 +130,7 @@ class PeerSender:
         """No published message in the lane has a higher number."""
         self._log = log
         self._outcomes = outcomes
-        self._uploads = log.uploads if self.peer != context.gate.rights.own and has_link(lane) else None
+        self._uploads = uploads if self.peer != context.gate.rights.own and has_link(lane) else None
         self.numbering: int = 0
         """How often the lane has restarted its numbers at 1."""
         self._unexpired_until_s = -_NEVER
