@@ -31,6 +31,8 @@ _TIMES_THE_LONGEST: Final = 10
 def of_workers(found: Analysis, on_slow_links: set[str]) -> list[Finding]:
     """Name each slow or stuck worker. A broker cannot tell the time of a job from that on a slow link."""
     steps = found.tables["worker_steps"]
+    if not len(steps):  # pandas takes its time even over empty tables
+        return []
     stuck = _failing(found, steps[steps["name"] == ""])
     hung = [each for each in _hung(found, steps) if each.subject not in {one.subject for one in stuck}]
     is_timed = (steps["finished"] > 0) & ((steps["name"] != "") | ~steps["node"].isin(on_slow_links))

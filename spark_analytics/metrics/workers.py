@@ -19,6 +19,8 @@ def typical_us(log_sum: float, jobs: float) -> float:
 
 def worker_figures(steps: pd.DataFrame, most: int) -> list[WorkerFigures]:
     """Return a row for each worker, at most ``most``. Those of the busiest channel or service come first."""
+    if not len(steps):
+        return []
     sums = {**dict.fromkeys(("finished", "failed", "log_sum"), "sum"), "longest_us": "max"}
     rows = steps.groupby([*WORK, "node"], as_index=False).agg(sums)
     rows["busy"] = -rows.groupby(WORK)["finished"].transform("sum")

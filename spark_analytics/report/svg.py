@@ -289,14 +289,14 @@ def heat_map(
 
 def _column_labels(labels: Sequence[str], left: float, width: float, top: float) -> str:
     """Write the labels upright below their columns. Where not all fit, each column still has a tooltip."""
-    text = ""
+    text, height = "", _margin(labels) - 8
     for place, label in enumerate(labels):
         step = width / len(labels)
         x = left + place * step
         if place % math.ceil(10 / step) == 0:
             text += f'<text class="small" transform="translate({x + step / 2 + 3:.1f} {top + 4}) rotate(-90)" '
             text += f'text-anchor="end">{escape(_margin_label(label))}</text>'
-        text += f'<rect class="row" x="{x:.1f}" y="{top}" width="{step:.1f}" height="{_margin(labels) - 8}">'
+        text += f'<rect class="row" x="{x:.1f}" y="{top}" width="{step:.1f}" height="{height}">'
         text += f"<title>{escape(label)}</title></rect>"
     return text
 
