@@ -34,6 +34,7 @@ class MonthTrace:
 
     For `FAULT_S` from each of ``partitions`` the ring is cut in halves; from each of ``losses`` every other member
     gets nothing. ``events`` and ``missing`` count the events that were written and the deliveries that were not.
+    Before ``held_until_s``, each message comes with ``held_each`` reliable publishes for a member that never returns.
     """
 
     directory: Path
@@ -41,6 +42,8 @@ class MonthTrace:
     every_s: int = 60
     partitions: tuple[int, ...] = ()
     losses: tuple[int, ...] = ()
+    held_each: int = 0
+    held_until_s: int = 0
     now_s: int = 0
     events: int = 0
     missing: int = 0
@@ -55,7 +58,7 @@ class MonthTrace:
             end_s = min(until_s, (self.now_s // 3600 + 1) * 3600)
             lines: dict[int, list[dict[str, object]]] = {}
             for tick in range(self.now_s, end_s, self.every_s):
-                events = [*self._state(tick), *self._changes(tick), *self._traffic(tick)]
+                events = [*self._state(tick), *self._changes(tick), *self._traffic(tick), *self._held(tick)]
                 for us, member, kind, fields in sorted(events, key=lambda event: event[0]):
                     seq = self._seqs[member] = self._seqs.get(member, -1) + 1
                     head = {"kind": kind, "v": 1, "node": _id(member), "seq": seq, "t": (START_S + tick) * 10**6 + us}
@@ -129,6 +132,15 @@ class MonthTrace:
                 reading = {"offset_us": random.randrange(-300, 300), "error_us": 1_000}
                 yield 1_600_000, member, "clock", {"peer": _id((member + 1) % self.members), **reading}
             yield 7_000_000, member, "depths", {"depths": [], "reason": "idle"}
+
+    def _held(self, tick: int) -> Iterator[_Event]:
+        random, absent = Random(f"held {tick}"), _id(self.members)
+        for number in range(self.held_each if tick < self.held_until_s else 0):
+            message: dict[str, object] = {"msg": random.randbytes(16), "topic": "orders", "realm": _REALM}
+            sent = {"msg": random.randbytes(16), "position": tick // self.every_s * self.held_each + number}
+            yield 4_000_000 + number, 0, "publish", {**message, "size": 100}
+            yield 4_000_000 + number, 0, "hold", {**message, "state": "held", "peer": absent}
+            yield 4_000_000 + number, 0, "delivery", {**message, **sent, "state": "created", "peer": absent}
 
 
 def _folder(at_s: int) -> str:

@@ -10,6 +10,7 @@ from bench.spark.month_trace import DAY_S, START_S, MonthTrace
 from dep2p.spark_analytics.engines.local import LocalEngine
 from dep2p.spark_analytics.job import ReportOptions, report_of
 from dep2p.spark_analytics.kernels import skew
+from dep2p.spark_analytics.kernels.stages import SilverPass
 from dep2p.spark_analytics.metrics.analysis import AnalysisOptions, analyse, surveyed
 from dep2p.spark_analytics.metrics.selection import TraceSelection
 from dep2p.spark_analytics.rollup.rollup import Rollup
@@ -78,6 +79,26 @@ def test_a_round_computes_the_open_hour_and_the_periods_that_changed(table, trac
     shutil.rmtree(table.places.pop(0))
     assert table.check(points=60) == [None, 74]  # shorter steps would need every period again
     assert len(list((table.root / "figures").iterdir())) < files
+
+
+def test_a_round_handles_no_more_rows_as_a_backlog_ages(table, monkeypatch):
+    trace = MonthTrace(table.traces, members=6, every_s=1_800, held_each=50, held_until_s=7_200)
+    real, rows, costs = SilverPass.reduce, [], []
+
+    def reduce(work, named):
+        rows.extend(len(each) for _, each in named)
+        return real(work, named)
+
+    monkeypatch.setattr(SilverPass, "reduce", reduce)
+    for day in (1, 4):
+        trace.write(day * DAY_S + 5_400)
+        table.take()
+        for _ in range(2):  # the first round catches up
+            rows.clear()
+            found = analyse(table, table.places, earlier=Rollup(table.root / "figures"))
+        assert found.tables["topic_sums"]["waiting"].sum() == 200
+        costs.append(sum(rows))
+    assert 600 < costs[1] <= costs[0]
 
 
 @pytest.mark.long
