@@ -6,9 +6,13 @@ A message can come twice in three ways, and each has its own memory:
 2. Gossip carries it as well. Whichever copy comes first is delivered, and `_by_gossip` has the ids of those of gossip.
 3. Its lane repeats it after a restart of this node. The broker's stored `LanePlaces` have its place.
 
-Invariant: a copy is skipped only if the sessions have had the other. That this node has seen it proves nothing, since
-the broker may have ignored it. Ids are kept in memory, so a restart between two copies repeats the message, and loses
-nothing.
+A *place* says where a message stands. Suppose that a leaf publishes its message 7, and a hub brings that in its parcel
+3. The place in the link is then (the hub's lane, its epoch, parcel 3). The *lasting* place is (the leaf's lane, its
+run, 7), and stays the same if another hub brings the message. A message that comes directly may have only the first.
+
+Invariant: a copy is skipped only if the sessions have had the other, or if it was refused. That this node has seen it
+proves nothing, since the broker may have ignored it. Ids are kept in memory, so a restart between two copies repeats
+the message, and loses nothing.
 """
 
 from collections import OrderedDict
@@ -33,7 +37,8 @@ def _place_in_link(arrival: Arrival) -> LanePlace:
     source = arrival.source
     assert source.window is not None
     if arrival.place is not None and source.lane in PARCEL_LANES:  # a hub's parcel has one number for many messages
-        return f"{arrival.place[0]}/{source.peer}", source.window.epoch, arrival.number * RECORDS_MAX + arrival.index
+        leaf_lane, _run, _number = arrival.place
+        return f"{leaf_lane}/{source.peer}", source.window.epoch, arrival.number * RECORDS_MAX + arrival.index
     return source.key, source.window.epoch, arrival.number
 
 
@@ -97,10 +102,12 @@ class TakenMessages:
     def take_from_program(self, arrival: Arrival, *, is_stored: bool) -> bool:
         """Record a program's message, and return whether it is new. A repeat gets its earlier refusal.
 
-        After a new one is delivered, call `note_delivered`.
+        After a new one is delivered, call `note_delivered`. Its lane also repeats what no session has wanted yet, so
+        the current places cannot tell a repeat, as they do for a client. Ids do, and the restored places for an earlier
+        run.
         """
         message_id = arrival.message.id
-        if message_id in self._by_gossip:  # treat it as if its lane had delivered it
+        if message_id in self._by_gossip:  # record it as its lane's, so that the checks below find a repeat
             arrival.refusal = self._by_gossip.pop(message_id)
             self.remember(message_id, arrival.refusal)
             if arrival.refusal:
@@ -126,7 +133,8 @@ class TakenMessages:
         if not is_new or arrival.place is None:
             return is_new
         # After a crash, the same link may repeat several runs of a leaf, or another link its last run.
-        return self._places.advance(f"{arrival.place[0]}/run", *arrival.place[1:], is_stored=is_stored)
+        leaf_lane, run, number = arrival.place
+        return self._places.advance(f"{leaf_lane}/run", run, number, is_stored=is_stored)
 
     # What became of a message
 

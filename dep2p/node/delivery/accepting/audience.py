@@ -8,6 +8,7 @@ from msgspec import Struct
 from dep2p.calls.receipts import needed_of
 from dep2p.node.delivery.log.record_entry import sent_to_marks
 from dep2p.node.pubsub.logged import MARKS_MAX
+from dep2p.protocols.delivery.lanes import is_of_subscribers
 from dep2p.protocols.delivery.readers.rows import ReaderRow
 from dep2p.topic_types import WaitFor
 from dep2p.types import PeerId
@@ -125,6 +126,10 @@ class Audience(Struct, frozen=True, kw_only=True, dict=True):
     def ignoring_gossip(self) -> list[PeerId]:
         """The members that must ignore the gossiped copy: all that get one from the outbox."""
         return list(dict.fromkeys([*self.workers, *self.readers]))[:MARKS_MAX]
+
+    def is_ordinary_subscriber(self, peer: PeerId, lane: int) -> bool:
+        """Whether a copy in this lane is for a subscriber that is neither a capture nor a critical peer."""
+        return peer in self.plain and is_of_subscribers(lane)
 
     def can_do_without(self, peer: PeerId, is_up: Callable[[PeerId], bool]) -> bool:
         """Whether the publish can succeed without this reader.

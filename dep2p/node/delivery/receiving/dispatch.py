@@ -130,7 +130,7 @@ class ProgramDispatch:
             case ReceiverStep.ASK_AGAIN:
                 settle(arrival, "absent")
             case ReceiverStep.WAIT_FOR_PROGRAM:
-                if arrival.is_kept or arrival.is_from_client or not self._programs.reject_if_ended(arrival):
+                if arrival.is_kept or arrival.is_from_client or not self._programs.endings.reject_if_ended(arrival):
                     self._programs.wait_for_program(arrival)
             case ReceiverStep.RELEASE_AS_LOST:
                 self._context.drops.lose("messages_dropped_program_gone")

@@ -1,7 +1,7 @@
 """An author's record of where its chains end, to which its next captured publish links. See `chain_links`.
 
-A publish takes up to three steps: `Chain.headers` before it is signed, `Chain.published` once it is accepted, and
-`Chain.refused` if its commit then fails. `Chain.extend` takes the first two for a whole batch.
+A publish takes up to three steps: `Chain.headers` before it is signed, `Chain.published` just before its commit, and
+`Chain.refused` if that fails. `Chain.extend` takes the first two for a whole batch.
 
 Invariant: a chain counts no message whose commit has failed, since readers would report that message as lost.
 """

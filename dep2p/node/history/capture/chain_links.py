@@ -53,7 +53,8 @@ def previous_seqno(headers: MessageHeaders, subscribed: str) -> int:
 def exact_previous(headers: MessageHeaders, name: str) -> int:
     """Return the seqno of the author's previous message on a topic, or under a captured pattern; 0 if it is not
     known."""
-    return previous_seqnos(headers, name)[has_wildcard(name)]
+    on_topic, in_pattern = previous_seqnos(headers, name)
+    return in_pattern if has_wildcard(name) else on_topic
 
 
 def chain_place(headers: MessageHeaders, stream: bytes, seqno: int, subscribed: str) -> ChainPlace | None:

@@ -144,7 +144,7 @@ async def test_skipping_causes_no_gap_where_only_the_fingerprint_proves_repeats(
         await trio.sleep(1)
         if restarts:
             with monkeypatch.context() as slow_link:
-                slow_link.setattr("dep2p.node.history.capture.reading.skipped_ranges.read_page", never_answered)
+                slow_link.setattr("dep2p.node.history.capture.reading.repeats.read_page", never_answered)
                 async with first.subscribe("sensors.a", durable="x") as messages:
                     assert await all_of(messages, 3) == []
         async with first.subscribe("sensors.a", durable="x") as messages:

@@ -47,10 +47,17 @@ it."""
 class _Search(Struct):
     """The search for a message that one copy lacks."""
 
-    held_id: bytes
-    """The message after the missing one; empty while the reader waits to learn of the author's own copy."""
+    held_id: bytes | None
+    """The message after the missing one. None before the search proper, while the author's own copy is awaited."""
     unasked: set[CaptureSource]
     since_s: float
+
+
+def _was_reported_as_removed(step: Step, position: Position) -> bool:
+    """Whether the messages that are missing before this one are those whose removal the reader has reported."""
+    if step.place is None or not position.chains.is_cut(step.place):
+        return False
+    return not position.lacks(step.author, step.place.previous)
 
 
 class ReadableCopies:
@@ -170,28 +177,39 @@ class ReadableCopies:
 
         This begins the search, if ``source`` has none for this message. After False, the caller reports the gap.
         """
-        if step.place is not None and position.chains.is_cut(step.place):
-            if not position.lacks(step.author, step.place.previous):  # their removal has been reported
-                return False
+        if _was_reported_as_removed(step, position):
+            return False
         now = trio.current_time()
-        search = self._searches.get(source) or _Search(b"", set(), now)
+        search = self._searches.get(source) or _Search(None, set(), now)
         if search.held_id != message.id:
             self.review()  # a copy may have appeared while the reader was following this one
             if now - search.since_s < PATIENCE_S and self._awaits_authors_copy(opened, message):
-                self._searches[source] = _Search(b"", set(), search.since_s)
+                self._searches[source] = _Search(None, set(), search.since_s)
                 return True
             others = {each for each in self.listed if each != source and not each.capture.is_last_only}
             search = self._searches[source] = _Search(message.id, others, now)
-        if any(
-            each in self.listed and now - self._failing_since.get(each, now) < PATIENCE_S for each in search.unasked
-        ):
+        if self._has_copy_to_ask(search, now):
             return True
-        if step.place is None:  # its author ran 0.5.0, which did not number its messages
-            is_fresh = opened.now_us / 1e6 - message.received_at_s < _OTHER_LANE_S
-            if now - max(self._filled_at_s, search.since_s if is_fresh else -math.inf) < _OTHER_LANE_S:
-                return True
-        is_crossed = any(each.held_id != message.id for each in self._searches.values())
-        return is_crossed and step.author in position.marks and now - search.since_s < _CROSSED_S
+        if step.place is None and self._awaits_other_lane(search, opened, message, now):
+            return True
+        has_read_author = step.author in position.marks
+        return has_read_author and self._awaits_repair(search, now)
+
+    def _has_copy_to_ask(self, search: _Search, now: float) -> bool:
+        """Whether a copy has not been asked yet. One that has failed for `PATIENCE_S` no longer counts."""
+        unasked = (each for each in search.unasked if each in self.listed)
+        return any(now - self._failing_since.get(each, now) < PATIENCE_S for each in unasked)
+
+    def _awaits_other_lane(self, search: _Search, opened: Opened, message: TopicMessage, now: float) -> bool:
+        """Whether an unnumbered message, from an author of 0.5.0, may have overtaken one that is about to arrive."""
+        is_fresh = opened.now_us / 1e6 - message.received_at_s < _OTHER_LANE_S
+        has_just_missed = is_fresh and now - search.since_s < _OTHER_LANE_S
+        return has_just_missed or now - self._filled_at_s < _OTHER_LANE_S
+
+    def _awaits_repair(self, search: _Search, now: float) -> bool:
+        """Whether another copy is held at another message. Each may then have what the other lacks, until repair."""
+        is_crossed = any(each.held_id != search.held_id for each in self._searches.values())
+        return is_crossed and now - search.since_s < _CROSSED_S
 
     def _awaits_authors_copy(self, opened: Opened, message: TopicMessage) -> bool:
         """Return whether a new message says that its author has a copy, whose announcement has yet to arrive."""

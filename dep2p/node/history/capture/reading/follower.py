@@ -1,7 +1,10 @@
 """Reads the log of one copy, page by page: first what the position lacks, then each message as it is committed.
 
-A *visit* to a copy ends when the copy fails, when a page is held for a message that another copy may have, or when an
-idle durable name should look at a copy that repair does not connect with this one.
+A *visit* to a copy ends when the copy fails, when a page is held for a message that another copy may have, when the log
+has been read to its end for such a search, or when an idle durable name should look at a copy that repair does not
+connect with this one.
+
+Invariant: the cursor passes a page only when that page is complete, and after any loss before it has been reported.
 """
 
 from collections.abc import Callable
@@ -22,14 +25,14 @@ from dep2p.node.history.capture.reading.downtime import DowntimeWatch
 from dep2p.node.history.capture.reading.durable import ReaderLoss
 from dep2p.node.history.capture.reading.pages import REPLACED, PageDelivery
 from dep2p.node.history.capture.reading.progress import ReadProgress
-from dep2p.node.history.capture.reading.skipped_ranges import fetch_skipped
+from dep2p.node.history.capture.reading.repeats import note_coverage, settle_doubts
 from dep2p.node.history.capture.sources import (
     CaptureSource,
     CopyClock,
     Sources,
     read_page,
 )
-from dep2p.protocols.capture.position import OUT_OF_TURN, Step
+from dep2p.protocols.capture.position import Step
 from dep2p.protocols.capture.wire import (
     WAIT_MAX_S,
     Opened,
@@ -40,10 +43,6 @@ from dep2p.protocols.capture.wire import (
 _LIVE_PAGES_PER_S: Final = 50.0
 """The most pages a second with which a reader follows a busy log. A page and its confirmation cost as much as twenty
 messages."""
-
-_SKIPPED: Final = (
-    "a message that another capturing member lacked may have been taken for a repeat: read it with --since"
-)
 
 
 class ReadingStart(NamedTuple):
@@ -99,7 +98,8 @@ class LogFollower:
         first = ReadLog(
             capture=source.capture, topic=self._topic, log=log, after=0, run=opened.run, since_us=opened.since_us
         )
-        end, self._first_ends = self._first_ends.get(log, opened.end), {}
+        end = self._first_ends.get(log, opened.end)
+        self._first_ends = {}  # they hold for the first visit; a later one reads last values up to the present end
         self._bookmarks.last_until = end
         ahead: Page | None = None
         pace, is_live = TokenBucket(_LIVE_PAGES_PER_S, burst=8), False
@@ -125,14 +125,20 @@ class LogFollower:
             if is_complete:
                 after = max(after, page.after)
                 await self._finish_page(source, opened, page, replace(first, after=after))
-            if not is_complete or (copies.is_searching and page.is_end):
-                copies.note_asked(source)
-                await trio.sleep(0 if page.rows and is_complete else copies.search_pause_s())
+            if await self._leaves(source, page, is_complete=is_complete, has_waited=bool(wait_s)):
                 return
-            is_idle = bool(wait_s) and page.is_end and not page.rows
-            if is_idle and progress.durable is not None and copies.prefer_other(source):
-                self._has_left_at_end = source.capture.is_last_only
-                return
+
+    async def _leaves(self, source: CaptureSource, page: Page, *, is_complete: bool, has_waited: bool) -> bool:
+        """After a page, return whether the visit ends. A search pauses first, so that it does not spin."""
+        if not is_complete or (self._copies.is_searching and page.is_end):
+            self._copies.note_asked(source)
+            await trio.sleep(0 if page.rows and is_complete else self._copies.search_pause_s())
+            return True
+        is_idle = has_waited and page.is_end and not page.rows
+        if is_idle and self._progress.durable is not None and self._copies.prefer_other(source):
+            self._has_left_at_end = source.capture.is_last_only
+            return True
+        return False
 
     async def _enter(self, source: CaptureSource) -> tuple[Opened, int, bool]:
         """Open a copy, and move the position into its log.
@@ -167,7 +173,11 @@ class LogFollower:
         return page
 
     async def _report_losses(self, log: int, page: Page, *, is_own_cursor: bool) -> None:
-        """Report what the copy has lost between the cursor and this page."""
+        """Report what the copy has lost between the cursor and this page.
+
+        A page is *cut* if retention or damage has taken messages there, and lists them as *removed* if it knows them.
+        A queue of last values has no cut, but may have *replaced* a value that the reader has not had.
+        """
         if page.removed:
             await self._progress.pass_removed(log, page.removed)
         elif page.is_damaged or (page.is_cut and is_own_cursor):
@@ -181,28 +191,10 @@ class LogFollower:
         if self._progress.position.cursors.get(read.log) != read.after:
             self._progress.take(Step(read.log, read.after))
         if read.after >= opened.end and not source.capture.is_last_only:
-            await self._settle_doubts(source, read, page)
+            await settle_doubts(self._sources, source, read, self._progress)
+            note_coverage(page, read.log, len(self._copies.listed), self._progress)
         if page.is_end or read.after >= opened.end:
             self._on_end()
             if self._owes_caught_up and not (self._progress.position.wants_last or self._copies.is_searching):
                 self._owes_caught_up = False
                 self._progress.subscription.put_caught_up()
-
-    async def _settle_doubts(self, source: CaptureSource, request: ReadLog, page: Page) -> None:
-        """At the end of a log, report a gap if a message was dropped as a repeat, and that cannot be proven.
-
-        Also record up to which offsets this copy has fetched the other copies' messages.
-        """
-        log, position, take = request.log, self._progress.position, self._progress.take
-        while log in position.doubted and (ranges := position.skipped.get(log)):
-            take(await fetch_skipped(self._sources, source, request, ranges))
-        if position.doubted:
-            self._progress.report_gap(_SKIPPED)
-            take(Step(log, OUT_OF_TURN, ends_doubt=True))
-        elif position.may_forget_skipped(log, page.covered):
-            take(Step(log, OUT_OF_TURN, ends_doubt=True))
-        has_new_run = not page.left_out.keys() <= position.read_elsewhere.keys()
-        if has_new_run or not page.covered.items() <= position.covered.items():
-            take(Step(log, OUT_OF_TURN, covered=page.covered, left_out=page.left_out))
-        if position.is_upgrading and len(page.covered) >= max(1, len(self._copies.listed) - 1):
-            take(Step(log, OUT_OF_TURN, is_upgrading=False))

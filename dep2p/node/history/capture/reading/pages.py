@@ -3,6 +3,9 @@
 A page has one of two outcomes. It is *complete* if each row was delivered, or passed as a repeat or with a gap. It is
 *held* if delivery has stopped at a row, because an earlier message may be at another copy, or because a leaf does not
 know the author's rights yet. The position is then just before that row, so the page can be read again.
+
+A log can have an author's message 8 before its 7, if repair has brought 7 later. The page then lists 8 as an
+*overtaker*, and 7 is fetched from further ahead and delivered first. It comes `OUT_OF_TURN`, which moves no cursor.
 """
 
 from bisect import bisect_left
@@ -48,6 +51,8 @@ from dep2p.protocols.capture.wire import (
 )
 from dep2p.topic_types import TopicMessage
 
+_offset_of: Final = itemgetter(0)
+"""Returns the offset of a `Row` or a `Place`."""
 _ROWS_PER_STEP: Final = 128
 """How many signatures are checked before other tasks get a turn."""
 
@@ -107,7 +112,7 @@ class PageDelivery:
         """Deliver a page in its authors' order, with late messages from further ahead. Returns as `_deliver`."""
         ahead, start = ReadAhead(self._context.sources, source, request, page), 0
         for place in page.overtakers:
-            end = bisect_left(page.rows, place[0], start, key=itemgetter(0))
+            end = bisect_left(page.rows, _offset_of(place), start, key=_offset_of)
             if not await self._deliver(source, opened, replace(page, rows=page.rows[start:end])):
                 return False
             if not await self._deliver_overtaken(source, opened, place, ahead):
@@ -118,7 +123,7 @@ class PageDelivery:
     async def _deliver_overtaken(self, source: CaptureSource, opened: Opened, by: Place, ahead: ReadAhead) -> bool:
         """Deliver the messages that the one at ``by`` has overtaken in the log. Returns False if one is held."""
         _, author, seqno = by
-        if (end := ahead.unplanned_end(author)) is not None:
+        if (end := ahead.unplanned_end(author)) is not None:  # its first overtaker here: choose the seqnos to seek
             searched_until = self._searched_until.get((opened.log, author), 0)
             ahead.plan(author, self._progress.position.unread_before(opened.log, author, end, searched_until))
         while rows := await ahead.next_before(by):
@@ -127,57 +132,61 @@ class PageDelivery:
             if not await self._deliver(source, opened, out_of_turn):
                 return False
             self._copies.note_filled()
-        if mark := self._progress.position.marks.get(author):  # what lies above it may still be on its way
-            self._searched_until[opened.log, author] = min(mark[0], seqno - 1)
+        if mark := self._progress.position.marks.get(author):
+            highest_read, *_ = mark  # what lies above it may still be on its way
+            self._searched_until[opened.log, author] = min(highest_read, seqno - 1)
         return True
 
     async def _deliver(self, source: CaptureSource, opened: Opened, page: Page) -> bool:
         """Check a page's messages, put them into the subscription, and return whether the page is complete."""
         await trio.lowlevel.checkpoint_if_cancelled()  # the name may have been taken just as the page arrived
-        pubsub, progress, repaired = self._context.pubsub, self._progress, set(page.repaired)
-        last_id, last_s, validated = b"", 0.0, pubsub.validators.by_topic
-        unread: CheckedRows = deque()
-        start, began_s = 0, trio.current_time()
+        pubsub, repaired, began_s = self._context.pubsub, set(page.repaired), trio.current_time()
+        last: TopicMessage | None = None
         try:
-            while unread or start < len(page.rows):
-                if not unread:
-                    rows, start = page.rows[start : start + _ROWS_PER_STEP], start + _ROWS_PER_STEP
-                    if len(rows) == _ROWS_PER_STEP:
-                        await self._give_way(began_s, opened.end - rows[0][0])
-                        began_s = trio.current_time()
-                    if pubsub.hubs.is_leaf and not await self.checks.learn_authors(rows):
+            for start in range(0, len(page.rows), _ROWS_PER_STEP):
+                rows = page.rows[start : start + _ROWS_PER_STEP]
+                if len(rows) == _ROWS_PER_STEP:
+                    await self._give_way(began_s, opened.end - _offset_of(rows[0]))
+                    began_s = trio.current_time()
+                if pubsub.hubs.is_leaf and not await self.checks.learn_authors(rows):
+                    return False
+                unread: CheckedRows = deque(self._context.verified.of(rows) or authentic(rows, pubsub.check_signature))
+                while unread:
+                    row, signed = unread.popleft()
+                    checked = self.checks.checked(source, opened.log, row, signed, _offset_of(row) in repaired)
+                    if checked is None or signed is None:
+                        continue
+                    if (step := await self._after_predecessor(source, opened, page, checked)) is None:
                         return False
-                    unread.extend(self._context.verified.of(rows) or authentic(rows, pubsub.check_signature))
-                row, signed = unread.popleft()
-                checked = self.checks.checked(source, opened.log, row, signed, row[0] in repaired)
-                if checked is None:
-                    continue
-                step, message = checked
-                if message.headers.own:
-                    if (linked := await self._after_predecessor(source, opened, page, checked)) is None:
-                        return False
-                    step = linked
-                if self._is_too_old(opened.log, row) or (
-                    message.topic in validated and not await self.checks.passes_validators(message)
-                ):
-                    progress.take(step)
-                    continue
-                durable = progress.durable
-                has_lines = durable is not None and durable.set_aside.has_ordered_lines
-                is_set_aside = durable is not None and has_lines and durable.joins_line(step, message.id, message.topic)
-                progress.take(step, message)
-                if is_set_aside:  # it waits behind a failed message of its key
-                    continue
-                last_id, last_s = message.id, message.received_at_s
-                self._subscription.put(message)
-                if self._bookmarks.marks_each:
-                    self._bookmarks.note(last_id, opened, last_s)
-                if unread and signed is not None and not (validated or has_lines):  # these need each message alone
-                    if run := self._deliver_run(source, opened, signed, step, unread):
-                        last_id, last_s = run[-1].id, run[-1].received_at_s
+                    if await self._put(opened, row, step, message := checked[1]):
+                        batch = self._deliver_run(source, opened, signed, step, unread) if unread else []
+                        last = batch[-1] if batch else message
             return True
         finally:
-            self._end_page(last_id, opened, last_s)
+            if last is not None:
+                self._end_page(last, opened)
+
+    async def _put(self, opened: Opened, row: Row, step: Step, message: TopicMessage) -> bool:
+        """Move the position past a checked message, and return whether the subscription got that message."""
+        progress, is_validated = self._progress, message.topic in self._context.pubsub.validators.by_topic
+        if self._is_too_old(opened.log, row) or (is_validated and not await self.checks.passes_validators(message)):
+            progress.take(step)
+            return False
+        durable = progress.durable
+        # Under ``order_by``, a message waits behind a failed one of its key.
+        must_wait = (
+            durable is not None and self._has_held_keys() and durable.joins_line(step, message.id, message.topic)
+        )
+        progress.take(step, message)
+        if must_wait:
+            return False
+        self._subscription.put(message)
+        if self._bookmarks.marks_each:
+            self._bookmarks.note(message.id, opened, message.received_at_s)
+        return True
+
+    def _has_held_keys(self) -> bool:
+        return self._progress.durable is not None and self._progress.durable.set_aside.has_ordered_lines
 
     async def _after_predecessor(
         self, source: CaptureSource, opened: Opened, page: Page, checked: tuple[Step, TopicMessage]
@@ -187,6 +196,8 @@ class PageDelivery:
         Returns the message's position update, or None to hold the page while the other message is sought.
         """
         (step, message), position = checked, self._progress.position
+        if not message.headers.own:  # a plain publish names no predecessor
+            return step
         if source.capture.is_last_only:
             # `Page.lacks_replaced` cannot cover an earlier value that has never reached this copy.
             if not page.lacks_replaced and position.lacks(step.author, previous_seqno(message.headers, self._topic)):
@@ -211,7 +222,7 @@ class PageDelivery:
         position, place = self._progress.position, step.place
         if place is None or not position.since_s or not position.chains.may_follow_unread(place):
             return False
-        by = (0, place.stream, place.previous + 1)
+        by = (0, place.stream, place.previous + 1)  # the place of an imagined overtaker at the log's start
         question = FindOvertaken(capture=source.capture, topic=self._topic, by=by, start=place.previous)
         found = await self._context.sources.ask(source, question, FoundSeqs)
         return any(seq <= position.cursors.get(step.log, 0) for seq in found.seqs)
@@ -226,16 +237,17 @@ class PageDelivery:
         """Return whether a message is older than the start time, although it is stored after the starting offset. A
         live message never is."""
         start = self._timed_starts.get(log)
-        return start is not None and row[1] < start.since_us and OUT_OF_TURN < row[0] <= start.end
+        offset, stored_us, _, _ = row
+        return start is not None and stored_us < start.since_us and OUT_OF_TURN < offset <= start.end
 
-    def _end_page(self, last_id: bytes, opened: Opened, at_s: float) -> None:
+    def _end_page(self, last: TopicMessage, opened: Opened) -> None:
         """Ask a durable program to confirm the page's last message, or give that message a bookmark."""
-        if last_id and self._progress.durable is not None:
-            self._subscription.want_confirmation(last_id)
-        if last_id and not self._bookmarks.marks_each and len(self._subscription):
-            self._bookmarks.note(last_id, opened, at_s)
+        if self._progress.durable is not None:
+            self._subscription.want_confirmation(last.id)
+        if not self._bookmarks.marks_each and len(self._subscription):
+            self._bookmarks.note(last.id, opened, last.received_at_s)
 
-    # The fast path; see runs.py
+    # The fast path: one author's consecutive messages need no checks for repeats and gaps. runs.py calls them a run.
 
     def _deliver_run(
         self, source: CaptureSource, opened: Opened, before: RpcMessage, step: Step, unread: CheckedRows
@@ -245,7 +257,10 @@ class PageDelivery:
         ``before`` was just delivered, with the position update ``step``. Returns the batch, which is empty if the next
         message needs checks of its own.
         """
-        if (following := unread[0][1]) is None or following.author != before.author:
+        _, following = unread[0]
+        if following is None or following.author != before.author:
+            return []
+        if self._context.pubsub.validators.by_topic or self._has_held_keys():  # these need each message alone
             return []
         candidates = self._run_candidates(source.capture, before, step, messages_of(unread))
         if candidates is None or (rights := self._context.gate.rights.of(sender_of(before.author))) is None:
