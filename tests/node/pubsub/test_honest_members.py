@@ -110,7 +110,8 @@ async def test_a_device_behind_a_restricted_hub_reaches_that_hub_s_neighbour(aut
         hub = await add(Realm.governed("team", admin=first.peer_id, authority=authority), first)
         second = await add(await invited())
         await hub.governance().admit(second.peer_id, MemberTerms(role=Role.ADMIN), authority=authority)
-        gateway, server = await add(await invited(rights=RightSet.parse("subscribe:all"))), await add(await invited())
+        gateway = await add(await invited(rights=RightSet.parse("subscribe:all")))
+        server = await add(await invited(), intermittent=True)  # or the device may prefer it as its hub
         for other in (hub, second):
             star.network.partition(last.peer_id, other.peer_id, direct_only=True)
         for node in (gateway, server):

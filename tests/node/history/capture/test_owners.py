@@ -13,7 +13,7 @@ from dep2p.client import Client
 from dep2p.errors import QueueFullError
 from dep2p.node.history.capture.positions import saved_positions
 from dep2p.protocols.capture.wire import SavedPosition, encode
-from dep2p.protocols.queues.options import QueueOptions
+from dep2p.protocols.queues.options import OptionsInForce
 from dep2p.testing import MemoryNetwork
 from tests.cli.real_daemons_setup import Person
 from tests.node.history.capture.capture_setup import all_of, fleet, isolate, numbered, reliably
@@ -154,7 +154,7 @@ def test_names_of_0_3_0_and_invented_tokens_change_no_owner_s_limit(monkeypatch)
     monkeypatch.setattr(saved_positions, "NAMES_MAX", 2)
     saved = SavedPosition(1, 1, b"")
     notes = {saved_positions._key(name, "t", "", ""): encode([1, saved]) for name in "ab"}
-    queue = SimpleNamespace(name="q", notes=notes, set_note=notes.__setitem__, options=QueueOptions())
+    queue = SimpleNamespace(name="q", notes=notes, set_note=notes.__setitem__, options=OptionsInForce())
 
     def save(owner, name, token=""):  # each call counts the stored notes anew, as a restart does
         request = SimpleNamespace(durable=name, topic="t", token=token, saved=saved)

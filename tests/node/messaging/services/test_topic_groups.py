@@ -37,6 +37,8 @@ class Members:
             is_leaf=False,
             is_reachable=self.connected.__contains__,
             watch=lambda _query: None,
+            hubs=lambda: (PeerId("hub"),),
+            subscribe=self.subscribe,
             timeout_s=lambda usual_s, _trips: usual_s,
         )
         self.unreachable: set[str] = set()
