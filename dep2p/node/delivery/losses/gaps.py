@@ -125,9 +125,9 @@ class GapReports:
         self._tallies: defaultdict[tuple[_Account, ...], Counter[str]] = defaultdict(Counter)
         """For some accounts, the messages by topic that have skipped them all, and are in no note yet."""
         self._tallied: set[_Account] = set()
-        self.doubted: defaultdict[PeerId, Counter[str]] = defaultdict(Counter)
-        """Counts of messages that were given up on an open link, and may have arrived. Reports leave them out until the
-        reader has been asked."""
+        self.doubted: defaultdict[PeerId, dict[str, str]] = defaultdict(dict)
+        """The messages that were given up on an open link, and may have arrived: the `key_of` each by its id. Reports
+        leave them out until the reader has been asked."""
 
     def key_of(self, message: Receipt | LostMessage) -> str:
         """Return the key under which a lost message is counted, made of its topic and any group.
@@ -324,7 +324,8 @@ class GapReports:
     def report(self, peer: PeerId) -> GapReport | None:
         """Return the unconfirmed report of a member's losses, or create one. None if no loss is certain yet."""
         self.review(peer)
-        if self._open_report(peer) is None and (certain := self._without(peer, self.doubted.get(peer, {}))):
+        doubted = self.doubted.get(peer, {}).values()
+        if self._open_report(peer) is None and (certain := self._without(peer, Counter(doubted))):
             counts = dict(islice(certain.items(), GAPS_MAX))
             self._set_report(peer, GapReport(counts, 1 + int(self._rng.random() * NUMBER_MAX)))
         return self._reports.get(peer)

@@ -201,3 +201,16 @@ async def test_a_replay_of_a_loss_that_was_told_hides_no_later_one(fleet):
         assert fleet.hub.delivery().context.gaps.counts(reader.peer_id) == {"a": 1}  # a report may be on its way
         fleet.network.heal()
         assert await read(messages, 120) == [Lagged(1), b"told"]
+
+
+@in_a_fleet
+async def test_a_slow_message_makes_no_gap_although_a_later_loss_was_told_meanwhile(fleet):
+    async with fleet.running("reader") as reader, reader.subscribe("a") as slow, reader.subscribe("b") as other:
+        await trio.sleep(5)
+        await fleet.hub.publish_reliably("a", b"slow", ttl_s=5)
+        assert (await anext(slow)).body == b"slow"
+        await trio.sleep(10)
+        await fleet.hub.publish_reliably("b", b"expires unsent", ttl_s=0.001)
+        assert await read(other, 30) == [Lagged(1)]
+        assert await read(slow, 600) == []
+        assert [each.topic for each in fleet.hub.delivery().lost()] == ["b"]
