@@ -44,7 +44,7 @@ def handshake(rng: random.Random) -> tuple[HandshakeInitiator, HandshakeResponde
     r = HandshakeResponder(
         ResponderKeys((KEYS,), derive_keys(b"\xdd" * 32)),
         HandshakeChannel(B.peer_id, A.peer_id, bytes(32)),
-        features=[],
+        features=["zstd"],
         rng=random.Random(~seed),
         now=0.0,
         timeout_s=5.0,

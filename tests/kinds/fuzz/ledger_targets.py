@@ -104,6 +104,7 @@ def _true_handshake() -> list[bytes]:
 
 
 _HANDSHAKE = _true_handshake()
+assert all(_HANDSHAKE), "the true handshake must succeed, or its proofs are not those that the target looks for"
 
 
 def _handshake(data: bytes) -> None:
