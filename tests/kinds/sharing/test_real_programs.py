@@ -101,10 +101,11 @@ def test_a_mock_of_getpid_is_no_fork(client):
 
 
 @pytest.mark.parametrize("call", ["publish", "publish_buffered"])
-def test_a_client_of_an_earlier_asyncio_run_sends_or_raises(member, call):
+def test_a_client_of_an_earlier_asyncio_run_says_that_it_is_closed(member, call):
     program = f"""
 import asyncio
 from dep2p.client import Client as AsyncClient
+from dep2p.errors import DaemonUnreachableError
 
 async def opened():
     made = await block.__aenter__()
@@ -119,11 +120,11 @@ with client.subscribe("runs", keep_seat=False) as messages:
         try:
             asyncio.run(made.{call}("runs", number))
             print(int(next(messages).body), flush=True)
-        except RuntimeError as error:
+        except (RuntimeError, DaemonUnreachableError) as error:
             print("closed" if "the client is closed" in str(error) else error, flush=True)
 os._exit(0)
 """
-    assert run(program, member.directory)[0].split() == (["1", "2"] if call == "publish" else ["closed"] * 2)
+    assert run(program, member.directory)[0].split() == ["closed"] * 2
 
 
 @needs_fork
