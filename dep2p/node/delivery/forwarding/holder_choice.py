@@ -9,6 +9,7 @@ from typing import Final
 import trio
 
 from dep2p.host.interface import Connection
+from dep2p.node.delivery.forwarding.uploaded_lane import UploadedLane
 from dep2p.node.delivery.forwarding.uploads import ParcelUploads
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.sending.sender import PeerSender
@@ -38,6 +39,7 @@ class Handover:
 
     def want(self, lane: PeerSender) -> None:
         """Note that a lane needs a holder."""
+        lane.leave_to_holder = self._leave_to_holder
         first = next(iter(lane.core.unsettled.values()), None)
         if first is not None and self._topics.get(lane) != first.topic:
             self._topics[lane] = first.topic
@@ -45,14 +47,46 @@ class Handover:
                 self.parcels.review()
 
     async def until_delivered(self, lane: PeerSender) -> None:
-        """Wait while the holder delivers its backlog to a reader that has returned, unless that stalls."""
+        """Wait while the holder delivers its backlog to a reader that has returned, unless that stalls.
+
+        An upload that is under way is awaited only if the holder is also the relay to the reader. The lane's own link
+        would then send the same bytes over the same connection. On any other path, that link may be much faster.
+        """
         state = self.parcels.state(lane)
         state.progress_s = trio.current_time()
-        while (first := state.first) is not None and first.number <= (state.held or 0):
+        while self._is_first_held(state) or self._is_first_going_to_relay(state):
+            upload = None if self._is_first_held(state) else state.upload
+            was_sending = upload is not None and upload.stream.unsent_bytes > 0
             with trio.move_on_at(state.progress_s + self._gate.topology.timeout_s(_RETURN_S, 8)) as waiting:
                 await state.sleeper.wait()
-            if waiting.cancelled_caught:
+            if was_sending:
+                state.progress_s = trio.current_time()
+            elif waiting.cancelled_caught:
+                state.stalled_s = trio.current_time()
                 return
+
+    async def _leave_to_holder(self, lane: PeerSender) -> bool:
+        """Wait as in `until_delivered` if the holder is the relay to the reader. See `PeerSender.leave_to_holder`."""
+        state, holder = self.parcels.state(lane), self.holder()
+        is_held_by_relay = holder is not None and holder.peer == self._relay_to(lane) and self._is_first_held(state)
+        if self.parcels.has_stalled(lane) or not (is_held_by_relay or self._is_first_going_to_relay(state)):
+            return False
+        await self.until_delivered(lane)
+        lane.receiver.is_forwarded = False
+        return not self.parcels.has_stalled(lane)
+
+    def _is_first_held(self, state: UploadedLane) -> bool:
+        return (first := state.first) is not None and first.number <= (state.held or 0)
+
+    def _is_first_going_to_relay(self, state: UploadedLane) -> bool:
+        """Whether a lane's oldest message is being uploaded to the member that relays the connection to its reader."""
+        upload, first = state.upload, state.first
+        is_running = upload is not None and upload.error is None and upload.peer == self._relay_to(state.lane)
+        return is_running and first is not None and first.number <= state.upload_until
+
+    def _relay_to(self, lane: PeerSender) -> PeerId | None:
+        connection = self._gate.verified_connection(lane.peer)
+        return None if connection is None or connection.circuit is None else connection.circuit.relay
 
     # For the parcels
 

@@ -11,6 +11,7 @@ from dep2p.identity import verify
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.receipts import Receipt
 from dep2p.node.delivery.sending.sender import PeerSender
+from dep2p.node.realm.links.pull_link import SessionLink
 from dep2p.protocols.delivery.lanes import LANE_SPAN
 from dep2p.protocols.delivery.outcomes import RunOutcomes
 from dep2p.protocols.delivery.parcels import SIGNATURE_BYTES, cursor_text, decoded
@@ -29,6 +30,9 @@ class UploadedLane:
         self.lane = lane
         self.held: int | None = None
         """The holder has all unacknowledged messages up to this number. None if the holder must be asked first."""
+        self.upload: SessionLink | None = None
+        """The link on which the messages up to ``upload_until`` are being uploaded, until the holder has answered."""
+        self.upload_until: int = 0
         self.numbering: int = lane.numbering
         self.direct_until_s: float = -math.inf
         """The lane sends on its own link until this time, because the holder has refused it or the mesh has stalled."""

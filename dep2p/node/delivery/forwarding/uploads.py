@@ -95,6 +95,10 @@ class ParcelUploads:
         """Whether a lane has an upload state, which `state` creates on first use."""
         return lane.key in self._lanes and self._lanes[lane.key].lane is lane
 
+    def has_stalled(self, lane: PeerSender) -> bool:
+        """Whether a lane has recently waited in vain for the holder, and therefore prefers its own link."""
+        return trio.current_time() < self.state(lane).stalled_s + _DIRECT_S
+
     @property
     def is_failing(self) -> bool:
         """Whether the last upload has failed."""
@@ -110,9 +114,7 @@ class ParcelUploads:
     def route(self, lane: PeerSender) -> None:
         """Switch a lane to the holder: end its own link and schedule an upload, unless it still needs that link."""
         if lane.link is not None:
-            state = self.state(lane)
-            has_stalled = trio.current_time() < state.stalled_s + _DIRECT_S
-            if has_stalled or lane.receiver.waiting_for_programs or self._is_direct(state):
+            if self.has_stalled(lane) or lane.receiver.waiting_for_programs or self._is_direct(self.state(lane)):
                 return
             lane.link.end(StreamClosedError("the holder forwards this lane"))
         self.offer(lane)
@@ -257,11 +259,12 @@ class ParcelUploads:
             lanes[:] = chosen
             self._sleeper.wake()
         link = self._idle.pop() if self._idle else await self._open(holder)
+        # A reader may have returned while the pages were read or the stream was opened.
+        chosen = {each: page for each, page in chosen.items() if each.held is not None and self._may_upload(each)}
         try:
-            parcels, last = pack_parcels(
-                self._log, {each: page for each, page in chosen.items() if each.held is not None}
-            )
-            for each in last:
+            parcels, last = pack_parcels(self._log, chosen)
+            for each, number in last.items():
+                each.upload, each.upload_until = link.link, number
                 self._log.recalls.note_upload(each.lane, holder.peer)
             questions = [(peer_id_bytes(each.lane.peer), each.lane.lane) for each in asked]
             try:
@@ -272,6 +275,8 @@ class ParcelUploads:
                 _logger.warning("a hub holds neither a reliable message nor those behind it: %s", one_line(str(error)))
             await self._take_answer(link, reports, asked, last)
         finally:
+            for each in chosen:
+                each.upload = None
             if link.link.error is None:
                 self._idle.append(link)
         self._failures = 0
