@@ -105,7 +105,7 @@ def test_a_client_of_an_earlier_asyncio_run_says_that_it_is_closed(member, call)
     program = f"""
 import asyncio
 from dep2p.client import Client as AsyncClient
-from dep2p.errors import DaemonUnreachableError
+from dep2p.client import DaemonUnreachableError
 
 async def opened():
     made = await block.__aenter__()
@@ -124,7 +124,8 @@ with client.subscribe("runs", keep_seat=False) as messages:
             print("closed" if "the client is closed" in str(error) else error, flush=True)
 os._exit(0)
 """
-    assert run(program, member.directory)[0].split() == ["closed"] * 2
+    done = run(program, member.directory)
+    assert done[0].split() == ["closed"] * 2, done
 
 
 @needs_fork
