@@ -155,7 +155,6 @@ class RetainedValues:
         async with self._opening:
             if self._kept is None:
                 await self._store.start()
-                exchange: ValueExchange
                 listeners = ValueListeners(
                     on_stored=lambda value, source, news: exchange.pass_on(value, source, news),  # `load` calls none
                     on_value=lambda news: self.on_value(news),  # a broker may start later

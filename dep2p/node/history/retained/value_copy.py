@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import Struct
@@ -73,7 +73,7 @@ def count_live(records: Iterable[bytes]) -> int:
     return count
 
 
-class ValueListeners(NamedTuple):
+class ValueListeners(Struct, frozen=True):
     """What a copy calls when its values change."""
 
     on_stored: Callable[[KeptValue, PeerId, ValueNews], None]
