@@ -16,6 +16,8 @@ fi
 if cmp -s requirements.lock "$out/locked"; then exit 0; fi
 
 if [ ! -f "$out/python/bcryptprimitives.dll" ]; then
+    micromamba search --platform win-64 --override-channels -c conda-forge 'python=3.15' 2>&1 | grep 'cp315' >/dev/null ||
+        skip "conda-forge has no Python 3.15 for Windows"
     rm -rf "$out/python"
     micromamba create -q -y -p "$out/python" --platform win-64 --override-channels -c conda-forge python=3.15
     rm -rf "$out/python/lib"  # Wine would take it for Lib
