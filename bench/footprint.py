@@ -43,7 +43,10 @@ async def footprint(run: Run) -> list[Result]:
             with_client.append(Sample(after_kb / 1e3))
         took["version"].append(await _cpu_ms("-m", "dep2p", "--version"))
         for module in ("libp2p", "typer", _FLOOR):
-            took[module].append(await _cpu_ms("-c", f"import {module}"))
+            # The package of the sides stands in for coincurve, without which py-libp2p does not load.
+            took[module].append(
+                await _cpu_ms("-c", "import bench.sides, libp2p" if module == "libp2p" else f"import {module}")
+            )
     starts = [
         Result(f"footprint/{name}", "ms", f"import {module}", took[name], took[module])
         for name, module in (("daemon", "libp2p"), ("status", "typer"), ("command", _FLOOR), ("version", "typer"))

@@ -22,7 +22,7 @@ from bench.peers.worker import LIBRARIES
 P2PD = Path(__file__).parents[2] / "tests" / "kinds" / "interop" / "go" / "p2pd"
 _NEW_CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
 _CERTIFICATES = (
-    "-subj /CN=authority -keyout ca.key -out ca.pem",
+    "-subj /CN=authority -keyout ca.key -out ca.pem -addext keyUsage=keyCertSign",
     "-subj /CN=localhost -keyout own.key -out own.pem -CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE "
     "-addext subjectAltName=IP:127.0.0.1",
 )
