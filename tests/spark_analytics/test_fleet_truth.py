@@ -59,7 +59,7 @@ def test_what_a_hub_forwards_while_the_leaf_sleeps_past_its_expiry_is_not_lost(t
     history, report = traced(Plan(0, "leaves", 3, senders=senders, readers=readers, steps=steps), tmp_path)
     assert reported_counts(report) == true_counts(history) == {("s", "delivered"): 7}
     assert {each.kind for each in report.findings} == {"restarted"} and report.figures["delivery"]["messages"] == 7
-    story = why(report.tables["spread"]["msg"][0], tmp_path)
+    story = why(_latest_message(report), tmp_path)
     assert (story.lost, story.tree[-1].programs) == ([], ("given to the queue topic0",))
     author, hub, reader = (Peers(history.plan)[each] for each in (1, 0, 2))
     holds = [(each.node, each.state) for each in story.holds]
@@ -169,6 +169,12 @@ def test_a_clock_that_is_set_forward_is_no_stall_but_a_sleep_is(tmp_path, fault,
     assert any(each.kind == "silent" for each in report.findings) == is_stall
 
 
+def _latest_message(report):
+    """Return the message that has waited longest for an absent reader, which is no latency; or else the slowest."""
+    spread = report.tables["spread"]
+    return spread["msg"][spread["wait_us"].idxmax()]
+
+
 def _checked(plan, folder):
     history, report = traced(plan, folder)
     errors = errors_of(history, report, folder)
@@ -275,7 +281,7 @@ def test_the_outage_of_a_relay_is_the_only_alarm(tmp_path, faults):
 
 def _story_of_captured(report, folder):
     """Follow the slowest message by the id that its queue has given it."""
-    story = why(report.tables["spread"]["msg"][0], folder)
+    story = why(_latest_message(report), folder)
     (stored,) = (each for each in story.holds if each.state == "captured")
     by_queue_id = why(stored.text.split()[-1], folder)
     assert (by_queue_id.tree, by_queue_id.lost, by_queue_id.waiting) == (story.tree, [], [])
