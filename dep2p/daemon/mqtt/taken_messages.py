@@ -61,7 +61,7 @@ class TakenMessages:
         self._by_lanes: OrderedDict[bytes, str] = OrderedDict()
         """By id, the refusal that a repeat must report again; empty if the message was accepted."""
         self._by_gossip: FIFOCache[bytes, str] = FIFOCache(_RECENT_MAX)
-        """The same for the messages that gossip has brought, until their lanes bring them too."""
+        """The same for the messages that gossip has brought. A program's moves to `_by_lanes` with its second copy."""
         self._refused_at: FIFOCache[bytes, LanePlace] = FIFOCache(_RECENT_MAX)
         """The place of each refused message. At another place it is an operator's replay, and so is new."""
         self._unwanted: dict[str, tuple[ReceiveWindow, int]] = {}
@@ -78,7 +78,7 @@ class TakenMessages:
         return _is_in(self._restored_places, arrival) or arrival.message.id in self._by_lanes
 
     def came_by_lane(self, message_id: bytes) -> bool:
-        """Whether a lane has brought a message to the sessions, so that gossip's copy is a repeat."""
+        """Whether the broker has taken or refused a lane's copy of a message, so that gossip's copy is a repeat."""
         return message_id in self._by_lanes
 
     # Taking

@@ -7,7 +7,7 @@ A message is in one `ProgramState`:
 | `NEW` | nothing is known of it | is delivered, unless gossip has brought it |
 | `HELD` | a subscription or a worker gets it | waits for the verdict |
 | `DECIDED` | the first program handles or rejects it | gets the same verdict |
-| `UNREAD` | its last holder returns it, or its rejection is reported | is delivered, even if gossip has brought it |
+| `UNREAD` | no program gets or keeps it, or its rejection is reported | is delivered, even if gossip has brought it |
 
 Apart from that, a message is *awaited* while a copy of it is unacknowledged, and is to be settled with the verdict.
 Seats keep their own part of this on disk, in the `SeatTable`. All else is in memory and bounded: to forget a message

@@ -78,7 +78,7 @@ class ReadableCopies:
     def review(self) -> bool:
         """Update the list from the members' announcements, and return whether it has a copy.
 
-        Except for `last`, a queue of last values is used only if no queue keeps all messages.
+        A queue of last values is used only if no queue keeps all messages, or for `last` without a durable name.
         """
         found = self._sources.covering(self._topic)
         if not self._prefers_last_only:
