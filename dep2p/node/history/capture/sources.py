@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dep2p.errors import Dep2pError, ProtocolError
 from dep2p.gossipsub.rpc import RpcMessage
-from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, Page, ReadLog, S
+from dep2p.protocols.capture.wire import LISTED_MAX, Capture, CaptureRequest, FindOvertaken, FoundSeqs, Page, ReadLog, S
 from dep2p.types import PeerId
 
 _OTHERS_WAIT_S: Final = 2.0
@@ -131,6 +131,14 @@ async def read_page(sources: Sources, source: CaptureSource, request: ReadLog) -
             _, stored_us, envelope, end = page.rows[0]
             return replace(first, rows=[(seq, stored_us, envelope, data + end)], after=seq, is_partial=False)
     return page
+
+
+async def find_offsets(
+    sources: Sources, source: CaptureSource, topic: str, stream: bytes, first: int, last: int
+) -> FoundSeqs:
+    """Ask a copy where it has a stream's messages with the seqnos ``first`` to ``last``. Raises Dep2pError."""
+    by = (0, stream, last + 1)  # a next message at the very start of the log would have overtaken them all
+    return await sources.ask(source, FindOvertaken(capture=source.capture, topic=topic, by=by, start=first), FoundSeqs)
 
 
 async def read_listed(sources: Sources, source: CaptureSource, request: ReadLog, seqs: list[int]) -> tuple[Page, int]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dep2p.gossipsub.chained_headers import ChainedHeaders, decoded_chained_headers
 from dep2p.gossipsub.headers import decoded_headers
-from dep2p.node.history.capture.reading.pages import PageDelivery
+from dep2p.node.history.capture.reading.runs import RunDelivery
 from dep2p.node.history.capture.recording.history import History
 from dep2p.protocols.capture.position import StepRun
 from dep2p.protocols.capture.wire import encode
@@ -57,7 +57,7 @@ async def test_runs_change_no_item_and_no_position(autojump_clock, seed):
         with patch.object(StepRun, "step", autospec=True, side_effect=StepRun.step) as stepped:
             by_runs = await items_and_positions(nodes[0], "runs", seed)
         assert stepped.call_count > 10
-        with patch.object(PageDelivery, "_deliver_run", return_value=[]):
+        with patch.object(RunDelivery, "deliver", return_value=[]):
             assert await items_and_positions(nodes[0], "singly", seed) == by_runs
 
 

@@ -10,9 +10,9 @@ from dep2p.node.history.capture.reading.durable import Durable, ReaderLoss
 from dep2p.node.history.capture.reading.progress import ReadProgress
 from dep2p.node.history.capture.reading.row_checks import Places, RowChecks
 from dep2p.node.history.capture.reading.set_aside import KindOf, Unoffered
-from dep2p.node.history.capture.sources import CaptureSource, Sources, read_listed
+from dep2p.node.history.capture.sources import CaptureSource, Sources, find_offsets, read_listed
 from dep2p.protocols.capture.aside import AsideRow
-from dep2p.protocols.capture.wire import FindOvertaken, FoundSeqs, Opened, ReadLog
+from dep2p.protocols.capture.wire import Opened, ReadLog
 from dep2p.topic_types import as_kind
 
 _SPAN_SEQNOS: Final = 32
@@ -111,9 +111,7 @@ class AsideFetcher:
         for stream, first, last in spans:
             start = first
             while start <= last:
-                by = 0, stream, last + 1
-                question = FindOvertaken(capture=source.capture, topic=self._topic, by=by, start=start)
-                reply = await self._sources.ask(source, question, FoundSeqs)
+                reply = await find_offsets(self._sources, source, self._topic, stream, start, last)
                 seqs += reply.seqs
                 start = max(start + 1, reply.start)
         return sorted(seqs)

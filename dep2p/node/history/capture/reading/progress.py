@@ -28,6 +28,10 @@ remember."""
 _LINE_END_S: Final = 0.02
 """How often a reader looks whether a line that works again is empty."""
 
+REPLACED: Final = (
+    "the capturing queue keeps only last values, and has removed older ones that this subscription may not have read; "
+    "a queue without --last-only keeps every message"
+)
 _REMOVED: Final = "retention has removed messages that this subscription had not read"
 _DAMAGED: Final = "stored messages are damaged, and no other copy has replaced them"
 _MISSING: Final = "an author's earlier message is missing from every reachable capturing member"
@@ -77,7 +81,7 @@ class ReadProgress:
         if self.durable is not None:
             self.durable.read(steps, [each.id for each in messages], [each.topic for each in messages])
 
-    def note_coverage(self, opened: Opened) -> None:
+    def survive_restart(self, opened: Opened) -> None:
         """Carry over, to a restarted log's new run, the offset up to which its messages were read at other copies."""
         position = self.position
         if (end := position.covered_in(opened.run_ends)) > position.covered.get(opened.run, 0):

@@ -11,6 +11,7 @@ from typing import Final
 from dep2p.errors import ProtocolError
 from dep2p.node.history.capture.envelope import seqno_in
 from dep2p.node.history.capture.sources import CaptureSource, Sources, read_listed
+from dep2p.protocols.capture.position import Position
 from dep2p.protocols.capture.wire import FindOvertaken, FoundSeqs, Page, Place, ReadLog, Row
 
 _KEPT_BYTES_MAX: Final = 8 << 20
@@ -20,7 +21,18 @@ class ReadAhead:
     """Fetches the messages that must be delivered before those of one page, but are later in the log. Its methods raise
     Dep2pError."""
 
-    def __init__(self, sources: Sources, source: CaptureSource, request: ReadLog, page: Page) -> None:
+    def __init__(
+        self,
+        sources: Sources,
+        source: CaptureSource,
+        request: ReadLog,
+        page: Page,
+        position: Position,
+        searched_until: dict[tuple[int, bytes], int],
+    ) -> None:
+        """``searched_until`` is shared by all pages: by log and stream, the seqno up to which they have searched."""
+        self._position = position
+        self._searched_until = searched_until
         self._sources = sources
         self._source = source
         self._request = request
@@ -37,20 +49,12 @@ class ReadAhead:
         self._fetched: dict[int, Row | None] = {}
         """Messages fetched from beyond the page, by offset. None marks an offset with nothing for this subscription."""
 
-    def unplanned_end(self, stream: bytes) -> int | None:
-        """Return the highest seqno among a stream's out-of-order messages in this page; None once `plan` was called for
-        the stream."""
-        return None if stream in self._ranges else self._highest[stream]
-
-    def plan(self, stream: bytes, ranges: list[tuple[int, int]]) -> None:
-        """Set the ranges of seqnos, as (start, exclusive end), in which to search for a stream's overtaken messages."""
-        self._ranges[stream] = deque((start, end) for start, end in ranges if start < end)
-        self._listed[stream] = deque()
-
     async def next_before(self, overtaker: Place) -> list[Row]:
         """Return the next batch of messages that precede ``overtaker`` in their author's order but follow it in the
         log; an empty list when none is left."""
         seq, stream, seqno = overtaker
+        if stream not in self._ranges:
+            self._plan(stream)
         listed, rows = self._listed[stream], list[Row]()
         while listed or (self._ranges[stream] and not rows):
             if not listed:
@@ -67,7 +71,18 @@ class ReadAhead:
                     break
                 rows.append(row)
             self._fetched.pop(listed.popleft(), None)
+        if not rows and (mark := self._position.marks.get(stream)):
+            highest_read, *_ = mark  # what lies above it may still be on its way
+            self._searched_until[self._request.log, stream] = min(highest_read, seqno - 1)
         return rows
+
+    def _plan(self, stream: bytes) -> None:
+        """At a stream's first overtaker, choose the ranges of seqnos in which to search for all those of the page."""
+        log = self._request.log
+        searched_until = self._searched_until.get((log, stream), 0)
+        ranges = self._position.unread_before(log, stream, self._highest[stream], searched_until)
+        self._ranges[stream] = deque((start, end) for start, end in ranges if start < end)
+        self._listed[stream] = deque()
 
     async def _search(self, stream: bytes, after: int) -> None:
         start, end = self._ranges[stream].popleft()

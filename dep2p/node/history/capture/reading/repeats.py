@@ -35,7 +35,7 @@ async def settle_doubts(sources: Sources, source: CaptureSource, request: ReadLo
         progress.take(Step(log, OUT_OF_TURN, ends_doubt=True))
 
 
-def note_coverage(page: Page, log: int, copy_count: int, progress: ReadProgress) -> None:
+def record_coverage(page: Page, log: int, copy_count: int, progress: ReadProgress) -> None:
     """Record up to which offsets the log of this last page has fetched the other copies' messages."""
     position = progress.position
     if position.may_forget_skipped(log, page.covered):  # coverage proves those ranges now
@@ -54,7 +54,7 @@ async def _fetch_skipped(
     """Fetch one page of a log's skipped ``ranges``, and return the position update that adds its messages to the log's
     fingerprint. Raises Dep2pError."""
     *rest, (after, end) = ranges
-    page = await read_page(sources, source, replace(request, after=after))
+    page = await read_page(sources, source, replace(request, after=after, last_until=0))
     if page.after <= after:
         raise ProtocolError("the pages of a capture do not advance")
     if page.after < end:

@@ -1,6 +1,6 @@
 """Decides whether a stored message may reach a program. A reader trusts no copy, so it checks each message itself."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -44,7 +44,7 @@ class RowChecks:
         self._context = context
         self._topic = topic
         self._progress = progress
-        self.is_wanted: Callable[[str], object] = matcher(topic)
+        self._is_wanted = matcher(topic)
         self._clock = CopyClock()
 
     def use_clock(self, clock: CopyClock) -> None:
@@ -80,7 +80,7 @@ class RowChecks:
             is_doubtful = not source.capture.is_last_only and position.may_have_forgotten(step)
             progress.take(replace(step, is_repeat=True, is_doubtful=is_doubtful))
             return None
-        if not self.is_wanted(signed.topic):
+        if not self._is_wanted(signed.topic):
             progress.refuse(Step(log, seq), _FORGED)
             return None
         return self._opened(step, signed, source.peer, stored_us)
