@@ -56,7 +56,7 @@ class _MeshSource:
         self._own = peer_id_bytes(context.gate.rights.own)
         self._send = send
 
-    def settle(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:
+    def answer(self, arrival: Arrival, verdict: TopicVerdict, reason: str = "") -> None:
         if verdict in ("absent", "unsubscribed"):
             self.restart("a message has no reader now")
         elif verdict != "here":

@@ -89,7 +89,7 @@ class ProgramEndings:
         self._states.stop_awaiting(arrival.message.id)
         self._table.close(arrival.message.id)
         self.scripts.forget([arrival.message.id])
-        arrival.source.settle(arrival, "rejected", reason)
+        arrival.source.answer(arrival, "rejected", reason)
 
     # Scripts
 

@@ -47,15 +47,15 @@ class ProgramVerdict(NamedTuple):
     kind: TopicVerdict
     reason: str = ""
 
-    def settle(self, arrival: Arrival) -> None:
+    def answer(self, arrival: Arrival) -> None:
         """Report this verdict to the message's sender, or a rejection if another local reader refused the message.
 
         That refusal was held back until now, because it makes the sender delete the message.
         """
         if arrival.refusal:
-            arrival.source.settle(arrival, "rejected", arrival.refusal)
+            arrival.source.answer(arrival, "rejected", arrival.refusal)
         else:
-            arrival.source.settle(arrival, self.kind, self.reason)
+            arrival.source.answer(arrival, self.kind, self.reason)
 
 
 HANDLED: Final = ProgramVerdict("handled")
@@ -193,7 +193,7 @@ class MessageStates:
             arrivals = self._awaited.pop(message_id, ())
             self._table.settle(message_id, outcome, is_reported=bool(arrivals))
             for arrival in arrivals:
-                verdict.settle(arrival)
+                verdict.answer(arrival)
 
     def forget_verdict(self, message_id: bytes) -> None:
         """End `DECIDED` for a message whose rejection its sender has heard, so that a replay is delivered."""

@@ -59,7 +59,7 @@ class ArrivalChecks:
                 if is_new and not reason:
                     self._on_new(each)
             if reason:
-                each.source.settle(each, "rejected", reason)
+                each.source.answer(each, "rejected", reason)
             else:
                 admitted.append(each)
         return admitted

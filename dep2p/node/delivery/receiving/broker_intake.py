@@ -99,11 +99,11 @@ class BrokerIntake:
                 broker.take_jobs([each for each in jobs if not each.refusal])
                 if await broker.stored():
                     for each in jobs:
-                        source.settle(each, "rejected" if each.refusal else "kept", each.refusal)
+                        source.answer(each, "rejected" if each.refusal else "kept", each.refusal)
                     return
             elif trio.current_time() >= self._due_s:
                 for each in jobs:
-                    source.settle(each, "rejected", "the member no longer has an MQTT listener")
+                    source.answer(each, "rejected", "the member no longer has an MQTT listener")
                 return
             await trio.sleep(STORE_RETRY_S)
 

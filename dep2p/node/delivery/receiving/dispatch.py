@@ -51,7 +51,7 @@ class ProgramDispatch:
         self._broker = broker
         self._outcome_at = outcome_of
 
-    async def settle(self, arrivals: list[Arrival]) -> None:
+    async def hand_over(self, arrivals: list[Arrival]) -> None:
         """Offer, store, acknowledge or reject each message in order, as `next_step` decides."""
         topics: dict[tuple[str, bool], TopicFacts] = {}
         later: list[Arrival] = []
@@ -116,19 +116,19 @@ class ProgramDispatch:
 
     def _answer(self, arrival: Arrival, step: ReceiverStep) -> None:
         """Carry out a `ReceiverStep` that needs no waiting, and give the message's link the verdict."""
-        settle = arrival.source.settle
+        answer = arrival.source.answer
         match step:
             case ReceiverStep.CONFIRM:
-                settle(arrival, "kept")
+                answer(arrival, "kept")
             case ReceiverStep.REJECT:
-                settle(arrival, "rejected", arrival.refusal)
+                answer(arrival, "rejected", arrival.refusal)
             case ReceiverStep.REJECT_FOR_DEPARTURE:
-                settle(arrival, "rejected", arrival.departure)
+                answer(arrival, "rejected", arrival.departure)
             case ReceiverStep.REPEAT_OUTCOME:
                 reason = arrival.refusal or self.outcome_of(arrival) or ""
-                settle(arrival, "rejected" if reason else "handled", reason)
+                answer(arrival, "rejected" if reason else "handled", reason)
             case ReceiverStep.ASK_AGAIN:
-                settle(arrival, "absent")
+                answer(arrival, "absent")
             case ReceiverStep.WAIT_FOR_PROGRAM:
                 if arrival.is_kept or arrival.is_from_client or not self._programs.endings.reject_if_ended(arrival):
                     self._programs.wait_for_program(arrival)
@@ -143,7 +143,7 @@ class ProgramDispatch:
     # This node's lanes to its own programs
 
     def would_store(self, arrival: Arrival) -> bool:
-        """Whether `settle` would now move the message to this node's own outbox."""
+        """Whether `hand_over` would now move the message to this node's own outbox."""
         return next_step(self._message_facts(arrival), self._topic_facts(arrival)) is ReceiverStep.STORE_FOR_PROGRAMS
 
     async def _keep_for_programs(self, arrivals: list[Arrival]) -> list[Arrival]:
@@ -167,13 +167,13 @@ class ProgramDispatch:
         except StreamClosedError:  # this node stops: its next run gets the rest
             pass
         except MessageTooLargeError as error:
-            (each := arrivals[len(appended)]).source.settle(each, "rejected", str(error))
+            (each := arrivals[len(appended)]).source.answer(each, "rejected", str(error))
             del arrivals[len(appended)]
         failed: list[Arrival] = []
         for each, entry in appended:
             try:
                 await entry.stored()
-                each.source.settle(each, "rejected" if each.refusal else "handled", each.refusal)
+                each.source.answer(each, "rejected" if each.refusal else "handled", each.refusal)
             except StoreError:
                 failed.append(each)
         return [each for each in (*failed, *arrivals[len(appended) :]) if not each.source.is_over]
