@@ -76,7 +76,7 @@ class RetriedHandler:
             self._unpassed = {each: topic for each, topic in self._unpassed.items() if topic != message.topic}
 
     def _has_lines(self) -> bool:
-        return self._messages._has_lines()  # pyright: ignore[reportPrivateUsage]
+        return self._messages._takes_setbacks()  # pyright: ignore[reportPrivateUsage]
 
     def _not_handled(self, kind: SetbackKind, attempts: int, cause: Exception | None) -> NotHandled:
         return NotHandled(Setback(kind, self._order_by or "", min(attempts, SETBACK_ATTEMPTS_MAX)), cause)

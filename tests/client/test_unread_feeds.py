@@ -64,11 +64,11 @@ def test_a_loop_that_blocks_on_each_message_of_a_batch_still_reads_its_socket():
     async def main():
         async with Client.open(socket=served.socket) as client, client.subscribe("t") as messages:
             served.do(lambda: [served.node.pubsub().deliver(b"row", 1, "t") for _ in range(10)])
-            while not messages._ready:
+            while not messages._inbox.ready:
                 await anext(messages)
             turns = []
             asyncio.get_running_loop().call_soon(turns.append, "the loop has run")
-            messages._feed.lines.progress.due_at_s -= 6
+            messages._feed.raw.progress.due_at_s -= 6
             client._transport._link.heard_s -= 6
             await anext(messages)
             return list(turns)

@@ -9,7 +9,7 @@ from msgspec import msgpack
 
 from dep2p import Lagged
 from dep2p.calls.topics import ReaderOptions, TopicFailure
-from dep2p.client.confirmation import ClientHold, HandledMessages, TopicReader
+from dep2p.client.confirmation import ClientHold, FeedConfirmer, HandledMessages
 from dep2p.client.subscription.reading import ClientSubscription
 from dep2p.client.topic_place import TopicPlace
 from dep2p.errors import StoreFullError
@@ -164,15 +164,15 @@ async def test_a_client_skips_what_it_has_handled_on_a_lost_connection(fleet):
     async with fleet.hub.subscribe("a.>") as messages:
         await publish(fleet, SENT)
         got = [await anext(messages) for _ in SENT]
-    lost, handled = TopicReader(None, "id", int), HandledMessages()
+    lost, handled = FeedConfirmer(None, "id", int), HandledMessages()
     lost.add(got[:3])
     handled.add(lost)
-    assert handled.skip(got[1:], TopicReader(None, "next", int)) == got[3:]
+    assert handled.skip(got[1:], FeedConfirmer(None, "next", int)) == got[3:]
 
 
 def test_a_message_that_is_held_through_a_reconnection_is_neither_repeated_nor_confirmed():
     got = [Mock(id=b"%d" % number, headers=NO_HEADERS) for number in range(4)]
-    lost, new, handled = TopicReader(None, "id", int), TopicReader(None, "next", int), HandledMessages()
+    lost, new, handled = FeedConfirmer(None, "id", int), FeedConfirmer(None, "next", int), HandledMessages()
     lost.add(got)
     finished, running, failed = holds = [ClientHold(each.id, is_durable=False) for each in got[1:]]
     for number, hold in enumerate(holds, 2):
@@ -182,7 +182,7 @@ def test_a_message_that_is_held_through_a_reconnection_is_neither_repeated_nor_c
     finished.finish(None)
     failed.finish(TopicFailure("no", is_deliberate=False))
     assert handled.skip(got[1:], new) == got[3:]
-    assert (new.holds, running.reader) == ({running: 2}, new)
+    assert (new.holds, running.confirmer) == ({running: 2}, new)
 
 
 @pytest.mark.parametrize("is_public", [False, True])
@@ -190,10 +190,10 @@ def test_a_client_skips_nothing_on_the_public_network_where_equal_bodies_may_sha
     place = TopicPlace(topic="lamp", realm=None, public=is_public)
     message = Mock(id=b"the hash of 'on'", headers=NO_HEADERS)
     messages = ClientSubscription(Mock(), place, ReaderOptions(10, 1_000, "drop_oldest", None))
-    messages._reader = TopicReader(None, "id", int)
-    messages._reader.add([message])
-    messages._forget_reader()
-    assert messages._handled.skip([message], Mock()) == ([message] if is_public else [])
+    messages._inbox.confirmer = FeedConfirmer(None, "id", int)
+    messages._inbox.confirmer.add([message])
+    messages._inbox.end_connection()
+    assert messages._inbox._handled.skip([message], Mock()) == ([message] if is_public else [])
 
 
 @in_a_fleet

@@ -180,7 +180,7 @@ async def test_a_batch_that_is_confirmed_newest_first_takes_one_call(autojump_cl
         for _ in range(100):
             await anext(messages)
             confirms.append(messages.hold())
-        with mock.patch.object(messages._reader, "_ask", wraps=messages._reader._ask) as calls:
+        with mock.patch.object(messages._inbox.confirmer, "_ask", wraps=messages._inbox.confirmer._ask) as calls:
             for confirm in reversed(confirms):
                 await confirm()
     assert calls.call_count == 1

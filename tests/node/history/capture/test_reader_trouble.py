@@ -94,7 +94,7 @@ async def test_a_reader_that_is_killed_by_a_message_deep_in_its_backlog_is_soon_
         async with client.subscribe("sensors.>", durable="audit") as messages:
             while (number := int((await anext(messages)).body)) != 100:
                 handled.append(number)
-            messages._reader.close()  # a killed program sends no last confirmation
+            messages._inbox.confirmer.close()  # a killed program sends no last confirmation
         await trio.sleep(1)
         return handled
 
