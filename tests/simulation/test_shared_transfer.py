@@ -57,7 +57,7 @@ def test_a_program_gets_the_message_that_was_committed_while_its_node_stopped(mo
     async def keep_slowly(self, arrivals, keep=TopicReceiver._keep):
         is_done = await keep(self, arrivals)
         while not committed and self._pubsub.logged.programs(arrivals[0].message.topic):
-            await self._programs.room.wait()
+            await self._programs.seats.verdicts.room.wait()
         committed.append(self._context.is_draining)
         return is_done
 

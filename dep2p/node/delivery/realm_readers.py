@@ -22,6 +22,7 @@ from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import sent_to_marks
 from dep2p.node.delivery.migrations.inferred_readers import InferredReaders
 from dep2p.node.delivery.migrations.misplaced import move_misplaced
+from dep2p.node.delivery.programs.seats import ProgramSeats
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
 from dep2p.node.delivery.readers.known import KnownReaders
 from dep2p.node.delivery.readers.links import ReaderLinks
@@ -59,6 +60,7 @@ class RealmReaders:
         membership: Membership,
         subscribers: TopicReaders,
         captures: Captures,
+        seats: ProgramSeats,
     ) -> None:
         context = log.context
         self._log = log
@@ -67,6 +69,7 @@ class RealmReaders:
         self._membership = membership
         self._subscribers = subscribers
         self._captures = captures
+        self._seats = seats
         membership.on_loaded = self._on_loaded
         self._first_turn = trio.StrictFIFOLock()
         known = KnownReaders(context, membership, pubsub.hubs)
@@ -161,9 +164,7 @@ class RealmReaders:
         end = self._membership.subscribe(self._on_member)
         try:
             async with trio.open_nursery() as nursery:
-                self._own_table = OwnTable(
-                    self._log.context, self.known, self._pubsub.joined, self._captures, undeclared
-                )
+                self._own_table = OwnTable(self._seats, self.known, self._pubsub.joined, self._captures, undeclared)
                 nursery.start_soon(self._own_table.run)
                 await nursery.start(self.known.run)
                 await nursery.start(self._links.run)

@@ -27,7 +27,7 @@ from dep2p.node.delivery.accepting.topic_entry import TopicEntry
 from dep2p.node.delivery.jobs.intake import JobIntake
 from dep2p.node.delivery.log.entry import AppendedPublishes
 from dep2p.node.delivery.programs.filters import ProgramFilters
-from dep2p.node.delivery.programs.intake import ProgramIntake
+from dep2p.node.delivery.programs.local_programs import LocalPrograms
 from dep2p.node.delivery.readers.discovery import ReaderDiscovery
 from dep2p.node.delivery.readers.seen_subscribers import SeenSubscribers
 from dep2p.node.delivery.realm_readers import RealmReaders
@@ -96,11 +96,13 @@ class DeliveryTopics:
         def resend(name: str) -> None:
             delivery.inbound.app_came(("topic", name))
 
-        self._programs = ProgramIntake(log, pubsub, resend)
+        self._programs = LocalPrograms(log, pubsub, resend)
         self.program_filters: ProgramFilters = self._programs.filters
         jobs = JobIntake(context, pubsub, resend)
         self.receiver: TopicReceiver = TopicReceiver(log, pubsub, membership, captures, self._programs, jobs)
-        self.readers: RealmReaders = RealmReaders(log, delivery.host, pubsub, membership, subscribers, captures)
+        self.readers: RealmReaders = RealmReaders(
+            log, delivery.host, pubsub, membership, subscribers, captures, self._programs.seats
+        )
         self.seen: SeenSubscribers = self.readers.seen
         self.discovery: ReaderDiscovery = self.readers.discovery
         self._known = self.readers.known
@@ -111,7 +113,7 @@ class DeliveryTopics:
             pubsub,
             captures,
             self.readers.lanes,
-            self._programs,
+            self._programs.intake,
             self._finder,
             self.readers.vanished,
             self.readers.absent,
@@ -123,7 +125,8 @@ class DeliveryTopics:
         self._calls: deque[Sleeper] = deque()
         """The publishes that are looking for their readers. They append in the order of their starts."""
         self._audiences = AudienceCache(self._finder, self._state_of_readers)
-        pubsub.reliable = self
+        # Pub/sub is built first, also where there is no delivery, and each of the two calls the other.
+        pubsub.reliable, pubsub.joined.outcomes = self, self._programs.outcomes
         self._host = delivery.host
         self._tasks: list[Callable[[], Awaitable[None]]] = []
         self.unaddressed: OfflinePublishes = self.readers.unaddressed
@@ -235,7 +238,7 @@ class DeliveryTopics:
                 await trio.sleep(_POLL_S)
             if any(each.backlog for each in log.lanes.values() if each.lane in HELD_JOB_LANES):
                 await self.readers.held_jobs.hand_over()
-        self._programs.store_seats()
+        self._programs.seats.store_all()
         await trio.lowlevel.checkpoint()
 
     def _is_recalling(self) -> bool:
@@ -401,7 +404,7 @@ class DeliveryTopics:
         return is_expected or any(each.group is None and each not in for_shares for each in readers)
 
     def _is_program_returning(self, topic: str) -> bool:
-        if not (self._programs.filters.is_returning(topic) or self._programs.is_awaited(topic)):
+        if not (self._programs.filters.is_returning(topic) or self._programs.seats.is_returning(topic)):
             return False
         rows = self._known.directory.get(self._known.own).rows
         return any(each.kind is ReaderKind.PROGRAM and matches(each.filter, topic) for each in rows)
@@ -489,7 +492,7 @@ class DeliveryTopics:
     ) -> Audience:
         """Return the readers of a client's message. `ClientPublish` describes the arguments."""
         is_read_here = bool(self._pubsub.logged.programs(topic, with_groups=False)) or self._is_program_returning(topic)
-        is_read_here |= self._programs.may_be_restarting(topic)  # the message has reached the node of its seat
+        is_read_here |= self._programs.seats.expects(topic)  # the message has reached the node of its seat
         served = None if shares is None else shares.served
         publish = ClientPublish(topic, ttl_s, is_read_here, tuple(sites), tuple(declining), served)
         self._audiences.review()

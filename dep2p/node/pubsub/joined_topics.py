@@ -152,7 +152,7 @@ class JoinedTopics:
         if self._network.router_trace.log is not None:
             self._network.router_trace.watch(topic, self.by_name[topic].subscriptions)
         if self.outcomes is not None:
-            self.outcomes.subscriptions_changed(topic, subscription, has_new=True)
+            self.outcomes.opened(topic, subscription)
 
     def count_lagged(self, policy: OnFull) -> None:
         """Count a lag. Called by subscriptions."""

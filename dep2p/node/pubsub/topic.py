@@ -192,7 +192,7 @@ class SharedTopic:
         if subscription.group is not None and self._table.groups is not None:
             self._table.groups.leave(subscription.group)
         if (outcomes := self._table.outcomes) is not None:
-            outcomes.subscriptions_changed(self.name, subscription, has_new=False)
+            outcomes.closed(self.name, subscription)
 
     def subscription_full(self, subscription: Subscription) -> None:
         self._table.holds.hold(subscription)

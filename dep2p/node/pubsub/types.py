@@ -5,6 +5,8 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from msgspec import Struct
+
 from dep2p.calls.receipts import ReliablePublish
 from dep2p.gossipsub.events import Verdict
 from dep2p.gossipsub.rpc import RpcMessage
@@ -104,17 +106,16 @@ class GroupReaders(Protocol):
         ...
 
 
-class ProgramOutcomes(Protocol):
-    """Learns what this node's subscriptions do with their messages (`dep2p.node.delivery.programs.intake`)."""
+class ProgramOutcomes(Struct, frozen=True, kw_only=True):
+    """What pub/sub tells reliable delivery of subscriptions and their messages. `LocalPrograms` supplies the calls."""
 
-    def subscriptions_changed(self, name: str, subscription: "Subscription", *, has_new: bool) -> None: ...
-    def is_filter_awaited(self, name: str) -> bool: ...
-    def filter_kept_until_s(self, name: str) -> float: ...
-    def handled(self, message_ids: Sequence[bytes]) -> None: ...
-    def failed(self, message_id: bytes, reason: str) -> None: ...
-    def unread(self, message_id: bytes) -> None: ...
-    def put_gossiped(self, chosen: Sequence["Subscription"], signed: RpcMessage, message: TopicMessage) -> None: ...
-    def gossip_ignored(self, message_id: bytes) -> None: ...
+    opened: Callable[[str, "Subscription"], None]
+    closed: Callable[[str, "Subscription"], None]
+    put_gossiped: Callable[[Sequence["Subscription"], RpcMessage, TopicMessage], None]
+    handled: Callable[[Sequence[bytes]], None]
+    failed: Callable[[bytes, str], None]
+    unread: Callable[[bytes], None]
+    gossip_ignored: Callable[[bytes], None]
 
 
 class ReliableTopics(Protocol):

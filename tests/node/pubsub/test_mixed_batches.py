@@ -105,7 +105,7 @@ async def test_a_large_buffer_drops_exactly_what_exceeds_it(autojump_clock):
 async def test_a_batch_counts_as_handled_when_its_reader_asks_again(autojump_clock):
     async with pubsub_nodes(1) as (a,), a.subscribe("a.*") as near:
         handled = []
-        a.pubsub().joined.outcomes.handled = handled.extend
+        a.pubsub().reliable._programs.seats.verdicts.handled = handled.extend
         await publish(a, readings(5))
         batch = await near.next_batch()
         assert len(batch) == 5 and not handled

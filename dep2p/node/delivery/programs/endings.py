@@ -14,16 +14,12 @@ Invariant: a message ends only while no program holds it, reads its topic, or is
 may name this member as a critical peer is never rejected here.
 """
 
-from collections.abc import Callable, Iterable, Sequence
-
 import trio
 
 from dep2p.base.restart_times import DEPLOY_S, REST_S
 from dep2p.node.delivery.arrival import Arrival
-from dep2p.node.delivery.programs.ended_scripts import EndedScripts
 from dep2p.node.delivery.programs.filters import ProgramFilters
-from dep2p.node.delivery.programs.leftovers import StoredLeftovers
-from dep2p.node.delivery.programs.message_states import MessageStates, ProgramState
+from dep2p.node.delivery.programs.message_states import ProgramState
 from dep2p.node.delivery.programs.seats import ProgramSeats
 from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.delivery.states import SERVICE_ENDED
@@ -32,29 +28,18 @@ from dep2p.protocols.delivery.states import SERVICE_ENDED
 class ProgramEndings:
     """Decides when and how the messages of ended subscriptions end."""
 
-    def __init__(
-        self,
-        seats: ProgramSeats,
-        states: MessageStates,
-        filters: ProgramFilters,
-        pubsub: PubSub,
-        acknowledge: Callable[[Sequence[bytes]], None],
-    ) -> None:
-        """``acknowledge`` settles messages as handled."""
+    def __init__(self, seats: ProgramSeats, filters: ProgramFilters, pubsub: PubSub) -> None:
         self._context = seats.context
         self._seats = seats
-        self._table = seats.table
-        self._states = states
+        self._scripts = seats.scripts
+        self._states = seats.verdicts.states
         self._filters = filters
         self._pubsub = pubsub
-        self._acknowledge = acknowledge
-        self._leftovers = StoredLeftovers(seats.context, self._is_left, acknowledge)
-        self.scripts: EndedScripts = EndedScripts(seats.context, self._end_leftover)
         self._started_s = trio.current_time()
 
     def reject_if_ended(self, arrival: Arrival) -> bool:
         """Reject a message that no program takes, if this node knows that nobody will come for it. Return if it did."""
-        if self.scripts.must_hold(arrival) or not self._may_end(arrival):
+        if self._scripts.must_hold(arrival) or not self._may_end(arrival):
             return False
         reason = self._count_and_explain(arrival)
         # A node without a disk, or one that was restored, does not know which programs it had.
@@ -68,7 +53,7 @@ class ProgramEndings:
 
         Its author lists a service's backlog for replay, so that must not pass for what a script has left.
         """
-        scripts_reason = self.scripts.reason(arrival) or None
+        scripts_reason = self._scripts.reason(arrival) or None
         if scripts_reason is not None and _age_s(arrival) <= DEPLOY_S:
             return scripts_reason
         was_for_service = self._seats.count_as_missed(arrival.message.topic)
@@ -87,43 +72,20 @@ class ProgramEndings:
 
     def _reject(self, arrival: Arrival, reason: str) -> None:
         self._states.stop_awaiting(arrival.message.id)
-        self._table.close(arrival.message.id)
-        self.scripts.forget([arrival.message.id])
+        self._seats.table.close(arrival.message.id)
+        self._scripts.forget([arrival.message.id])
         arrival.source.answer(arrival, "rejected", reason)
 
-    # Scripts
-
-    def script_ended(self, name: str, opened_s: float, message_ids: Iterable[bytes]) -> None:
-        """Start the time after which a script's unhandled messages end."""
-        self.scripts.add(name, opened_s, filter(None, map(self._last_arrival, message_ids)))
-
-    def _last_arrival(self, message_id: bytes) -> Arrival | None:
-        """Return the copy of a seated message that its author waits to hear of."""
-        entries = (log.memory.get(number) for log, number in self._table.open[message_id].places)
-        waiting = (each.content.left for each in entries if each is not None)
-        return next(filter(None, waiting), None) or self._states.last_awaiting(message_id)
-
-    def _end_leftover(self, arrival: Arrival) -> None:
-        """Settle what a script has left: as handled if a capture or a session has stored it, or else as rejected."""
+    def end_leftover(self, arrival: Arrival) -> None:
+        """End what a script has left: as handled if a capture or a session has stored it, or else as rejected."""
         message_id = arrival.message.id
         if self._states.state_of(message_id) in (ProgramState.HELD, ProgramState.DECIDED) or not self._may_end(arrival):
             return
         if arrival.is_kept or arrival.was_from_client:
             self._states.await_if_first(arrival)
-            self._acknowledge([message_id])
+            self._seats.verdicts.handled([message_id])
         else:
             self._reject(arrival, self._count_and_explain(arrival) or SERVICE_ENDED)
-
-    # Subscriptions without a seat
-
-    def seat_given_up(self, message_ids: Iterable[bytes]) -> None:
-        """Have these unhandled messages acknowledged before they expire, if something else here has stored them."""
-        self._leftovers.add(arrival for each in message_ids for arrival in self._states.awaiting(each))
-
-    def _is_left(self, arrival: Arrival) -> bool:
-        """Whether this copy of a script's message still awaits a verdict that no program is about to give."""
-        message_id = arrival.message.id
-        return self._states.last_awaiting(message_id) is arrival and not self._states.is_held(message_id)
 
 
 def _age_s(arrival: Arrival) -> float:

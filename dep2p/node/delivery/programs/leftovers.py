@@ -5,11 +5,12 @@ look at the topic, and must then not fail the receipts of messages that a captur
 """
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.context import DeliveryContext
+from dep2p.node.delivery.programs.verdicts import ProgramVerdicts
 from dep2p.protocols.delivery.states import PATIENCE_S
 
 _MARGIN_S: Final = 10.0
@@ -21,26 +22,25 @@ _ROUNDING_S: Final = 1.0
 class StoredLeftovers:
     """The timer for those messages."""
 
-    def __init__(
-        self,
-        context: DeliveryContext,
-        is_left: Callable[[Arrival], bool],
-        acknowledge: Callable[[Sequence[bytes]], None],
-    ) -> None:
-        """``is_left`` tells whether an arrival is still unacknowledged, and no program has got it again."""
+    def __init__(self, context: DeliveryContext, verdicts: ProgramVerdicts) -> None:
         self.armed_at: float = math.inf
         self._context = context
-        self._is_left = is_left
-        self._acknowledge = acknowledge
+        self._verdicts = verdicts
+        self._states = verdicts.states
         self._arrivals: list[Arrival] = []
         """The one that is due first is the last."""
 
-    def add(self, arrivals: Iterable[Arrival]) -> None:
-        """Take the arrivals that a script has left unhandled. Those that nothing here has stored go on waiting."""
-        if stored := [each for each in arrivals if each.is_kept]:
+    def add(self, message_ids: Iterable[bytes]) -> None:
+        """Take the messages that a script has left unhandled. Those that nothing here has stored go on waiting."""
+        if stored := [copy for each in message_ids for copy in self._states.awaiting(each) if copy.is_kept]:
             left = filter(self._is_left, dict.fromkeys([*self._arrivals, *stored]))
             self._arrivals = sorted(left, key=_due_s, reverse=True)
             self._context.due.schedule(self)
+
+    def _is_left(self, arrival: Arrival) -> bool:
+        """Whether this copy still awaits a verdict that no program is about to give."""
+        message_id = arrival.message.id
+        return self._states.last_awaiting(message_id) is arrival and not self._states.is_held(message_id)
 
     def next_deadline(self) -> float | None:
         """Return when the next one is due. None at shutdown, since the script may have ended with the node."""
@@ -51,7 +51,7 @@ class StoredLeftovers:
         due: list[Arrival] = []
         while self._arrivals and _due_s(self._arrivals[-1]) <= now:
             due.append(self._arrivals.pop())
-        self._acknowledge([each.message.id for each in due if self._is_left(each)])
+        self._verdicts.handled([each.message.id for each in due if self._is_left(each)])
 
 
 def _due_s(arrival: Arrival) -> float:

@@ -9,19 +9,21 @@ A message is in one `ProgramState`:
 | `DECIDED` | the first program handles or rejects it | gets the same verdict |
 | `UNREAD` | no program gets or keeps it, or its rejection is reported | is delivered, even if gossip has brought it |
 
-Apart from that, a message is *awaited* while a copy of it is unacknowledged, and is to be settled with the verdict.
+Apart from that, a message is *awaited* while a copy of it is unacknowledged, and is to be answered with the verdict.
 Seats keep their own part of this on disk, in the `SeatTable`. All else is in memory and bounded: to forget a message
 costs a repeat, and loses nothing, because its sender keeps it until it has a verdict.
 """
 
-from collections import Counter
 from collections.abc import Sequence
 from enum import Enum, auto
 from itertools import islice
 from typing import Final, NamedTuple
 
+from dep2p.gossipsub.headers import OwnHeader
 from dep2p.node.delivery.arrival import Arrival, TopicVerdict
+from dep2p.node.delivery.context import DeliveryContext
 from dep2p.node.delivery.programs.seat_store import SeatedMessage
+from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.delivery.seats.table import SeatTable
 
 _REMEMBERED_MAX: Final = 16_384
@@ -92,9 +94,13 @@ class _Verdicts:
 class MessageStates:
     """The `ProgramState` of each message, and its awaited copies."""
 
-    def __init__(self, table: SeatTable[SeatedMessage], counts: Counter[str]) -> None:
+    def __init__(self, context: DeliveryContext, table: SeatTable[SeatedMessage], pubsub: PubSub) -> None:
         self._table = table
-        self._counts = counts
+        self._counts = context.counts
+        self._own = context.gate.rights.own
+        self._pubsub = pubsub
+        self.is_lane_behind: bool = True
+        """Whether programs may still get a message from this node's lane to itself. No later one may overtake it."""
         self._workers: dict[bytes, int] = {}
         """How many workers hold each message that its author did not assign as a job. Workers have no seats."""
         self._verdicts = _Verdicts()
@@ -136,6 +142,32 @@ class MessageStates:
         """Whether one of these messages is awaited, or was decided lately."""
         return not self._awaited.keys().isdisjoint(message_ids) or self._verdicts.has_any(message_ids)
 
+    # Duplicates
+
+    def may_come_by_gossip(self, arrival: Arrival) -> bool:
+        """Whether gossip may deliver this message to local programs too, so that the two copies need deduplicating."""
+        headers = arrival.message.headers
+        if arrival.record is None:
+            return True
+        is_gossiped = OwnHeader.LOGGED_FOR in headers.own and not (
+            arrival.author == self._own or arrival.is_for_programs
+        )
+        return is_gossiped and not self._pubsub.logged.is_brought(headers)
+
+    def has_come(self, arrival: Arrival) -> bool:
+        """Whether a local subscription has already received this message, by gossip or in an earlier delivery."""
+        message_id = arrival.message.id
+        if (state := self.state_of(message_id)) is not ProgramState.NEW:
+            return state is not ProgramState.UNREAD
+        if not self.may_come_by_gossip(arrival):
+            return False
+        programs = self._pubsub.logged.programs(arrival.message.topic)  # gossip forgets a message within minutes
+        return self._pubsub.has_seen(message_id) or any(one.has_passed_on(message_id) for one in programs)
+
+    def holds_gossiped(self, arrival: Arrival) -> bool:
+        """Whether a program may have a message from gossip, and has yet to finish it."""
+        return self.is_held(arrival.message.id) and self.may_come_by_gossip(arrival)
+
     # Awaited copies
 
     def awaiting(self, message_id: bytes) -> Sequence[Arrival]:
@@ -146,8 +178,14 @@ class MessageStates:
         """Return the latest of those copies, if there is one."""
         return self._awaited.get(message_id, [None])[-1]
 
+    def unanswered_copy(self, message_id: bytes) -> Arrival | None:
+        """Return the copy of a seated message that its author waits to hear of."""
+        entries = (log.memory.get(number) for log, number in self._table.open[message_id].places)
+        waiting = (each.content.left for each in entries if each is not None)
+        return next(filter(None, waiting), None) or self.last_awaiting(message_id)
+
     def await_verdict(self, arrival: Arrival) -> None:
-        """Have a copy settled with its message's verdict. It replaces an earlier copy at the same place of its link."""
+        """Have a copy answered with its message's verdict. It replaces an earlier one with its number in its lane."""
         if len(self._awaited) >= _AWAITED_MAX:
             self._counts["topic_questions_forgotten"] += _AWAITED_MAX // 16
             self._awaited = dict(islice(self._awaited.items(), _AWAITED_MAX // 16, None))
@@ -160,7 +198,7 @@ class MessageStates:
         self._awaited.setdefault(arrival.message.id, [arrival])
 
     def stop_awaiting(self, message_id: bytes) -> None:
-        """Forget a message that the caller settles without a program."""
+        """Forget a message that the caller answers without a program."""
         self._awaited.pop(message_id, None)
         self.origins.pop(message_id, None)
 
@@ -182,7 +220,7 @@ class MessageStates:
         return count > 0
 
     def decide(self, message_ids: Sequence[bytes], verdict: ProgramVerdict) -> None:
-        """Make messages `DECIDED`, and settle their awaited copies. The caller then saves the seats."""
+        """Make messages `DECIDED`, and answer their awaited copies. The caller then saves the seats."""
         self._verdicts.add(message_ids, verdict)
         if not (self._awaited or self._table.open or self._workers):  # as with plain publishes, which are frequent
             return

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dep2p.errors import MessageTooLargeError, PublishRefusedError, SealedContentError
 from dep2p.node.delivery.arrival import Arrival
 from dep2p.node.delivery.context import DeliveryContext
-from dep2p.node.delivery.programs.intake import ProgramIntake
+from dep2p.node.delivery.programs.local_programs import LocalPrograms
 from dep2p.node.delivery.receiving.broker_intake import BrokerIntake
 from dep2p.node.pubsub.service import PubSub
 from dep2p.protocols.rights.right_set import RightKind
@@ -20,7 +20,7 @@ class ArrivalChecks:
         self,
         context: DeliveryContext,
         pubsub: PubSub,
-        programs: ProgramIntake,
+        programs: LocalPrograms,
         broker: BrokerIntake,
         on_new: Callable[[Arrival], None],
     ) -> None:
@@ -48,9 +48,9 @@ class ArrivalChecks:
         validated, own = self._pubsub.validators.by_topic, self._rights.own
         for each in arrivals:
             message, reason = each.message, self._objection(each)
-            if not (reason or each.is_question):
+            if not (reason or each.is_only_confirmation_request):
                 is_foreign = each.author != own and not each.is_for_programs
-                is_new = is_foreign and not self._programs.has_come(each)
+                is_new = is_foreign and not self._programs.states.has_come(each)
                 is_judged = is_foreign and message.topic in validated
                 each.payload = message.data
                 if is_judged or is_sealed(message.data):
@@ -88,7 +88,7 @@ class ArrivalChecks:
     def needs_content(self, arrival: Arrival) -> bool:
         """Whether a program or the MQTT broker needs the decrypted content. A capture does not."""
         topic = arrival.message.topic
-        has_program = self._pubsub.joined.has_subscription(topic) or self._programs.has_seat(topic)
+        has_program = self._pubsub.joined.has_subscription(topic) or self._programs.seats.has_seat(topic)
         return arrival.is_shared_job or has_program or self._broker.is_expected(topic)
 
     async def _open(self, arrival: Arrival, *, is_judged: bool) -> str:
@@ -100,7 +100,7 @@ class ArrivalChecks:
                 if is_judged or self.needs_content(arrival):
                     payload = arrival.payload = await self._context.open_sealed("topic", message.topic, payload)
             if is_judged:
-                await self._programs.checks.validate(message, arrival.author, payload)
+                await self._programs.seats.checks.validate(message, arrival.author, payload)
         except PublishRefusedError:
             return "a validator of the topic refused it"
         except SealedContentError as error:

@@ -119,7 +119,7 @@ class CaptureIntake:
         """
         message = arrival.message
         arrival.is_kept = await self._captures.has_stored(message.topic, message.id)
-        if not (arrival.is_kept or arrival.is_question):
+        if not (arrival.is_kept or arrival.is_only_confirmation_request):
             arrival.refusal = "the capturing queue missed it, and its author did not know of that queue"
 
 

@@ -16,7 +16,7 @@ from dep2p.node.delivery.base.journal import STORE_RETRY_S
 from dep2p.node.delivery.jobs.intake import JobIntake
 from dep2p.node.delivery.log.message_log import MessageLog
 from dep2p.node.delivery.log.record_entry import RecordEntry
-from dep2p.node.delivery.programs.intake import ProgramIntake
+from dep2p.node.delivery.programs.local_programs import LocalPrograms
 from dep2p.node.delivery.programs.seat_store import SeatedMessage
 from dep2p.node.delivery.receiving.broker_intake import BrokerIntake
 from dep2p.node.delivery.sending.sender import PeerSender
@@ -36,7 +36,7 @@ class ProgramDispatch:
         log: MessageLog,
         pubsub: PubSub,
         captures: Captures,
-        programs: ProgramIntake,
+        programs: LocalPrograms,
         jobs: JobIntake,
         broker: BrokerIntake,
         outcome_of: Callable[[str, bytes, int], str | None],
@@ -68,13 +68,13 @@ class ProgramDispatch:
                 await self._jobs.offer(each, each.job_of)
             elif step is not ReceiverStep.OFFER_TO_PROGRAMS:
                 self._answer(each, step)
-            elif not await self._programs.offer(each):  # which may have waited, so the facts are read again
+            elif not await self._programs.intake.offer(each):  # which may have waited, so the facts are read again
                 self._answer(each, next_step(self._message_facts(each, was_offered=True), self._topic_facts(each)))
         while later := await self._keep_for_programs(later):  # noqa: ASYNC110  (a retry)
             await trio.sleep(STORE_RETRY_S)
 
     def _message_facts(self, arrival: Arrival, *, was_offered: bool = False) -> MessageFacts:
-        programs, is_from_client = self._programs, arrival.is_from_client
+        states, is_from_client = self._programs.states, arrival.is_from_client
         return MessageFacts(
             purpose=arrival.purpose,
             is_job=bool(arrival.job_of),
@@ -86,11 +86,12 @@ class ProgramDispatch:
             is_refused=bool(arrival.refusal),
             is_unreadable=arrival.is_unreadable,
             has_reader_departed=bool(arrival.departure),
-            may_come_by_gossip=programs.may_come_by_gossip(arrival),
+            may_come_by_gossip=states.may_come_by_gossip(arrival),
             # Left with its sender, an unfinished message from gossip would follow later ones if its program crashed.
-            has_reached_programs=is_from_client and programs.has_come(arrival) and not programs.holds_gossiped(arrival),
+            has_reached_programs=is_from_client and states.has_come(arrival) and not states.holds_gossiped(arrival),
             was_offered=was_offered,
-            was_returned=was_offered and programs.was_returned(arrival),
+            # No subscription takes it, yet a copy awaits a verdict: a program got it, and ended without finishing it.
+            was_returned=was_offered and bool(states.awaiting(arrival.message.id)),
         )
 
     def _topic_facts(self, arrival: Arrival) -> TopicFacts:
@@ -101,7 +102,7 @@ class ProgramDispatch:
         return TopicFacts(
             knows_programs=True,
             is_subscribed=bool(self._pubsub.logged.programs(topic, with_groups=arrival.is_open_to_groups)),
-            has_seat=self._programs.has_seat(topic),
+            has_seat=self._programs.seats.has_seat(topic),
             was_read=filters.was_read(topic),
             is_returning=filters.is_returning(topic),
             is_overdue=filters.is_overdue(topic),
@@ -131,14 +132,14 @@ class ProgramDispatch:
                 answer(arrival, "absent")
             case ReceiverStep.WAIT_FOR_PROGRAM:
                 if arrival.is_kept or arrival.is_from_client or not self._programs.endings.reject_if_ended(arrival):
-                    self._programs.wait_for_program(arrival)
+                    self._programs.intake.leave_with_sender(arrival)
             case ReceiverStep.RELEASE_AS_LOST:
                 self._context.drops.lose("messages_dropped_program_gone")
                 self._programs.gaps.add(GapSubject(arrival.message.topic), 1)
-                self._programs.settle_without_program(arrival)
+                self._programs.intake.confirm_without_program(arrival)
             case _:
                 assert step is ReceiverStep.RELEASE
-                self._programs.settle_without_program(arrival)
+                self._programs.intake.confirm_without_program(arrival)
 
     # This node's lanes to its own programs
 
@@ -158,11 +159,11 @@ class ProgramDispatch:
                     record.purpose = CopyPurpose.ONLY_SEATS
                 await self._log.appender.append(entry := RecordEntry(record, TTL_MAX_S, self._program_lanes))
                 # Running programs need not wait for the commit.
-                if entry.kept and each.payload is not None and not self._programs.has_come(each):
+                if entry.kept and each.payload is not None and not self._programs.states.has_come(each):
                     content = SeatedMessage(each.message, each.author, each.payload)
-                    self._programs.offer_early(content, TTL_MAX_S, each.groups, is_caught_up=is_caught_up)
+                    self._programs.intake.offer_early(content, TTL_MAX_S, each.groups, is_caught_up=is_caught_up)
                 appended.append((each, entry))
-                if self._programs.may_come_by_gossip(each):
+                if self._programs.states.may_come_by_gossip(each):
                     self._pubsub.logged.mark_seen(each.message)
         except StreamClosedError:  # this node stops: its next run gets the rest
             pass

@@ -34,4 +34,4 @@ def single_arrival(source: LaneSource, number: int, headers: HeaderMap, body: by
         message = message_of(body[3:end], body[end:])
         if (message.id, message.topic) != (named.id, topic):
             raise ProtocolError("the signed part of a message names another author, number or topic than its headers")
-    return Arrival(source, number, source.peer, message, is_question=kind == _ASK)
+    return Arrival(source, number, source.peer, message, is_only_confirmation_request=kind == _ASK)

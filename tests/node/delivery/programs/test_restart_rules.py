@@ -365,5 +365,5 @@ async def test_the_oldest_of_too_many_resting_seats_end_early_and_keep_their_gap
                 async with gateway.subscribe(topic, keep_seat=True):
                     await trio.sleep(1)
         await trio.sleep(310)
-    assert list(home.control.node.pubsub().joined.outcomes._table.logs) == ["b", "c"]
+    assert list(home.control.node.pubsub().reliable._programs.seats.table.logs) == ["b", "c"]
     assert await run(home, 5, keep_seat=True) == [Lagged(1)]
