@@ -52,7 +52,7 @@ PACING = {
 DECIDING = {
     "daemon.mqtt.client_order": ("_IN_GOSSIP_S", "_WAIT_S", "_OVERTAKEN_MAX"),
     "daemon.mqtt.interest_wait": ("_TIMEOUT_S",),
-    "daemon.mqtt.lane_reader": ("_STUCK_S",),
+    "daemon.mqtt.full_sessions": ("_STUCK_S",),
     "daemon.mqtt.taken_messages": ("_RECENT_MAX",),
     "daemon.mqtt.links": ("_SILENT_S", "_WITHDRAWN_S"),
     "node.delivery.context": ("_KEY_WAIT_MAX_S",),

@@ -150,8 +150,8 @@ class TakenMessages:
         if window is None or window is not arrival.source.window or number <= window.floor:
             self._places.advance(*_place_in_link(arrival), is_stored=is_stored)
 
-    def note_unwanted(self, arrival: Arrival) -> None:
-        """Record that no session subscribes to a message. See `note_delivered`."""
+    def allow_return(self, arrival: Arrival) -> None:
+        """Let a message that no session wants now count as new if its lane repeats it. See `note_delivered`."""
         if (window := arrival.source.window) is not None:
             before, number = self._unwanted.get(arrival.source.key, (None, 0))
             self._unwanted[arrival.source.key] = window, max(arrival.number, number if before is window else 0)
