@@ -2,6 +2,7 @@
 
 import logging
 import re
+import ssl
 from typing import Any, Final, NamedTuple, cast
 
 import redis
@@ -100,6 +101,8 @@ def client_of(url: str, timeout_s: float = _TIMEOUT_S) -> RedisDb:
         is_used = True
         connection.on_connect()  # type: ignore[no-untyped-call]
 
+    # Python's strict mode refuses a CA that a plain `openssl req -x509` has made, which redis-cli accepts.
+    tls = {"ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT]} if url.startswith("rediss:") else {}
     client = redis.Redis.from_url(
         url,
         max_connections=1,
@@ -107,6 +110,7 @@ def client_of(url: str, timeout_s: float = _TIMEOUT_S) -> RedisDb:
         socket_timeout=timeout_s,
         socket_connect_timeout=min(5.0, timeout_s),
         redis_connect_func=greet,
+        **tls,
     )
     return cast("RedisDb", client)
 
