@@ -20,6 +20,7 @@ from dep2p.types import PeerId, RealmId
 
 _AT_ONCE: Final = 2
 _UNREAD_MAX: Final = 65_536
+_TRACED_MAX: Final = 4_096
 
 
 class ReaderTrace:
@@ -73,6 +74,8 @@ class RouterTrace:
         self._is_removed = False
         self._unread: FIFOCache[bytes, PeerId] = FIFOCache(_UNREAD_MAX)
         """The sender of each reliable message that has come while it had no reader here, by the message's id."""
+        self._first_way: FIFOCache[bytes, Hashable] = FIFOCache(_TRACED_MAX)
+        """The way by which each recent message first came past the router, by the message's id."""
         self._router = router
         self._buffer = buffer
         self.log: TraceLog | None = None
@@ -191,21 +194,27 @@ class RouterTrace:
             self.log.enter(self.realm)
             self.log.delivered_all(messages, sender, now, is_plain=is_plain)
 
-    def delivered_directly(self, message_id: bytes, topic: str, data: bytes, sender: PeerId, now: float) -> None:
-        """Record a message that came past the router: otherwise it would count as lost."""
-        if self.log is not None:
-            self._unread.pop(message_id, None)
+    def delivered_directly(self, message: RpcMessage, sender: PeerId, way: Hashable = None) -> None:
+        """Record a message that came past the router: otherwise it would count as lost.
+
+        A node may rightly get one message in several ways: for its programs (None), as the job of each group, and from
+        another copy of a capture. So only what comes again in the first ``way`` is recorded again, as a repeat.
+        """
+        if self.log is not None and self._first_way.setdefault(message.id, way) == way:
+            self._unread.pop(message.id, None)
             self.log.enter(self.realm)
-            self.log.pubsub(DeliverMessage(RpcMessage(message_id, b"", b"", topic, data), sender), now)
+            bare = RpcMessage(message.id, b"", b"", message.topic, message.data)
+            self.log.pubsub(DeliverMessage(bare, sender), trio.current_time())
 
     def came_unread(self, message_id: bytes, sender: PeerId) -> None:
         """Put off the event of a delivery until `given`, because the message's program may never return."""
-        self._unread[message_id] = sender
+        if message_id not in self._first_way:
+            self._unread[message_id] = sender
 
     def given(self, message: RpcMessage) -> None:
         """Record the delivery of a message that a program gets now, if it had no reader when it came."""
         if self.log is not None and (sender := self._unread.get(message.id)) is not None:
-            self.delivered_directly(message.id, message.topic, message.data, sender, trio.current_time())
+            self.delivered_directly(message, sender)
 
     def not_accepted(self, message_id: bytes, topic: str) -> None:
         """Record that the outbox could not store a message whose publish is recorded."""

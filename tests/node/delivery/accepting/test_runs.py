@@ -18,15 +18,17 @@ from dep2p.gossipsub.headers import NO_HEADERS, OwnHeader, message_headers
 from dep2p.gossipsub.rpc import RpcMessage
 from dep2p.node.delivery.accepting.topic_entry import TopicEntry
 from dep2p.node.delivery.receiving.arrival_checks import ArrivalChecks
-from dep2p.node.delivery.receiving.arrival_trace import ArrivalTrace
 from dep2p.node.delivery.receiving.topic_receiver import TopicReceiver
 from dep2p.node.history.capture.chain import Chain
+from dep2p.node.history.capture.recording.recorder import Recorder
 from dep2p.node.history.capture.service import Captures
+from dep2p.node.pubsub.trace_sink import RouterTrace
 from dep2p.protocols.rights.right_set import RightSet
 from dep2p.storage.delivery_store import SqliteDeliveryStore
 from dep2p.testing import MemoryNetwork, run_seeded
 from tests.node.history.capture.capture_setup import all_of, fleet, numbered
 from tests.node.history.capture.repair_setup import stored as stored_bodies
+from tests.node.tracing.tracing_setup import events_in, of_kind
 
 HEADERS = [
     NO_HEADERS,
@@ -116,9 +118,22 @@ def test_both_paths_store_the_same_bytes_at_the_same_offsets(tmp_path, seed):
 async def test_a_trace_and_a_subscriber_of_another_topic_do_not_end_the_runs(autojump_clock, tmp_path):
     async with site_and_hub(tmp_path) as (site, hub), hub.subscribe("alarms.>"):
         await hub.tracer.start(tmp_path / "trace", TraceSettings())
-        with spy(ArrivalChecks, "admitted") as singly, spy(ArrivalTrace, "delivered") as traced:
+        with spy(ArrivalChecks, "admitted") as singly, spy(RouterTrace, "delivered_directly") as traced:
             assert not await burst(site, ["s.1", "s.2"] * 10)
         assert (singly.call_count, traced.call_count) == (0, 20)
+
+
+async def test_a_message_that_a_repair_stores_just_before_its_author_is_traced_once(autojump_clock, tmp_path):
+    async def store(recorder, messages, real=Recorder.store):
+        assert await recorder.store_repaired([(each, 2**52) for each in messages])
+        return await real(recorder, messages)
+
+    async with site_and_hub(tmp_path) as (site, hub):
+        await hub.tracer.start(tmp_path / "trace", TraceSettings())
+        with patch.object(Recorder, "store", store):
+            assert not await burst(site, ["s.1"])
+        await hub.tracer.stop("done")
+    assert len(of_kind(events_in(tmp_path / "trace"), "deliver")) == 1
 
 
 @pytest.mark.parametrize("options", [{"topic": "s.2"}, {"topic": "*.2"}, {"topic": "s.2", "keep_seat": False}], ids=str)

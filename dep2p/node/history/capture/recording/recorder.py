@@ -292,10 +292,8 @@ class Recorder:
 
     def _trace_repair(self, message: RpcMessage, stored_us: int) -> None:
         """Trace a repaired message as a late delivery, unless it predates this queue and so is only copied history."""
-        trace = self._pubsub.router_trace
         if stored_us >= self._queue.begin_us(None):
-            author, now = sender_of(message.author), trio.current_time()
-            trace.delivered_directly(message.id, message.topic, message.data, author, now)
+            self._pubsub.router_trace.delivered_directly(message, sender_of(message.author), way="repair")
 
     # Writing
 
