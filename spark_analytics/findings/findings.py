@@ -6,7 +6,7 @@ from dep2p.spark_analytics.findings.apps import count_lost_publishes, of_apps
 from dep2p.spark_analytics.findings.attacks import of_attacks
 from dep2p.spark_analytics.findings.backlogs import with_backlogs
 from dep2p.spark_analytics.findings.dropped_events import with_dropped_events
-from dep2p.spark_analytics.findings.links import of_links
+from dep2p.spark_analytics.findings.links import ends_of, of_links
 from dep2p.spark_analytics.findings.loss_periods import with_loss_periods
 from dep2p.spark_analytics.findings.model import Finding
 from dep2p.spark_analytics.findings.outages import with_outages
@@ -35,7 +35,7 @@ def findings(found: Analysis, figures: Figures) -> list[Finding]:
         *of_apps(found, figures),
         *of_unacknowledged(found),
         *links,
-        *of_workers(found, {each.subject for each in links}),
+        *of_workers(found, ends_of(links)),
         *of_trace(found, figures),
     ]
     others = with_backlogs(found, figures, others)

@@ -1,10 +1,10 @@
-"""Findings about a node whose link holds packets up, whatever its programs send.
+"""Findings about links that hold packets up, whatever their programs send.
 
-They come from the nodes' readings of each other's clocks. No program takes part in those, and an absent member is not
-asked, so their time is spent on the link alone.
+They come from *probes*, the nodes' readings of each other's clocks. No program takes part in those, and an absent
+member is not asked, so their time is spent on the link alone. A *pair* is two nodes that have probed each other.
 """
 
-from typing import Final
+from typing import Any, Final
 
 import pandas as pd
 
@@ -17,34 +17,72 @@ _LATE_MIN: Final = 4
 _LATE_SHARE_MIN: Final = 0.15
 _LASTING_US: Final = 100_000_000
 """A burst fills a healthy link for a moment too, so the late readings must be from three different minutes."""
+_UNSTEADY_US: Final = 10_000
+_TIMES_THE_OTHER_END: Final = 2
 _SUMS: Final = {"readings": "sum", "late": "sum", "longest_us": "max", "first_t": "min", "last_t": "max"}
 
 
-def of_links(found: Analysis) -> list[Finding]:
-    """Name each node that has late readings with most of its peers, while these have none with others."""
+def probed_pairs(found: Analysis) -> pd.DataFrame:
+    """Return each pair with enough probes twice, once with each of its ends as the ``node``."""
     rows = found.tables["link_readings"]
-    if not rows["late"].any():
-        return []
     both = pd.concat([rows, rows.rename(columns={"node": "peer", "peer": "node"})])
-    pairs = both.groupby(["node", "peer"], as_index=False).agg(_SUMS)
-    pairs = pairs[pairs["readings"] >= _READINGS_MIN]
+    pairs = both.groupby(["node", "peer"], as_index=False).agg({**_SUMS, "trip_min_us": "min", "trip_max_us": "max"})
+    return pairs[pairs["readings"] >= _READINGS_MIN]
+
+
+def of_links(found: Analysis) -> list[Finding]:
+    """Name each node whose probes are late with most of its peers, and each further pair whose probes are late."""
+    if not found.tables["link_readings"]["late"].any():
+        return []
+    pairs = probed_pairs(found)
     pairs = pairs.assign(bad=pairs["late"] >= (_LATE_SHARE_MIN * pairs["readings"]).clip(lower=2), pairs=1)
     nodes = pairs.groupby("node").agg({**_SUMS, "bad": "sum", "pairs": "sum"})
-    is_bad = (2 * nodes["bad"] > nodes["pairs"]) & (nodes["late"] >= _LATE_MIN)
-    is_bad &= nodes["last_t"] - nodes["first_t"] >= _LASTING_US
+    is_bad = (2 * nodes["bad"] > nodes["pairs"]) & _is_lasting(nodes)
     # Of two nodes with a bad link between them, the one with more bad links is the cause. With equally many, either is.
     at_peers = pairs["peer"].map(nodes["bad"].where(is_bad, 0)).where(pairs["bad"], 0).groupby(pairs["node"]).max()
     named = nodes[is_bad & (nodes["bad"] > at_peers)].sort_values("late", ascending=False, kind="stable")
-    result = [
-        Finding(
-            "look",
-            "slow-link",
-            f"the link of {found.label(row.Index)} holds packets up: {row.late:,} of {row.readings:,} probes since "
-            f"{clock_time(row.first_t)} were late, by up to {us_text(row.longest_us)}; check its connection and load",
-            row.Index,
-            int(row.first_t),
-            {"late": int(row.late), "probes": int(row.readings)},
-        )
-        for row in named.itertuples()
-    ]
-    return capped(result, "nodes")
+    of_nodes = [_of_node(found, row) for row in named.itertuples()]
+
+    # A thin link delays only the connection that fills it, if its router queues each connection apart.
+    single = pairs[pairs["bad"] & _is_lasting(pairs) & (pairs["node"] < pairs["peer"])]
+    single = single[~single["node"].isin(named.index) & ~single["peer"].isin(named.index)]
+    # If both ends have further bad links, the whole network is slow, and no link is to blame.
+    single = single[(single["node"].map(nodes["bad"]) == 1) | (single["peer"].map(nodes["bad"]) == 1)]
+    good = pairs[~pairs["bad"]]
+    swings_us = (good["trip_max_us"] - good["trip_min_us"]).groupby(good["node"]).min()
+    single = single.sort_values("late", ascending=False, kind="stable")
+    return capped([*of_nodes, *(_of_pair(found, row, swings_us) for row in single.itertuples())], "links")
+
+
+def ends_of(links: list[Finding]) -> set[str]:
+    """Return the nodes that may be behind the slow links of these findings."""
+    ends = (each.subject or each.evidence.get(end) for each in links for end in ("node", "peer"))
+    return {each for each in ends if isinstance(each, str)}
+
+
+def _is_lasting(rows: pd.DataFrame) -> pd.Series:
+    return (rows["late"] >= _LATE_MIN) & (rows["last_t"] - rows["first_t"] >= _LASTING_US)
+
+
+def _of_node(found: Analysis, row: Any) -> Finding:
+    text = f"the link of {found.label(row.Index)} {_lateness(row)}; check its connection and load"
+    evidence: dict[str, object] = {"late": int(row.late), "probes": int(row.readings)}
+    return Finding("look", "slow-link", text, row.Index, int(row.first_t), evidence)
+
+
+def _of_pair(found: Analysis, row: Any, swings_us: pd.Series) -> Finding:
+    """Name both ends. ``swings_us``: by how much the round trip has varied on the steadiest good link of each node."""
+    cause, advice = "", "check the connection and load of both"
+    for end, other in ((row.node, row.peer), (row.peer, row.node)):
+        if other in swings_us and swings_us.get(end, 0) >= max(_UNSTEADY_US, _TIMES_THE_OTHER_END * swings_us[other]):
+            cause, advice = end, f"check {found.label(end)} first, since its round trips to all others vary too"
+    text = f"the link between {found.label(row.node)} and {found.label(row.peer)} {_lateness(row)}; {advice}"
+    evidence = {"late": int(row.late), "probes": int(row.readings), "node": row.node, "peer": row.peer}
+    return Finding("look", "slow-link", text, cause, int(row.first_t), evidence)
+
+
+def _lateness(row: Any) -> str:
+    return (
+        f"holds packets up: {row.late:,} of {row.readings:,} probes since {clock_time(row.first_t)} were late, by up "
+        f"to {us_text(row.longest_us)}"
+    )

@@ -63,7 +63,8 @@ def map_snapshots(split: SilverSplit, scope: PassScope) -> Tables:
 def _link_readings(rows: pa.Table) -> pa.Table:
     """Count the clock readings of each pair, and those that took far longer than their quickest round trip explains."""
     rows = rows.filter(rows["duration_us"].is_valid())
-    extra_us = numbers(rows, "duration_us") - _TRIPS_OF_A_READING * 2 * numbers(rows, "error_us")
+    trip_us = 2 * numbers(rows, "error_us")
+    extra_us = numbers(rows, "duration_us") - _TRIPS_OF_A_READING * trip_us
     is_late = extra_us >= _LATE_US
     late_t = only(is_late, rows["t"])
     return grouped(
@@ -74,6 +75,8 @@ def _link_readings(rows: pa.Table) -> pa.Table:
         longest_us=("max", extra_us),
         first_t=("min", late_t),
         last_t=("max", late_t),
+        trip_min_us=("min", trip_us),
+        trip_max_us=("max", trip_us),
     )
 
 

@@ -4,12 +4,14 @@ import re
 import subprocess
 import sys
 from collections import defaultdict
+from itertools import permutations, product
 
 import pytest
 
 from bench.spark.month_trace import DAY_S
 from bench.spark.waking_fleet import WakingFleet, run_round
 from dep2p.spark_analytics.api import analyze, why
+from dep2p.spark_analytics.findings.links import ends_of
 from dep2p.spark_analytics.launch import as_job
 from dep2p.spark_analytics.request import AnalysisError, AnalysisRequest
 from dep2p.traces import schema
@@ -74,6 +76,43 @@ def test_a_bad_downlink_names_its_site_and_not_its_publishers(tmp_path, flows, f
     if fault == "late" and NEWS[0] in flows:  # five readers, of which several get each message
         kind = "slow"
     assert named(report) == {(kind, "north")}
+
+
+def probes(late=(), unsteady=(), nodes=("hub", *SITES)):
+    """Ten minutes of clock readings between all nodes. Each second one of a ``late`` pair takes three seconds."""
+    for (node, peer), minute in product(permutations(nodes, 2), range(10)):
+        error_us = 16_000 if minute >= 3 and {node, peer} & set(unsteady) else 1_000
+        took_us = 10 * error_us + 3_000_000 * (minute % 2) * ({node, peer} in late)
+        yield schema.ClockEvent(V, node, 0, START_US + minute * 60_000_000, peer, 0, error_us, duration_us=took_us)
+
+
+def slow_links(folder, **how):
+    return [each for each in report_of_flows(folder, [], {}, extra=probes(**how)).findings if each.kind == "slow-link"]
+
+
+def test_a_node_whose_probes_are_late_with_most_peers_is_named_once(tmp_path):
+    (finding,) = slow_links(tmp_path, late=[{"north", other} for other in ("hub", "east", "south")])
+    assert finding.subject == "north" and finding.text.startswith("the link of north holds packets up")
+
+
+@pytest.mark.parametrize(
+    ("unsteady", "subject"), [(["north"], "north"), (["hub"], "hub"), ([], ""), (["hub", "north"], ""), (["east"], "")]
+)
+def test_a_single_late_link_names_both_ends_and_blames_one_only_by_its_other_links(tmp_path, unsteady, subject):
+    (finding,) = slow_links(tmp_path, late=[{"north", "hub"}], unsteady=unsteady)
+    assert finding.subject == subject and finding.text.startswith("the link between hub and north holds packets up")
+    assert ends_of([finding]) == ({subject} if subject else {"hub", "north"})
+
+
+def test_no_link_is_named_if_all_are_late(tmp_path):
+    assert not slow_links(tmp_path, late=[set(each) for each in permutations(("hub", *SITES), 2)])
+
+
+@pytest.mark.parametrize(("late", "is_named"), [([], False), ([{"hub", "north"}], True)])
+def test_a_downlink_is_not_blamed_for_late_messages_if_its_probes_were_prompt(tmp_path, late, is_named):
+    """Messages also wait at their sender, while the reader's handler works off a backlog."""
+    report = report_of_flows(tmp_path, COMMANDS, {("hub", "north"): BAD_LINKS["late"]}, extra=probes(late))
+    assert (("slow-receiver", "north") in named(report)) == is_named
 
 
 def report_after_a_change_of_mesh(folder, engine=None):
