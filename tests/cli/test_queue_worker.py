@@ -1,6 +1,8 @@
 """`queue consume` outlives a store that does not answer."""
 
 import math
+import os
+import signal
 import sys
 import time
 from collections import Counter
@@ -113,10 +115,11 @@ def test_a_command_that_runs_out_of_time_is_reported_with_the_remedy(has_own_tim
 
 
 def test_a_failure_has_the_end_of_standard_error_also_while_a_leftover_process_keeps_it_open(capfd, tmp_path):
-    message, release = EndlessMessage(), tmp_path / "release"
-    leftover = f"import os, time\nwhile not os.path.exists({str(release)!r}): time.sleep(0.05)"
+    message, pid_file = EndlessMessage(), tmp_path / "pid"
     script = (
-        f"import subprocess, sys; subprocess.Popen([sys.executable, '-c', {leftover!r}]); "
+        "import pathlib, subprocess, sys; "
+        "leftover = subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(600)']); "
+        f"pathlib.Path({str(pid_file)!r}).write_text(str(leftover.pid)); "
         "sys.exit('é' * 100_000 + '\\nthe header is truncated')"
     )
     plan = WorkerPlan(
@@ -131,7 +134,7 @@ def test_a_failure_has_the_end_of_standard_error_also_while_a_leftover_process_k
     try:
         anyio.run(lambda: CommandWorker(run, plan, Messages(message), Counter()).work())
     finally:
-        release.touch()
+        os.kill(int(pid_file.read_text()), signal.SIGTERM)
     assert message.reason.startswith("exit status 1: éé") and message.reason.endswith("é the header is truncated")
     assert len(message.reason.encode()) <= 200
     assert capfd.readouterr().err == "é" * 100_000 + "\nthe header is truncated\n"
