@@ -153,7 +153,9 @@ class _BatchReader:
         if size <= 0:
             raise NsqError("E_BAD_MESSAGE", f"MPUB invalid message({len(self.bodies)}) body size {size}")
         if size > limits.message_bytes_max:
-            raise NsqError("E_BAD_MESSAGE", f"MPUB message too big {size} > {limits.message_bytes_max}")
+            raise NsqError(
+                "E_BAD_MESSAGE", f"MPUB message too big {size} > {limits.message_bytes_max}", is_over_limit=True
+            )
         if (total := self.size_bytes + _SIZE.size + size) > limits.body_bytes_max:
             raise NsqError("E_BAD_BODY", f"MPUB body too big {total} > {limits.body_bytes_max}")
 
@@ -297,7 +299,9 @@ class CommandParser:
             if size <= 0:
                 raise NsqError("E_BAD_MESSAGE", f"{name} invalid message body size {size}")
             if size > limits.message_bytes_max:
-                raise NsqError("E_BAD_MESSAGE", f"{name} message too big {size} > {limits.message_bytes_max}")
+                raise NsqError(
+                    "E_BAD_MESSAGE", f"{name} message too big {size} > {limits.message_bytes_max}", is_over_limit=True
+                )
             return
         if size <= 0:
             raise NsqError("E_BAD_BODY", f"{name} invalid body size {size}")
