@@ -291,7 +291,8 @@ def cause_fields(error: BaseException) -> dict[str, str]:
     if is_connection_lost(error):
         return {"title": "the connection was closed", "cause": _CONNECTION_CLOSED, "try": _TRY_AGAIN}
     if is_own_removal(error):
-        return {"cause": _NODE_REMOVED, "try": "join the realm again with a new identity and a new invite"}
+        advice = "join the realm again with a new identity and a new invite"
+        return {"title": ERRORS["D4002"].title, "cause": _NODE_REMOVED, "try": advice}
     if is_refused_argument(error):
         advice = ERRORS["D1005"].what_to_try
         return {"title": "the queue's node refused an argument", "cause": _ARGUMENT_REFUSED, "try": advice}
@@ -325,6 +326,8 @@ def error_from_problem(problem: Mapping[str, object], status: int = 0) -> Dep2pE
         return connection_lost(text)
     if kind is NotMemberError and problem.get("cause") == _NODE_REMOVED:
         return own_removal(text)
+    if kind is NotMemberError:
+        return NotMemberError(text, is_removal=problem.get("is_removal") is True)
     if kind is SessionClosedError and problem.get("has_failed") is True:
         return SessionFailedError(text)
     if kind is ProtocolError and problem.get("cause") == _ARGUMENT_REFUSED:

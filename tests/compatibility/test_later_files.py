@@ -83,7 +83,7 @@ async def test_a_node_runs_without_later_member_records_and_says_so(tmp_path):
     async with node_in(tmp_path, network.host()) as node, node_in(None, network.host()) as other:
         await other.connect(node.listen_addrs()[0])
         await trio.testing.wait_all_tasks_blocked()
-        assert "newer dep2p" in "".join(node.membership().problems())
+        assert "newer dep2p" in "".join(each.text for each in node.membership().problems())
     assert [each.read_bytes() for each in path.parent.iterdir()] == [b"dep2p-members-v3\nlater"]
 
 

@@ -71,8 +71,6 @@ _PASSING: Final = (
     StreamClosedError,
 )
 """How opening a stream fails during an outage, and while the receiver's node or program stops or starts."""
-_REMOVED: Final = "was removed from the realm"
-"""Only these words tell a removal, which is final, from a node that has started and not yet joined the realm."""
 
 
 def sent_name(path: Path) -> str:
@@ -103,7 +101,8 @@ async def send_over(
     outcome = await send(open_stream, path, timeout_s, course)
     if isinstance(outcome, FileVerdict):
         cause = printable(outcome.text) or outcome.code.value
-        raise FileTransferError(f"the receiver did not accept {sent_name(path)}: {cause}", outcome.code.value)
+        text = f"the receiver did not accept {sent_name(path)}: {cause}"
+        raise FileTransferError(text, outcome.code.value, refusal=cause)
     return outcome
 
 
@@ -257,7 +256,7 @@ class _Sending:
         """Whether the error of the latest attempt can be that of an outage or a restart."""
         if isinstance(error, HandlerError):  # it is a StreamClosedError too
             return False
-        if isinstance(error, NotMemberError) and _REMOVED in str(error):
+        if isinstance(error, NotMemberError) and error.is_removal:
             return False
         if self._is_opening:
             return isinstance(error, _PASSING)

@@ -66,6 +66,8 @@ class DialParts(Struct, frozen=True, kw_only=True):
     handshakes: Handshakes
     admission: AdmissionService
     """Checks peers against the realm's ledger of members."""
+    is_removed: Callable[[PeerId], bool]
+    """Whether an admin has removed a member."""
     existing: Callable[[PeerId], Connection | None]
     """Returns the verified connection to a peer, if there is one."""
     look_up: Callable[[MemberQuery], Awaitable[object]]
@@ -83,6 +85,7 @@ class MemberDialer:
         self._tunnels = parts.tunnels
         self._handshakes = parts.handshakes
         self._admission = parts.admission
+        self._is_removed = parts.is_removed
         self._existing = parts.existing
         self._look_up = parts.look_up
         self._limits = limits
@@ -108,11 +111,23 @@ class MemberDialer:
                 await self._wait_ended(connection)
                 continue
             except ProtocolNotSupportedError, NotMemberError:
-                refusal = self._admission.refusal(connection)
-                raise NotMemberError(refusal or f"{peer} is not in the realm {self._realm.name!r}") from None
+                raise self._refused(connection) from None
             if connection.id in self._handshakes.verified:
                 return connection
         raise PeerNotFoundError(f"connections to {peer} end before the realm handshake does")
+
+    def _refused(self, connection: Connection) -> NotMemberError:
+        """Return the error of a connection on which the two sides have not accepted each other."""
+        peer, name = connection.peer, self._realm.name
+        if refusal := self._admission.refusal(connection):
+            return NotMemberError(refusal, is_removal=self._is_removed(peer) or self._is_removed(self._host.peer_id))
+        if self._table.book.get(peer) is None:
+            return NotMemberError(f"{peer} is not in the realm {name!r}")
+        # A node listens before it has joined its realms, and after it has left them. It then answers like a stranger.
+        return NotMemberError(
+            f"the member {peer} does not answer for the realm {name!r} at the moment: "
+            "it is starting or stopping, or it has left"
+        )
 
     async def _dial(self, peer: PeerId, addrs: Sequence[str]) -> Connection:
         is_known = self._table.dialable_addrs(peer) or self._host.addrs(peer)

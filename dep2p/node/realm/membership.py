@@ -74,7 +74,7 @@ from dep2p.node.realm.ledger.witness_search import WitnessSearch
 from dep2p.node.realm.member_dialer import DialParts, MemberDialer
 from dep2p.node.realm.member_files import MemberFiles
 from dep2p.node.realm.member_links import MemberLinks
-from dep2p.node.realm.membership_problems import MembershipProblems, ProblemSources
+from dep2p.node.realm.membership_problems import MembershipProblems, ProblemSources, RealmProblem
 from dep2p.node.realm.subscribers import RealmSubscribers
 from dep2p.node.realm.topology import CONNECT_ROUND_TRIPS, SEED_TURN_S, Topology
 from dep2p.node.realm.tunnels import Tunnels
@@ -254,6 +254,7 @@ class Membership(LedgerStanding):
             tunnels=self._tunnels,
             handshakes=self._handshakes,
             admission=self.admission,
+            is_removed=self.is_removed,
             existing=self.verified_connection,
             look_up=self.look_up,
         )
@@ -331,7 +332,7 @@ class Membership(LedgerStanding):
         if not self._is_running:
             raise NotInRealmError(f"this node is not in the realm {self.realm.name!r}")
         if self.is_removed(peer):
-            raise NotMemberError(f"{peer} was removed from the realm {self.realm.name!r}")
+            raise NotMemberError(f"{peer} was removed from the realm {self.realm.name!r}", is_removal=True)
         usual_s = self._limits.dial_timeout_s + self._limits.handshake_timeout_s
         limit_s = self.topology.timeout_s(usual_s, CONNECT_ROUND_TRIPS) if timeout_s is None else timeout_s
         with trio.move_on_after(limit_s):
@@ -509,8 +510,8 @@ class Membership(LedgerStanding):
         """Call ``on_event`` for each member event; it must not block. Returns a function that ends it."""
         return self._on_member.add(on_event)
 
-    def problems(self) -> tuple[str, ...]:
-        """Return a sentence for each problem of this membership, such as a peer with which the handshake fails."""
+    def problems(self) -> tuple[RealmProblem, ...]:
+        """Return each problem of this membership, such as a peer with which the handshake fails."""
         return self._problems.all()
 
     def introduce(self, peers: Iterable[PeerId]) -> None:

@@ -14,7 +14,7 @@ Two of these are also logged: a clone when it is noticed, and the last once each
 """
 
 import logging
-from typing import Final
+from typing import Final, Literal
 
 import trio
 from msgspec import Struct
@@ -41,6 +41,14 @@ PROBLEMS_MAX: Final = 8
 """The most sentences of one kind."""
 
 _logger = logging.getLogger("dep2p.realm")
+
+
+class RealmProblem(Struct, frozen=True):
+    """One thing that is wrong."""
+
+    text: str
+    kind: Literal["on_hold", "old_release", "unreached", "other"] = "other"
+    """What `dep2p doctor` chooses its advice by."""
 
 
 class ProblemSources(Struct, frozen=True, kw_only=True):
@@ -75,10 +83,26 @@ class MembershipProblems:
         self._standing = sources.standing
         self._has_logged_alone = False
 
-    def all(self) -> tuple[str, ...]:
-        """Return a sentence for each present problem."""
-        now = trio.current_time()
-        too_old = self._too_old()
+    def all(self) -> tuple[RealmProblem, ...]:
+        """Return each present problem."""
+        own = ledger_problems(self._core, self._host.peer_id, self._admission.time().now_ms)
+        if self._standing.is_removed(self._host.peer_id):
+            return tuple(map(RealmProblem, own))
+        now, too_old = trio.current_time(), self._too_old()
+        cloned = [] if self._table.own_clone is None else [self._host.peer_id]
+        clones = map(self._clone_problem, [*cloned, *self._table.clone_reports.members(now)][:PROBLEMS_MAX])
+        return (
+            *map(RealmProblem, (*clones, *own, *self._admission.problems()[:PROBLEMS_MAX])),
+            *(RealmProblem(text, "on_hold") for text in self._admission.holds()[:PROBLEMS_MAX]),
+            *map(RealmProblem, self._of_peers(now, too_old)),
+            *(RealmProblem(too_old_text(peer), "old_release") for peer in too_old[:PROBLEMS_MAX]),
+            *map(RealmProblem, (*self._topology.problems(), *self._topology.unreached.problems())),
+            *(() if self._files.problem is None else (RealmProblem(self._files.problem),)),
+            *self._unreached(),
+        )
+
+    def _of_peers(self, now: float, too_old: list[PeerId]) -> list[str]:
+        """Describe the peers with which the handshake fails, and those that have sent too many records."""
         refusals = [each for each in self._scheduler.refusals() if each.peer not in too_old]
         texts = [
             f"no realm handshake with {refusal.peer}: {refusal.reason}; "
@@ -93,15 +117,7 @@ class MembershipProblems:
             # Members that have used up their quota of records about others; not the peers of an invite.
             for peer in self._table.full_introducers()[:PROBLEMS_MAX]
         ]
-        texts += map(too_old_text, too_old[:PROBLEMS_MAX])
-        texts += self._topology.problems() + self._topology.unreached.problems()
-        texts += [] if self._files.problem is None else [self._files.problem]
-        own = ledger_problems(self._core, self._host.peer_id, self._admission.time().now_ms)
-        if self._standing.is_removed(self._host.peer_id):
-            return tuple(own)
-        cloned = [] if self._table.own_clone is None else [self._host.peer_id]
-        clones = map(self._clone_problem, [*cloned, *self._table.clone_reports.members(now)][:PROBLEMS_MAX])
-        return (*clones, *own, *self._admission.problems()[:PROBLEMS_MAX], *texts, *self._unreached())
+        return texts
 
     def log_clone(self, peer: PeerId) -> None:
         """Log that a clone of a member, or of this node, was noticed."""
@@ -122,7 +138,7 @@ class MembershipProblems:
             f"image was copied. {remedy}"
         )
 
-    def _unreached(self) -> list[str]:
+    def _unreached(self) -> list[RealmProblem]:
         """While no member is connected: which peers this node has tried, and why each was not reached."""
         if self._verified:
             return []
@@ -130,21 +146,20 @@ class MembershipProblems:
         if others and all(
             map(self._standing.is_removed, (*self._introducers, *(entry.peer for entry in self._table.book)))
         ):
-            return [
+            text = (
                 f"the ledger lists {others} other members, but this node knows the address of none. Wait until one "
                 "dials it, or run `dep2p peer connect` with a member's address"
-            ]
+            )
+            return [RealmProblem(text)]
         failures = [(peer, self._host.dial_failure(peer)) for peer in self._introducers]
         failed = [(peer, why) for peer, why in failures if why is not None]
         texts = [
             f"no member of the realm is connected: dialing {peer} failed: {why}; retrying"
             for peer, why in failed[:PROBLEMS_MAX]
         ]
-        return (
-            [*texts, f"the same applies to {len(failed) - len(texts)} more peers"]
-            if len(failed) > len(texts)
-            else texts
-        )
+        more = len(failed) - len(texts)
+        texts += [f"the same applies to {more} more peers"] if more else []
+        return [RealmProblem(text, "unreached") for text in texts]
 
     def log_when_alone(self) -> None:
         """Log once that no member is connected, when each peer of the invite was tried."""
@@ -154,8 +169,8 @@ class MembershipProblems:
             failures = [self._host.dial_failure(peer) for peer in self._introducers]
             if None not in failures:
                 self._has_logged_alone = True
-                for text in self._unreached():
-                    _logger.warning("realm %r: %s", self._realm.name, one_line(text))
+                for problem in self._unreached():
+                    _logger.warning("realm %r: %s", self._realm.name, one_line(problem.text))
 
     def _too_old(self) -> list[PeerId]:
         """Return the members whose release this node has refused."""

@@ -19,6 +19,7 @@ from dep2p.control.replies import (
 from dep2p.errors import TopicNotFoundError
 from dep2p.host.interface import CircuitUse, Connection, Host
 from dep2p.node.pubsub.service import PubSub
+from dep2p.node.realm.membership_problems import RealmProblem
 from dep2p.node.wiring.joined_realm import Joined
 from dep2p.protocols.addresses.dialable import is_websocket
 from dep2p.protocols.netcheck.report import (
@@ -36,13 +37,15 @@ from dep2p.types import PeerId
 
 def realm_summary(joined: Joined) -> RealmSummary:
     """Summarize a joined realm."""
+    problems = (*joined.membership.problems(), *map(RealmProblem, joined.pubsub.problems()))
     return RealmSummary(
         name=joined.realm.name,
         realm_id=joined.realm.realm_id,
         members_known=joined.membership.listed_count,
         members_up=len(joined.membership.topology.members_up()),
         introducers=joined.membership.introducers,
-        problems=(*joined.membership.problems(), *joined.pubsub.problems()),
+        problems=tuple(each.text for each in problems),
+        problem_kinds=tuple(each.kind for each in problems),
         has_ledger=joined.membership.has_ledger,
         is_refused=joined.membership.is_refused,
         member_kind=joined.membership.topology.kind_of(joined.membership.rights.own),

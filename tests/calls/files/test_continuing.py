@@ -203,6 +203,18 @@ async def test_a_removed_sender_does_not_retry(opened, autojump_clock):
         governance = await result(world.members["hub"].governance())
         (error,) = await world.send_during(lambda: governance.remove(world.ids["ann"]), world.file(20 * MIB))
         assert isinstance(error, NotMemberError) and "removed" in str(error) and world.took_s < 15
+        assert error.is_removal
+
+
+async def test_retries_end_with_the_removal_of_the_receiver(opened, autojump_clock):
+    async def remove():
+        await world.stop("receiving")
+        await governance.remove(world.ids["bob"])
+
+    async with opened() as world:
+        governance = await result(world.members["hub"].governance())
+        (error,) = await world.send_during(remove, world.file(20 * MIB))
+        assert isinstance(error, NotMemberError) and error.is_removal and world.took_s < 15
 
 
 async def test_a_name_is_resolved_once(opened, autojump_clock):

@@ -164,7 +164,7 @@ async def test_a_refused_peer_is_told_why_and_tries_again_when_the_refusal_ends(
         member = await nodes.add(host=host)
         await until(lambda: bool(member.membership.problems()))
         (problem,) = member.membership.problems()
-        assert node.host.peer_id in problem and "earlier ones failed" in problem and "retrying in" in problem
+        assert all(each in problem.text for each in (node.host.peer_id, "earlier ones failed", "retrying in"))
         await until(lambda: node.state(member) == "up" and member.state(node) == "up", timeout_s=70.0)
         assert trio.current_time() > 55.0, "not before the minute was over"
         assert member.counts["handshake_retries"] <= 2 and member.membership.problems() == ()

@@ -94,6 +94,18 @@ async def test_another_secret_is_not_admitted(autojump_clock: Clock) -> None:
         assert a.counts["not_in_realm"] == 3  # at once, after 2 s, after 10 s, never again
 
 
+async def test_a_member_that_is_starting_is_not_called_a_stranger(autojump_clock: Clock) -> None:
+    async with realm_nodes() as nodes:
+        a, b = await pair(nodes)
+        b.host.kill()
+        await until(lambda: a.state(b) != "up")
+        listening = nodes.network.host(b.host.identity)  # its next run, which has yet to join
+        with pytest.raises(NotMemberError, match="it is starting or stopping") as raised:
+            await a.membership.connect(listening.peer_id, [listening.addr])
+        assert "not in the realm" not in str(raised.value) and not raised.value.is_removal
+        await a.connect(await nodes.add(host=listening))
+
+
 async def test_nodes_prove_themselves_in_each_realm_that_they_share_and_in_no_other(autojump_clock: Clock) -> None:
     async with realm_nodes() as nodes:
         shared = [Realm.from_psk(bytes([number]) * 32, f"shared {number}") for number in range(12)]

@@ -12,6 +12,7 @@ from dep2p.errors import NotMemberError, ProtocolError
 from dep2p.identity import Identity
 from dep2p.node.realm.handshake_responder import FEATURES
 from dep2p.node.realm.membership import Membership, MembershipOptions
+from dep2p.node.realm.membership_problems import RealmProblem
 from dep2p.protocols.realm import handshake, own_record
 from dep2p.protocols.realm.handshake import too_old_text
 from dep2p.protocols.realm.keys import length_prefixed
@@ -107,7 +108,7 @@ async def test_a_member_before_0_15_0_is_refused_and_named_on_both_nodes_until_i
             with pytest.raises(ProtocolError, match=r"Upgrade it to 0\.15\.0"):
                 await (old.connect(ann) if old_dials else ann.connect(old))
         await until(lambda: refusal in (problems(old) if old_dials else failures_logged(caplog)))
-        assert ann.membership.problems() == (refusal,) and not talks(ann, old)
+        assert ann.membership.problems() == (RealmProblem(refusal, "old_release"),) and not talks(ann, old)
         old.host.kill()
         upgraded = await nodes.add(identity=old.host.identity)
         await upgraded.connect(ann)

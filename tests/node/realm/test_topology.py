@@ -230,7 +230,7 @@ async def test_a_member_that_is_up_but_cannot_be_connected_to_is_a_problem_until
         with pytest.raises((PeerNotFoundError, RequestTimeoutError)):
             await desk.membership.connect(peer, timeout_s=timeout_s)
         (problem,) = desk.membership.problems()
-        assert peer in problem and 'relay = "server"' in problem
+        assert peer in problem.text and 'relay = "server"' in problem.text
         nodes.network.heal()
         await leaf.connect(desk)
         await until(lambda: not desk.membership.problems(), timeout_s=5)

@@ -76,7 +76,7 @@ class Machine:
 
     @property
     def problems(self):
-        return "; ".join(self.membership.problems())
+        return "; ".join(each.text for each in self.membership.problems())
 
 
 class World:

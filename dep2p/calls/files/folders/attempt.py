@@ -159,7 +159,8 @@ class FolderAttempt:
             case RefusedRecord(index, code, text):
                 pages.settle_skipped(index, code, text)
             case AbortRecord(code, text):
-                raise FileTransferError(f"the receiver did not accept {pages.folder.name}: {printable(text)}", code)
+                why = printable(text)
+                raise FileTransferError(f"the receiver did not accept {pages.folder.name}: {why}", code, refusal=why)
             case WorkingRecord(held_bytes):
                 self._held_bytes = held_bytes
             case TurnRecord():

@@ -349,9 +349,12 @@ class AdmissionService:
             *([f"{doubt}: correct whichever clock is wrong{stopped}"] if doubt else []),
             *([] if self._save_failure is None else [self._save_failure]),
             *(f"{peer} does not admit this node: {one_line(why)}" for peer, why in self.core.refused_by().items()),
-            *(self._hold_text(peer) for peer in self.core.waiting_for_witnesses()),
             *(f"{peer} {_DISAGREES}" for peer in self.core.disagreeing(trio.current_time())),
         ]
+
+    def holds(self) -> list[str]:
+        """Return a sentence for each peer that waits until this node has heard from other members."""
+        return [self._hold_text(peer) for peer in self.core.waiting_for_witnesses()]
 
     async def _tick(self) -> None:
         while True:

@@ -40,6 +40,8 @@ def named_loss(error: Dep2pError, connection: Connection, gate: RealmGate) -> De
     """
     if not isinstance(error, NotMemberError):
         return explained_loss(error, connection)
-    if not connection.is_closing or gate.rights.removal(connection.peer):
+    if gate.rights.removal(connection.peer):
+        return NotMemberError(*error.args, is_removal=True)
+    if not connection.is_closing:
         return error
     return connection_lost(f"the connection to {connection.peer} was closed")

@@ -17,7 +17,7 @@ def talks(a: Node, b: Node) -> bool:
 
 
 def problems(node: Node) -> str:
-    return "; ".join(node.membership.problems())
+    return "; ".join(each.text for each in node.membership.problems())
 
 
 async def meshed(*nodes: Node) -> None:
