@@ -49,9 +49,9 @@ class SeatDisk(Generic[C]):
         """Have the next commit store an `OpenMessage`, or delete one that is closed."""
         self._changed_open[message_id] = None
 
-    def store_soon(self, log: FilterLog[C], number: int) -> None:
+    def store_soon(self, log: FilterLog[C], offset: int) -> None:
         """Have the next commit store the message at this offset, if a seat is still owed it then."""
-        log.due.append(number)
+        log.due.append(offset)
         self._changed_logs[log] = None
 
     @property
@@ -97,25 +97,25 @@ class SeatDisk(Generic[C]):
         Otherwise a restart would deliver the stored messages before the earlier messages that their authors resend.
         """
         start = log.stored_end
-        log.stored_end = max([start, *(number + 1 for number in log.due if number in log.memory)])
+        log.stored_end = max([start, *(offset + 1 for offset in log.due if offset in log.memory)])
         log.due = []
-        unstored = takewhile(lambda number: number >= start, reversed(log.memory))
-        for number in sorted(each for each in unstored if each < log.stored_end):
-            entry = log.memory[number]
-            changes.added.append((log, number, entry))
+        unstored = takewhile(lambda offset: offset >= start, reversed(log.memory))
+        for offset in sorted(each for each in unstored if each < log.stored_end):
+            entry = log.memory[offset]
+            changes.added.append((log, offset, entry))
             if (message := self._open.get(entry.id)) is not None:
                 message.is_stored = True
                 self._changed_open[entry.id] = None
-                for other, its_number in message.places:
-                    if its_number >= other.stored_end:
-                        self.store_soon(other, its_number)
+                for other, its_offset in message.places:
+                    if its_offset >= other.stored_end:
+                        self.store_soon(other, its_offset)
 
     def check(self) -> None:
         """Assert the invariants of this module's docstring, unless changes wait for a commit."""
         for message in () if self.has_changes else self._open.values():
-            for log, number in message.places:
+            for log, offset in message.places:
                 must_be_stored = message.is_stored or message.outcome is not None
-                assert not (must_be_stored and number >= log.stored_end and log.is_owed(number))
+                assert not (must_be_stored and offset >= log.stored_end and log.is_owed(offset))
 
 
 def _stored_log(log: FilterLog[C], *, is_empty: bool) -> StoredLog:
@@ -139,5 +139,5 @@ def _stored_seat(seat: Seat[C], end: int) -> StoredSeat:
 
 
 def _stored_message(message: OpenMessage[C]) -> StoredOpenMessage:
-    places = [(log.key, number) for log, number in message.places if number < log.stored_end]
+    places = [(log.key, offset) for log, offset in message.places if offset < log.stored_end]
     return StoredOpenMessage(message.deadline_s, places, message.outcome)

@@ -56,12 +56,12 @@ def _seat_after[C](
         position.include(each.position)
     if len(earlier) > 1:
         for message in table.open.values():  # one that its author has resent has a later offset in later seats
-            numbers = [number for its, number in message.places if its is log and position.owes(number)]
-            for again in numbers[1:]:
+            offsets = [offset for its, offset in message.places if its is log and position.owes(offset)]
+            for again in offsets[1:]:
                 position.finish(range(again, again + 1))
     seat = Seat(log, owner, position, max((each.gap for each in earlier), default=0), SeatState.TAKEN, serial)
-    seat.began = min((each.began for each in earlier), default=math.inf)
-    seat.ended = math.inf
+    seat.began_era = min((each.began_era for each in earlier), default=math.inf)
+    seat.ended_era = math.inf
     seat.deploy_until_s = max((each.deploy_until_s for each in earlier), default=-math.inf)
     log.is_passed_by = False
     table.disk.log_changed(log)
@@ -84,9 +84,9 @@ def _use_up_one[C](table: SeatTable[C], among: list[Seat[C]], heir: SeatOwner) -
 
 
 def _level[C](alike: AlikeSeats[C], position: SeatPosition, gap: int) -> None:
-    began = min(each.began for each in alike.seats)
+    began = min(each.began_era for each in alike.seats)
     for each in alike.seats:
-        each.position, each.gap, each.began = position.until(each.log.end), gap, began
+        each.position, each.gap, each.began_era = position.until(each.log.end), gap, began
     alike.is_level = True
 
 

@@ -180,7 +180,7 @@ class MessageStates:
 
     def unanswered_copy(self, message_id: bytes) -> Arrival | None:
         """Return the copy of a seated message that its author waits to hear of."""
-        entries = (log.memory.get(number) for log, number in self._table.open[message_id].places)
+        entries = (log.memory.get(offset) for log, offset in self._table.open[message_id].places)
         waiting = (each.content.left for each in entries if each is not None)
         return next(filter(None, waiting), None) or self.last_awaiting(message_id)
 
